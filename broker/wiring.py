@@ -315,7 +315,13 @@ def make_services(
     offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
-    peer_groups: PeerGroups = PeerGroups(context, catalog, topics, other_groups)
+    peer_groups: PeerGroups = PeerGroups(
+        context,
+        catalog,
+        topics,
+        other_groups,
+        lambda topic_id, queue: exchanges.add(topic_id, queue),
+    )
     creations = CreationGuard(context, peer_groups.owners, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
@@ -332,7 +338,7 @@ def make_services(
         store_host=store_host,
         redirect=redirect,
     )
-    exchanges = ExchangeRouter(context, sends.backlogs, store_host=store_host)
+    exchanges: ExchangeRouter = ExchangeRouter(context, sends.backlogs, store_host=store_host)
     pulls = PullProcessor(context, catalog, offsets.commit_from_pull, resets.pending)
     outputs = OutputWriter(context, sends, admission)
     handlers = (

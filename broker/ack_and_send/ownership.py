@@ -12,8 +12,9 @@ from broker.pop.dead_letters import PopDeadLetters
 from broker.replicated import pop_table, queue_locks
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.attached_offsets import attached_offset
+from broker.replicated.feature_levels import Level
 from broker.replicated.offset_resets import is_fenced
-from broker.replicated.pop_commands import Ack, attached_ack
+from broker.replicated.pop_commands import Ack, attached_ack, attached_final_ack
 from broker.replicated.pop_table import RunKey
 from broker.runtime.consumer_activity import GroupQueue
 from dledger.errors import DLedgerError, FlowControlError, InvalidParameterError
@@ -62,11 +63,13 @@ class Ownership:
 
         Raises:
             StaleHandleError: The consumer no longer owns the input.
-            FlowControlError: The consumer must send a heartbeat first, or its lease is changing.
+            FlowControlError: The consumer must send a heartbeat first.
         """
         committed = self._context.store.consumer_offset(group, topic.name, request.queue_id)
         if request.receipt:
-            return [attached_ack(self._leased(group, topic, request, committed))]
+            has_final = self._context.store.level >= Level.FIFTH_RELEASE
+            attach = attached_final_ack if has_final else attached_ack
+            return [attach(self._leased(group, topic, request, committed))]
         self._check_assigned(group, topic, request, committed)
         key = group, topic.topic_id, request.queue_id
         if not request.commit_offset or is_fenced(
@@ -101,9 +104,8 @@ class Ownership:
             or pop_table.valid_cursor(progress, -1 if committed is None else committed) < 0
         ):
             raise StaleHandleError("the message's lease has ended")
-        message_key = _message_key(group, topic, request)
-        if message_key in self._pending_changes or self._dead_letters.is_in_flight(message_key):
-            raise FlowControlError("the message's lease is being changed; try again")
+        if self._dead_letters.is_in_flight(_message_key(group, topic, request)):
+            raise StaleHandleError("the message is being moved to the dead letters")
         return Ack(group, topic.name, request.queue_id, key, pop_table.pack_bits(1 << bit))
 
     def _check_assigned(

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Set
+from collections.abc import Callable, Collection, Set
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -30,6 +30,7 @@ from broker.admin.peer_reports import (
 )
 from broker.admin.topic_owners import TopicOwners
 from broker.context import BrokerContext
+from broker.exchanges.adoption import adopt_bindings, confirm
 from broker.exchanges.handler import PeerBinding
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import attributes_to_adopt, policy_of
@@ -41,13 +42,12 @@ from broker.system_topics import dead_letter_topic_config
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import (
     adopt_attributes,
-    encode_with_attribute,
     is_undecided,
     keep_until_consumed,
 )
 from broker.topics.catalog import Catalog
 from broker.topics.consumption import has_group_table
-from broker.topics.provisional_exchanges import ATTRIBUTE, awaited_broker_groups, is_provisional
+from broker.topics.provisional_exchanges import is_provisional
 from broker.topics.queue_changes import TopicChanges
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.codes import RequestCode as Code
@@ -92,8 +92,15 @@ class PeerGroups:
     """
 
     def __init__(
-        self, context: BrokerContext, catalog: Catalog, topics: TopicChanges, others: OtherGroups
+        self,
+        context: BrokerContext,
+        catalog: Catalog,
+        topics: TopicChanges,
+        others: OtherGroups,
+        on_bound: Callable[[int, str], None],
     ) -> None:
+        """`on_bound` is `ExchangeRouter.add`."""
+        self._on_bound = on_bound
         self.unknown: Collection[str] = ()
         self.owners = TopicOwners()
         self._context = context
@@ -191,26 +198,27 @@ class PeerGroups:
                     if context.raft.is_serving and not isinstance(answer, DLedgerError):
                         await self._store(name, answer, kept | provisional)
                 if context.raft.is_serving and has_group_table(context.store):
-                    await self._confirm_exchanges(provisional, answers.keys() - heard.silent)
+                    await self._complete_exchanges(provisional, answers.keys() - heard.silent)
             self.unknown = heard.unknown
             return heard
 
     async def peer_bindings(self, topic: str, queue: str) -> dict[str, PeerBinding]:
-        """Return the rules of a task queue in the other broker groups that may have some."""
+        """Return the rules of a task queue in the other broker groups that may need some."""
         silent, found = (await self.ask()).silent, dict[str, PeerBinding]()
         for name in sorted({*silent, *self._answers}):
             if name not in self._answers:
                 found[name] = PeerBinding(None, is_silent=True)
             elif (there := self._answers[name].get(topic)) and queue in there.bindings:
                 found[name] = PeerBinding(there.bindings[queue], name in silent)
+            elif name in silent and name in self.owners.possible_owners(topic):
+                found[name] = PeerBinding([], is_silent=True)
         return found
 
-    async def _confirm_exchanges(self, names: Collection[str], reported: Set[str]) -> None:
-        """End the provisional state of exchanges whose bound queues have just been stored."""
-        context = self._context
+    async def _complete_exchanges(self, names: Collection[str], reported: Set[str]) -> None:
         for name in sorted(names):
-            if (topic := context.store.topic(name)) and awaited_broker_groups(topic) <= reported:
-                await context.raft.submit(encode_with_attribute(context, topic, ATTRIBUTE, None))
+            copies = [answer[name] for answer in self._answers.values() if name in answer]
+            await adopt_bindings(self._context, name, copies, self._on_bound)
+            await confirm(self._context, name, reported)
 
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:
         """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""

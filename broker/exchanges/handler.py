@@ -34,6 +34,8 @@ from dledger.remoting.pop_headers import ChangeBindingsHeader
 from dledger.remoting.server import Connection
 
 CATCH_UP_S: Final = 1.0
+# kombu binds one rule at a time. A backlog waits this long, or the first rule would route it alone.
+DECLARING_S: Final = 3.0
 _POLL_S: Final = 0.005
 
 
@@ -86,36 +88,30 @@ class BindingProcessor:
         await context.raft.read_barrier()
         if bindings.is_routed(context.store.rows, source.topic_id, queue):
             self._router.add(source.topic_id, queue)
-            if not await self._catch_up(source, queue) and change.remove:
+            if change.add and self._router.is_paused(source.topic_id, queue):
+                self._router.pause(source.topic_id, queue, DECLARING_S)
+            elif not await self._catch_up(source, queue) and change.remove:
                 raise FlowControlError(f"earlier messages are being routed to {queue}; try again")
             await self._apply(command, source, queue, change)
         elif change.add:
-            if is_provisional(context, source):
-                change = await self._start_at_first_message(source, queue, change)
-            if self._may_start(command, source, queue, change):
-                await self._apply(command, source, queue, change)
-                self._router.add(source.topic_id, queue)
+            await self._bind(command, source, queue, change)
         state = BindingState(rules=bindings.rules_of(context.store.rows, source.topic_id, queue))
         connection.reply(command, body=msgspec.json.encode(state))
 
-    async def _start_at_first_message(
-        self, source: TopicConfig, queue: str, change: BindingChange
-    ) -> BindingChange:
-        """Give a queue offsets, so that only a change with all its rules starts the routing.
-
-        Returns:
-            The change, which takes over if other broker groups have told the queue's rules.
-        """
-        completed = await self._reconciled(source, queue, change)
-        context, firsts = (
-            self._context,
-            {at: low for at, (low, _) in enumerate(self._bounds(source))},
-        )
-        for entry in encode_initial_offsets(context.store, source.name, firsts, [queue]):
-            await context.raft.submit(entry)
-        return (
-            change if completed == change else msgspec.structs.replace(completed, takes_over=True)
-        )
+    async def _bind(
+        self, command: Command, source: TopicConfig, queue: str, change: BindingChange
+    ) -> None:
+        """Start routing to a queue if possible. On a provisional exchange, it misses no message."""
+        context, is_late = self._context, is_provisional(self._context, source)
+        if self._may_start(command, source, queue, change):
+            await self._apply(command, source, queue, change, is_late=is_late)
+            if is_late:
+                self._router.pause(source.topic_id, queue, DECLARING_S)
+            self._router.add(source.topic_id, queue)
+        elif is_late:
+            lows = {at: low for at, (low, _) in enumerate(self._bounds(source))}
+            for entry in encode_initial_offsets(context.store, source.name, lows, [queue]):
+                await context.raft.submit(entry)
 
     async def _reconciled(
         self, source: TopicConfig, queue: str, change: BindingChange
@@ -160,7 +156,13 @@ class BindingProcessor:
         )
 
     async def _apply(
-        self, command: Command, source: TopicConfig, queue: str, change: BindingChange
+        self,
+        command: Command,
+        source: TopicConfig,
+        queue: str,
+        change: BindingChange,
+        *,
+        is_late: bool = False,
     ) -> None:
         change = await self._reconciled(source, queue, change)
         context, store = self._context, self._context.store
@@ -176,7 +178,7 @@ class BindingProcessor:
             )
         context.gate.check()
         first_offsets = [
-            low if change.from_start or known is not None else high
+            low if change.from_start or is_late or known is not None else high
             for low, high in self._bounds(source)
         ]
         entry = bindings.ChangeBindings(

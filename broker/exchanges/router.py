@@ -39,7 +39,7 @@ BATCH_MESSAGES_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 1024 * 1024
 INVISIBLE_MS: Final = 2000  # after this time, the next leader routes a batch that was not copied
 _RETRY_S: Final = 1.0
-_FULL_S: Final = 0.1  # between checks of a queue whose backlog is at its limit
+_FULL_S: Final = 0.1  # between checks of a queue that is paused, or at its backlog limit
 _SKIP_INTERVAL_S: Final = 0.05  # between log entries that only skip messages
 _ROUTINGS_CACHED: Final = 4096
 
@@ -54,6 +54,7 @@ class ExchangeRouter:
         self._store_host = store_host
         self._queues: dict[int, list[str]] = {}  # bound queues by the exchange's topic ID
         self._running: dict[tuple[int, str], tuple[asyncio.Task[None], asyncio.Event]] = {}
+        self._paused_s: dict[tuple[int, str], float] = {}  # until when, in monotonic time
         # Every queue of an exchange examines the same messages.
         self._routing = functools.lru_cache(_ROUTINGS_CACHED)(self._read_routing)
 
@@ -76,6 +77,17 @@ class ExchangeRouter:
                 queues.append(queue)
             self._wake(topic_id, queue)
 
+    def pause(self, topic_id: int, queue: str, seconds: float) -> None:
+        """Route nothing from an exchange to a queue for the next seconds."""
+        self._paused_s[topic_id, queue] = self._context.clock.monotonic() + seconds
+
+    def is_paused(self, topic_id: int, queue: str) -> bool:
+        """Return whether a `pause` is in effect."""
+        if self._paused_s.get((topic_id, queue), 0.0) > self._context.clock.monotonic():
+            return True
+        self._paused_s.pop((topic_id, queue), None)
+        return False
+
     def on_serving(self, term: int) -> None:
         """Resume routing for all bindings."""
         for topic_id, queue in bindings.routes(self._context.store.rows):
@@ -94,6 +106,7 @@ class ExchangeRouter:
         running, self._running, self._queues = self._running, {}, {}
         for task, _ in running.values():
             task.cancel()
+        self._paused_s.clear()
         self._routing.cache_clear()
 
     def _wake(self, topic_id: int, queue: str) -> None:
@@ -144,6 +157,8 @@ class ExchangeRouter:
             if not self._queues[topic_id]:
                 del self._queues[topic_id]
             return None
+        if self.is_paused(topic_id, queue):
+            return _FULL_S
         if target is None:
             raise TopicNotFoundError(
                 f"tasks of {source.name} wait for the queue {queue}, which this broker group "

@@ -17,7 +17,7 @@ from broker.replicated.feature_levels import NEWEST, Level, LevelTooLowError
 from broker.replicated.messages_command import Part
 from broker.replicated.move_command import MoveBuilder
 from broker.replicated.pending_outputs import ATTACHED_PIECE
-from broker.replicated.pop_commands import ATTACHED_ACK
+from broker.replicated.pop_commands import ATTACHED_ACK, ATTACHED_FINAL_ACK
 from broker.replicated.timer_commands import TimerMoveBuilder
 from broker.replicated.transaction_table import AttachedKind
 from store.state.state_store import StateStore
@@ -74,6 +74,7 @@ ATTACHED_LEVELS: Final[dict[int, Level]] = {
     ATTACHED_ACK: Level.FIRST_RELEASE,
     ATTACHED_IDS: Level.FOURTH_RELEASE,
     ATTACHED_OFFSET: Level.FOURTH_RELEASE,
+    ATTACHED_FINAL_ACK: Level.FIFTH_RELEASE,
     ATTACHED_PIECE: Level.FIFTH_RELEASE,
 }
 

@@ -28,11 +28,13 @@ from broker.replicated.pop_table import (
     clear,
     drop_runs,
     lowest_in_flight,
+    offsets_of,
     pack_bits,
     put_queue,
     put_run,
     queue_key,
     queue_row,
+    run_of_message,
     run_row,
     unpack_bits,
     valid_cursor,
@@ -41,6 +43,7 @@ from store.state.write_batch import ConsumerOffset, WriteBatch
 
 ACKS_PER_COMMAND_MAX: Final = 4096
 ATTACHED_ACK: Final = 0x50
+ATTACHED_FINAL_ACK: Final = 0x51
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _QueueId = Annotated[int, msgspec.Meta(ge=0, le=0x7FFF_FFFF)]
@@ -387,9 +390,20 @@ def attached_ack(ack: Ack) -> AttachedCommand:
     return AttachedCommand(ATTACHED_ACK, _encode_ack(ack))
 
 
+def attached_final_ack(ack: Ack) -> AttachedCommand:
+    """Return a command that acks one message, even if an earlier entry has changed its lease."""
+    return AttachedCommand(ATTACHED_FINAL_ACK, _encode_ack(ack))
+
+
 def apply_attached(batch: WriteBatch, attached: DecodedAttachedCommand) -> None:
     """Apply an acknowledgement that shares a log entry with copies of the acked messages."""
-    apply_acks(batch, AckMessages([_decode_ack(attached.payload)]))
+    ack = _decode_ack(attached.payload)
+    if attached.kind == ATTACHED_FINAL_ACK and (topic := batch.topic(ack.topic)) is not None:
+        [offset] = offsets_of(ack.key.start, unpack_bits(ack.bits))
+        queue = queue_key(ack.group, topic.topic_id, ack.queue_id)
+        if (key := run_of_message(batch.rows, queue, offset)) is not None:
+            ack = msgspec.structs.replace(ack, key=key, bits=pack_bits(1 << offset - key.start))
+    apply_acks(batch, AckMessages([ack]))
 
 
 def store_queue(

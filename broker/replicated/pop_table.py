@@ -206,7 +206,7 @@ def runs_of_queue(
     ]
 
 
-def run_of_message(rows: RowReader, queue: bytes, offset: int) -> RunKey | None:
+def run_of_message(rows: RowReader | RowChanges, queue: bytes, offset: int) -> RunKey | None:
     """Return the key of the run in which a message is in flight, or None."""
     first = _run_key(queue, RunKey(max(0, offset - SPAN_MAX), 0))
     # Each relevant run has at least one message within a range of two spans.

@@ -149,7 +149,7 @@ def apply_attached(
     batch: WriteBatch, attached: DecodedAttachedCommand, effects: AppliedEffects
 ) -> None:
     """Apply a state change that shares a log entry with messages, after they were stored."""
-    if attached.kind == pop_commands.ATTACHED_ACK:
+    if attached.kind in (pop_commands.ATTACHED_ACK, pop_commands.ATTACHED_FINAL_ACK):
         pop_commands.apply_attached(batch, attached)
     elif attached.kind == dedup_table.ATTACHED_IDS:
         dedup_table.apply_attached(batch, attached, effects)

@@ -7,9 +7,11 @@ exchange's topic. The queue's workers then read that topic and apply their own b
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.workqueue.client import WorkQueueClient
+from dledger.errors import NotPermittedError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.bindings import BindingChange
@@ -74,8 +76,9 @@ class ExchangeBindings:
         known = [rules for rules in found.values() if rules is not None]
         wanted = [rule for rules in known or [list(default)] for rule in rules]
         for name, rules in found.items():
-            if default:  # a broker group routes only into its own part of the queue
-                await self._client.extend_topic(self._queue, name)
+            if default or known:  # a broker group routes only into its own part of the queue
+                with suppress(NotPermittedError):  # `doctor` reports tasks that wait for it
+                    await self._client.extend_topic(self._queue, name)
             if rules is None and wanted:
                 # A new broker group has offsets for the queue, although no worker reads there.
                 change = BindingChange(add=wanted, from_start=True, takes_over=bool(known))

@@ -5,9 +5,10 @@ Such a message comes again to be processed. If its record were committed, it wou
 
 from __future__ import annotations
 
+from dledger.client.consumer.unsent_inputs import state_of_rebuilt
 from dledger.errors import InvalidParameterError
 from dledger.message import ReceivedMessage
-from dledger.message.delivery_state import DeliveryState
+from dledger.message.delivery_state import DeliveryState, OutputState
 
 
 class Watch:
@@ -15,7 +16,12 @@ class Watch:
 
     def __init__(self, message: ReceivedMessage) -> None:
         self._message = message
-        self._outputs = self._state.outputs  # an earlier failure may be made up for by the outbox
+        self._earlier = self._unsent()  # these failures may be made up for by the outbox
+
+    def _unsent(self) -> list[OutputState | None]:
+        """Return the calls of `ack_and_send` that have not succeeded."""
+        states = self._message.delivery_state, state_of_rebuilt(self._message)
+        return [state.outputs for state in states if state and state.awaits_outputs]
 
     @property
     def _state(self) -> DeliveryState:
@@ -28,13 +34,13 @@ class Watch:
 
     def refusal(self) -> InvalidParameterError | None:
         """Return the error that keeps the record from being committed, if there is one."""
-        message, state = self._message, self._state
+        message = self._message
         remedy = "roll back the transaction or a savepoint"
         if message.is_nacked:
             cause = "nack()"
         elif self.is_given_back:
             cause = "suspend(), reject() or change_invisible_duration() without extend=True"
-        elif state.awaits_outputs and state.outputs != self._outputs:
+        elif any(all(call is not each for each in self._earlier) for call in self._unsent()):
             cause, remedy = "an ack_and_send() that has not succeeded", "send through the outbox"
         else:
             return None

@@ -60,7 +60,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     """The state that all copies of a delivered message share within a process, even pickled ones.
 
     Attributes:
-        number: From `next_delivery_number`, or 0 for a message that the application has rebuilt.
+        number: Orders the deliveries by their arrival in this process; 0 for a rebuilt message.
         id: Identifies the delivery. Empty until the message is pickled or the process forks.
         rejection: The instructions given to `nack`, or None if it was not called.
         outputs: The state of `ack_and_send`, or None if it was not called.
@@ -149,6 +149,7 @@ if hasattr(os, "register_at_fork"):
 def _unpickle(*fields: Any) -> DeliveryState:
     """Return this process's state, with what another process has done to the copy."""
     copy = DeliveryState(*fields)
+    copy.number = copy.number and next_delivery_number()
     state = _shared.setdefault(copy.id, copy)
     state.merge(copy)
     return state

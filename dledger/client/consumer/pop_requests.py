@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
+from weakref import WeakValueDictionary
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.ack_batcher import AckBatcher, call_with_handle
@@ -77,6 +78,7 @@ class Popper:
         self._session = session
         self._group = group
         self._acks = AckBatcher(session, group)
+        self._changing: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
 
     async def pop(
         self,
@@ -166,7 +168,8 @@ class Popper:
 
     async def change(self, message: ReceivedMessage, invisible_ms: int) -> None:
         """Set the remaining lease duration of a message and update its receipt handle."""
-        await self._change(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, message, invisible_ms)
+        async with self._turn(message):
+            await self._change(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, message, invisible_ms)
 
     async def release(self, message: ReceivedMessage, delay_ms: int = 0) -> bool:
         """Return a message to its queue without counting the delivery.
@@ -187,11 +190,16 @@ class Popper:
 
         The lease starts again, for at least `least_ms`. All copies of the message stay valid.
         """
-        (handle, _), receipt = self._handle(message), receipt_of(message)
-        if not state.is_uncounted and self._session.has_leader(handle.broker_name):
-            state.is_uncounted = True  # even after an error, which may hide a success
-            await self.release(message, max(handle.invisible_ms, least_ms))
-            state.receipt_change = receipt, receipt_of(message)
+        async with self._turn(message):
+            (handle, _), receipt = self._handle(message), receipt_of(message)
+            if not state.is_uncounted and self._session.has_leader(handle.broker_name):
+                state.is_uncounted = True  # even after an error, which may hide a success
+                await self.release(message, max(handle.invisible_ms, least_ms))
+                state.receipt_change = receipt, receipt_of(message)
+
+    def _turn(self, message: ReceivedMessage) -> asyncio.Lock:
+        """Return the lock under which a change sees the receipt handle of the one before."""
+        return self._changing.setdefault(id(message.properties), asyncio.Lock())
 
     async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:
         handle, topic = self._handle(message)

@@ -5,14 +5,31 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 from dledger.message import ReceivedMessage
-from dledger.message.delivery_state import DeliveryState
+from dledger.message.delivery_state import DeliveryState, next_delivery_number
 
 COUNT_MAX: Final = 100_000
 
 _Position = tuple[str, int, int, int]
+
+
+class _Entry(NamedTuple):
+    state: DeliveryState
+    called_at: int  # above the numbers of all deliveries that had arrived by then
+
+
+_latest: WeakValueDictionary[_Position, DeliveryState] = WeakValueDictionary()  # of all consumers
+
+
+def state_of_rebuilt(message: ReceivedMessage) -> DeliveryState | None:
+    """Return the state of the latest call with a rebuilt copy of a message, by any consumer."""
+    found, own = _latest.get(_position(message)), message.delivery_state
+    if found is None or found is own:
+        return None
+    return found if own is None or not own.number or found.number in (0, own.number) else None
 
 
 class UnsentInputs:
@@ -29,7 +46,7 @@ class UnsentInputs:
     def __init__(self) -> None:
         self.is_used = False
         self._lock = threading.Lock()
-        self._positions: OrderedDict[_Position, DeliveryState] = OrderedDict()
+        self._positions: OrderedDict[_Position, _Entry] = OrderedDict()
 
     def state_of(self, message: ReceivedMessage) -> DeliveryState | None:
         """Return the state that records a message's call, or its own if there was no call."""
@@ -37,9 +54,11 @@ class UnsentInputs:
         if not self._positions or (own is not None and own.outputs is not None):
             return own
         found = self._positions.get(_position(message))
+        if found is None:
+            return own
         # A consumer that works for another one sees no `receive`, which would discard the call.
-        is_other_delivery = found and own and found.number and own.number not in (0, found.number)
-        return own if found is None or is_other_delivery else found
+        is_later = own is not None and found.state.number != own.number > found.called_at
+        return own if is_later else found.state
 
     def awaits_outputs(self, message: ReceivedMessage) -> bool:
         """Return whether a call for a message, or for any copy, has not succeeded."""
@@ -51,8 +70,10 @@ class UnsentInputs:
         if not state.awaits_outputs:
             return
         self.is_used = True
+        position = _position(message)
         with self._lock:
-            self._positions[_position(message)] = state
+            _latest[position] = state
+            self._positions[position] = _Entry(state, next_delivery_number())
             if len(self._positions) > COUNT_MAX:
                 self._positions.popitem(last=False)
 

@@ -40,10 +40,10 @@ def test_revoking_reports_the_tasks_that_it_may_have_missed():
 def test_only_a_binding_that_a_broker_group_would_miss_is_refused_while_it_is_down(holders):
     exchange = Exchange("events", type="topic")
 
-    def bind(*keys):
+    def bind(*keys, queue="mail"):
         with Connection(f"dledger://{cluster.nameserver}") as connection:
             for key in keys:
-                Queue("mail", exchange, key)(connection.default_channel).declare()
+                Queue(queue, exchange, key)(connection.default_channel).declare()
 
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
@@ -61,8 +61,9 @@ def test_only_a_binding_that_a_broker_group_would_miss_is_refused_while_it_is_do
         assert [rule.routing_key for rule in rules] == ["user.*", "team.*"]
         bind("team.*")
         if "broker-b" in holders:
-            with pytest.raises(Exception, match="cannot change while broker group broker-b"):
-                bind("order.*")
+            for queue in ("mail", "new"):
+                with pytest.raises(Exception, match="cannot change while broker group broker-b"):
+                    bind("order.*", queue=queue)
             cluster.restart()
             cluster.wait_until_serving()
         bind("order.*")
@@ -91,14 +92,18 @@ def test_tasks_that_are_published_before_a_worker_binds_again_reach_its_queue():
 
 @pytest.mark.parametrize("ending", ["returns", "returns after days", "is forgotten"])
 def test_the_tasks_of_an_exchange_that_was_created_in_an_outage_reach_their_queue(ending):
-    def drain(name):
-        received = set()
-        with Connection(url) as connection:
-            bound = Queue(name, [binding(exchange, "user.*"), binding(exchange, "team.*")])
-            bound = bound(connection.default_channel)
-            bound.declare()
+    def drain(name, count=0, declares=True):
+        def has_all():
             while message := bound.get(no_ack=True):
                 received.add(message.payload)
+            return len(received) >= count
+
+        received = set()
+        with Connection(url) as connection:
+            rules = [binding(exchange, "user.*"), binding(exchange, "team.*")]
+            bound = Queue(name, rules if declares else [])(connection.default_channel)
+            bound.declare()
+            wait_until(has_all)
         return received
 
     exchange = Exchange("events", type="topic")
@@ -124,7 +129,11 @@ def test_the_tasks_of_an_exchange_that_was_created_in_an_outage_reach_their_queu
                 cluster.advance(days=4)
                 cluster.advance(hours=1)
                 assert drain("new") == set()
-            assert drain("mail") == {"user.new", "team.new"}
+            elif ending == "is forgotten":
+                host._loop.run(host._broker._services.peer_groups.ask())
+                rules = [binding(exchange, "user.*"), binding(exchange, "team.*")]
+                Queue("mail", rules)(connection.default_channel).declare()
+            assert drain("mail", 2, declares=ending == "returns") == {"user.new", "team.new"}
 
 
 def test_a_new_binding_is_refused_while_a_broker_group_of_an_earlier_release_is_down(monkeypatch):

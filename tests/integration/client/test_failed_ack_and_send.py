@@ -29,6 +29,7 @@ from dledger import (
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError
+from dledger.inbox.watch import Watch
 from dledger.testing import LocalCluster
 from tests.support.stages import NEVER_COMMITS, Stage, configured
 from tests.support.waiting import wait_until
@@ -338,6 +339,45 @@ def test_a_failed_call_of_a_rebuilt_message_counts_after_both_were_pickled(stage
         assert own == message
         with pytest.raises(ReceiptHandleError):
             consumer.ack(message)
+
+
+def test_a_failed_call_with_an_earlier_delivery_counts_for_the_present_one(stage):
+    stage.put(b"in")
+    with stage.simple() as consumer:
+        [first] = consumer.receive()
+        consumer.change_invisible_duration(first, 0)
+        [again] = consumer.receive()
+        fail(consumer, first)
+        with pytest.raises(ReceiptHandleError, match="did not succeed"):
+            consumer.ack(again)
+
+
+@in_any_form
+def test_an_inbox_sees_the_failed_call_of_any_copy(stage, passed):
+    stage.put(b"in")
+    with stage.simple() as consumer:
+        [message] = consumer.receive()
+        watch = Watch(message)
+        fail(consumer, passed(message))
+        assert "has not succeeded" in str(watch.refusal()) and Watch(message).refusal() is None
+
+
+async def test_a_refusal_uses_up_no_retry_though_an_extension_is_in_flight(stage):
+    stage.fill(stage.near)
+    stage.put(b"in")
+    config = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=1))
+    settings = {"subscriptions": {stage.name: "*"}, "config": config, **stage.place}
+    async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
+        for _ in range(3):  # later calls do not wait, and so overtake the extension
+            [message] = await consumer.receive(1)
+            assert message.reconsume_times == 0
+            extended, refused = await asyncio.gather(
+                consumer.change_invisible_duration(message, 60, extend=True),
+                consumer.ack_and_send(message, Message(stage.near, b"out")),
+                return_exceptions=True,
+            )
+            assert extended is None and isinstance(refused, DLedgerError)
+            await consumer.change_invisible_duration(message, 0)
 
 
 def test_a_nack_in_a_forked_process_counts_when_its_copy_returns(stage):
