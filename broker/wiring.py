@@ -322,7 +322,7 @@ def make_services(
         other_groups,
         lambda topic_id, queue: exchanges.add(topic_id, queue),
     )
-    creations = CreationGuard(context, peer_groups.owners, other_groups)
+    creations = CreationGuard(context, peer_groups.owners, peer_groups.creations, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
     sends = SendProcessor(

@@ -316,6 +316,8 @@ REPLAY_GROUP = "CID_RMQ_SYS_DLQ_REPLAY"
 RETRY_PREFIX = "%RETRY%"
 # The end of the name of a topic that holds the messages of a Celery exchange.
 EXCHANGE_SUFFIX = "%exchange"
+# The attribute of an exchange that names the broker groups that were down at its creation.
+EXCHANGE_AWAITS = "exchange.awaits"
 # A message's own time to live. RocketMQ's property TTL is the timeout of a request.
 TTL_PROPERTY = "DL_TTL_MS"
 # A message's deduplication id. The broker removes the property before it stores the message.

@@ -15,6 +15,7 @@ from collections.abc import Callable, Set
 from contextlib import suppress
 from typing import Final
 
+from broker.admin.own_creations import OwnCreations
 from broker.admin.peer_reports import fetch_report
 from broker.admin.topic_owners import TopicOwners
 from broker.context import BrokerContext
@@ -39,7 +40,7 @@ Checked = Callable[[Set[str], DLedgerError | None], None]
 
 
 class TopicElsewhereError(RequestError):
-    """An unavailable broker group may have the topic. Nothing took effect."""
+    """Another broker group may have the topic. Nothing took effect."""
 
     retryable = True
     response_code = ResponseCode.SYSTEM_BUSY
@@ -48,9 +49,12 @@ class TopicElsewhereError(RequestError):
 class CreationGuard:
     """Refuses to create a topic that an unavailable broker group may have."""
 
-    def __init__(self, context: BrokerContext, owners: TopicOwners, others: OtherGroups) -> None:
+    def __init__(
+        self, context: BrokerContext, owners: TopicOwners, own: OwnCreations, others: OtherGroups
+    ) -> None:
         self._context = context
         self._owners = owners
+        self._own = own
         self._others = others
         self._waiting: dict[str, list[Checked]] = {}  # sends, by topic
 
@@ -59,16 +63,23 @@ class CreationGuard:
 
         Raises:
             TopicElsewhereError: Only unavailable broker groups may have it, unless `force` is set.
-                A parent of lite topics must be unique, so it needs an answer from all of them.
+                A parent of lite topics must be unique, so it needs an answer from all of them,
+                and none may be creating it.
             InvalidParameterError: It would be a parent of lite topics in two broker groups.
         """
         if not self._needs_check(name, is_lite):
             return Clearance()
+        with self._own.checking(name, is_lite):
+            return await self._check(name, is_lite, force)
+
+    async def _check(self, name: str, is_lite: bool, force: bool) -> Clearance:
         reports, silent = await self._announce(name, is_lite)
         found = {owner: each.topics[name] for owner, each in reports.items() if name in each.topics}
         for owner, topic in found.items():
             if is_lite or topic.is_lite:
                 raise split_parent_error(name, owner)
+        if rivals := [owner for owner, report in reports.items() if report.is_contended]:
+            raise TopicElsewhereError(f"broker group {min(rivals)} is creating topic {name} too")
         if silent and (is_lite or self._owners.is_lite_parent(name) or not (found or force)):
             raise TopicElsewhereError(
                 f"topic {name} is not created, because broker group {min(silent)} may have it and "

@@ -15,15 +15,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Set
+from collections.abc import Callable, Collection, Sequence, Set
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from broker.access.permissions import SERVERS
+from broker.admin.own_creations import OwnCreations
 from broker.admin.peer_reports import (
     TOPICS_PER_ITERATION,
     Answer,
+    Routed,
     build_report,
     fetch_report,
     may_span,
@@ -36,6 +38,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import attributes_to_adopt, policy_of
 from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated import topic_groups
+from broker.replicated.bindings import changed
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.system_topics import dead_letter_topic_config
@@ -47,14 +50,14 @@ from broker.topics.automatic_attributes import (
 )
 from broker.topics.catalog import Catalog
 from broker.topics.consumption import has_group_table
-from broker.topics.provisional_exchanges import is_provisional
 from broker.topics.queue_changes import TopicChanges
-from dledger.codes import DEAD_LETTER_PREFIX
+from dledger.codes import DEAD_LETTER_PREFIX, EXCHANGE_AWAITS
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
+from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import decode_body, encode_body
-from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery
+from dledger.remoting.bodies.topic_groups import Binding, TopicGroups, TopicQuery
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 from dledger.retention import HOUR_MS, RETENTION_MS
@@ -89,6 +92,7 @@ class PeerGroups:
     Attributes:
         unknown: `Heard.unknown` of the latest exchange. These topics lose no messages.
         owners: The topics of the other broker groups.
+        creations: The topics that this leader is about to create.
     """
 
     def __init__(
@@ -103,6 +107,7 @@ class PeerGroups:
         self._on_bound = on_bound
         self.unknown: Collection[str] = ()
         self.owners = TopicOwners()
+        self.creations = OwnCreations(context)
         self._context = context
         self._catalog = catalog
         self._topics = topics
@@ -124,11 +129,14 @@ class PeerGroups:
         self._others.check_target(command)
         query = decode_body(command.body, TopicQuery)
         self.owners.responsive.add(query.source)
+        now_s = self._context.clock.monotonic()
+        for binding in query.new_bindings:
+            self.owners.record_binding(query.source, binding, now_s)
         for name in query.topics if query.is_creating else ():
-            now_s = self._context.clock.monotonic()
             self.owners.record_announcement(query.source, name, now_s, is_lite=query.is_lite)
         await self._context.raft.read_barrier()
-        connection.reply(command, body=encode_body(await build_report(self._context, query)))
+        report = await build_report(self._context, query, self.creations)
+        connection.reply(command, body=encode_body(report))
 
     async def run(self) -> None:
         """Ask periodically, and as leader also when a topic has been added, until cancelled."""
@@ -145,12 +153,13 @@ class PeerGroups:
                 await self.ask()
                 due_s = now_s + INTERVAL_S
 
-    async def ask(self) -> Heard:
+    async def ask(self, new_bindings: Sequence[Binding] = ()) -> Heard:
         """Ask all other broker groups about the kept topics, and store what they say.
 
-        The result does not depend on whether storing succeeds.
+        This also announces `new_bindings`. The result does not depend on whether storing succeeds.
         """
         context, health = self._context, self._context.tasks.health
+        own = context.config.broker_name
         async with self._asking:
             kept = {
                 topic.name
@@ -165,11 +174,12 @@ class PeerGroups:
             provisional = {
                 topic.name
                 for topic in context.store.topics.values()
-                if is_provisional(context, topic)
+                if EXCHANGE_AWAITS in topic.attributes
             }
             heard = Heard(defaultdict(set), set(), kept | self._maybe_kept(unmarked), set())
             with health.attempt(TASK):
-                answers = await self._ask_all(kept | provisional)
+                query = TopicQuery(own, sorted(kept | provisional), new_bindings=[*new_bindings])
+                answers = await self._ask_all(query)
                 heard.unknown.clear()
                 known = self._kept = {name: (self._kept or {}).get(name) for name in answers}
                 for name, answer in answers.items():
@@ -198,27 +208,38 @@ class PeerGroups:
                     if context.raft.is_serving and not isinstance(answer, DLedgerError):
                         await self._store(name, answer, kept | provisional)
                 if context.raft.is_serving and has_group_table(context.store):
-                    await self._complete_exchanges(provisional, answers.keys() - heard.silent)
+                    await self._complete_exchanges(provisional, heard.silent)
             self.unknown = heard.unknown
             return heard
 
-    async def peer_bindings(self, topic: str, queue: str) -> dict[str, PeerBinding]:
-        """Return the rules of a task queue in the other broker groups that may need some."""
-        silent, found = (await self.ask()).silent, dict[str, PeerBinding]()
+    async def peer_bindings(
+        self, topic: str, queue: str, added: Sequence[BindingRule]
+    ) -> dict[str, PeerBinding]:
+        """Announce a task queue's new rules. Return its rules in the broker groups that matter."""
+        silent = (await self.ask([Binding(topic, queue, rule) for rule in added])).silent
+        found = dict[str, PeerBinding]()
         for name in sorted({*silent, *self._answers}):
             if name not in self._answers:
                 found[name] = PeerBinding(None, is_silent=True)
-            elif (there := self._answers[name].get(topic)) and queue in there.bindings:
-                found[name] = PeerBinding(there.bindings[queue], name in silent)
+            elif queue in (routed := self._routed(name, topic, silent)):
+                found[name] = PeerBinding(routed[queue], name in silent)
             elif name in silent and name in self.owners.possible_owners(topic):
                 found[name] = PeerBinding([], is_silent=True)
         return found
 
-    async def _complete_exchanges(self, names: Collection[str], reported: Set[str]) -> None:
-        for name in sorted(names):
-            copies = [answer[name] for answer in self._answers.values() if name in answer]
-            await adopt_bindings(self._context, name, copies, self._on_bound)
-            await confirm(self._context, name, reported)
+    def _routed(self, name: str, topic: str, silent: Set[str]) -> Routed:
+        """Return an exchange's rules in a broker group, with the announced ones if it is silent."""
+        found = self._answers.get(name, {}).get(topic)
+        routed = dict(found.bindings) if found else {}
+        for each in self.owners.recent_bindings(name, topic) if name in silent else ():
+            routed[each.queue] = changed(routed.get(each.queue) or (), [each.rule], ())
+        return routed
+
+    async def _complete_exchanges(self, names: Collection[str], silent: Set[str]) -> None:
+        for topic in sorted(names):
+            copies = [self._routed(name, topic, silent) for name in self._answers]
+            await adopt_bindings(self._context, topic, copies, self._on_bound)
+            await confirm(self._context, topic, self._answers.keys() - silent)
 
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:
         """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""
@@ -230,17 +251,16 @@ class PeerGroups:
         default_ms = self._context.config.store.retention_hours * HOUR_MS
         return attributes_to_adopt(self._context.store.topic(name), found.protections, default_ms)
 
-    async def _ask_all(self, topics: Collection[str]) -> dict[str, Answer | DLedgerError]:
+    async def _ask_all(self, query: TopicQuery) -> dict[str, Answer | DLedgerError]:
         names = await self._others.names()
         self._absent = {name: self._absent[name] for name in names if name in self._absent}
         self._answers = {name: self._answers[name] for name in names if name in self._answers}
         self.owners.set_groups(names)
-        answers = await asyncio.gather(*(self._ask_one(name, topics) for name in names))
+        answers = await asyncio.gather(*(self._ask_one(name, query) for name in names))
         return dict(zip(names, answers, strict=True))
 
-    async def _ask_one(self, name: str, topics: Collection[str]) -> Answer | DLedgerError:
+    async def _ask_one(self, name: str, query: TopicQuery) -> Answer | DLedgerError:
         requested_s = self._context.clock.monotonic()
-        query = TopicQuery(self._context.config.broker_name, sorted(topics))
         try:
             report = await fetch_report(self._others, name, query, TIMEOUT_S)
         except FATAL_ERRORS:

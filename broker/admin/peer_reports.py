@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from broker.admin.own_creations import OwnCreations
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of, protections
 from broker.other_groups import OlderVersionError, OtherGroups
@@ -22,7 +23,7 @@ from dledger.remoting.bodies.topic_groups import TopicGroups, TopicQuery, TopicR
 TOPICS_PER_ITERATION: Final = 100
 
 Answer = dict[str, TopicGroups]  # by topic
-_Routed = dict[str, list[BindingRule] | None]  # the rules of each queue of an exchange
+Routed = dict[str, list[BindingRule] | None]  # the rules of each queue of an exchange
 
 
 def may_span(topic: TopicConfig) -> bool:
@@ -30,18 +31,21 @@ def may_span(topic: TopicConfig) -> bool:
     return not (topic.is_lite or topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)))
 
 
-async def build_report(context: BrokerContext, query: TopicQuery) -> TopicReport:
+async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreations) -> TopicReport:
     """Return this broker group's report."""
     answer = Answer() if query.is_narrow else await _describe_all(context, set(query.topics))
-    store, former = context.store, list[str]()
+    store, former, is_contended = context.store, list[str](), False
     for name in query.topics if query.is_creating else ():
         groups = awaited_groups(context, name)
         if (topic := store.topic(name)) is None:
             former = sorted({*groups, *generation_of(store.rows, name).groups})
+            is_contended = own.conflicts_with(name, query.is_lite)
         else:
             is_kept = policy_of(topic).keep_until_consumed
             answer[name] = TopicGroups(is_kept, sorted(groups), is_lite=topic.is_lite)
-    return TopicReport(answer, frozenset(() if query.is_narrow else store.topics), former)
+    return TopicReport(
+        answer, frozenset(() if query.is_narrow else store.topics), former, is_contended
+    )
 
 
 async def fetch_report(
@@ -66,7 +70,7 @@ async def fetch_report(
 async def _describe_all(context: BrokerContext, wanted: Collection[str]) -> Answer:
     consumption, answer, rows = await Consumption.load(context), Answer(), context.store.rows
     for number, topic in enumerate(list(context.store.topics.values()), 1):
-        routed: _Routed = {
+        routed: Routed = {
             queue: bindings.rules_of(rows, topic.topic_id, queue) or []
             for queue in bindings.queues_of(rows, topic.topic_id)
         }
@@ -82,7 +86,7 @@ def _answer_from(metadata: Metadata, wanted: Collection[str]) -> Answer:
 
     That version routes, but does not report its rules.
     """
-    routed: defaultdict[str, _Routed] = defaultdict(dict)
+    routed: defaultdict[str, Routed] = defaultdict(dict)
     for exchange, queue in metadata.possible_bindings():
         routed[exchange][queue] = None
 
@@ -100,7 +104,7 @@ def _describe(
     topic: TopicConfig,
     wanted: Collection[str],
     groups_of: Callable[[str], Iterable[str]],
-    routed: _Routed,
+    routed: Routed,
 ) -> TopicGroups | None:
     """Return what another broker group needs to know about a topic, if anything."""
     is_kept, own = policy_of(topic).keep_until_consumed, protections(topic)

@@ -1,6 +1,7 @@
 """Which other broker groups may have a topic, by what they last told this replica. No I/O.
 
-A broker group reports all its topics periodically, and announces each topic before it creates it.
+A broker group reports all its topics periodically, and announces each topic and binding before
+it adds it.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from dledger.remoting.bodies.topic_groups import TopicReport
+from dledger.remoting.bodies.topic_groups import Binding, TopicReport
 
 # A report that was requested this long after an announcement has the topic, if it was created.
 CREATION_S: Final = 10.0
@@ -32,6 +33,7 @@ class TopicOwners:
         self._listed: set[str] | None = None
         self._reports: dict[str, TopicReport] = {}
         self._announced: dict[str, dict[str, _Announcement]] = {}  # by broker group, then by topic
+        self._bindings: dict[str, dict[Binding, float]] = {}  # when each was announced
 
     @property
     def has_listed_groups(self) -> bool:
@@ -48,6 +50,7 @@ class TopicOwners:
         self.responsive &= listed
         self._reports = {name: each for name, each in self._reports.items() if name in listed}
         self._announced = {name: each for name, each in self._announced.items() if name in listed}
+        self._bindings = {name: each for name, each in self._bindings.items() if name in listed}
 
     def record_report(self, name: str, report: TopicReport, requested_s: float) -> None:
         """Record all topics of a broker group. Its recent announcements stay valid."""
@@ -58,6 +61,22 @@ class TopicOwners:
             for topic, each in self._announced.get(name, {}).items()
             if each.received_s + CREATION_S > requested_s
         }
+        self._bindings[name] = {
+            binding: received_s
+            for binding, received_s in self._bindings.get(name, {}).items()
+            if received_s + CREATION_S > requested_s
+        }
+
+    def record_binding(self, name: str, binding: Binding, now_s: float) -> None:
+        """Record that a broker group is about to add a binding."""
+        announced = self._bindings.setdefault(name, {})
+        announced[binding] = now_s
+        if len(announced) > ANNOUNCEMENTS_MAX:
+            del announced[next(iter(announced))]
+
+    def recent_bindings(self, name: str, topic: str) -> list[Binding]:
+        """Return the bindings to an exchange that a broker group's last report may lack."""
+        return [each for each in self._bindings.get(name, ()) if each.topic == topic]
 
     def record_announcement(self, name: str, topic: str, now_s: float, *, is_lite: bool) -> None:
         """Record that a broker group is about to create a topic."""

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 
 from broker.context import BrokerContext
 from broker.replicated import bindings
 from broker.replicated.commands import encode_entry
 from broker.topics.automatic_attributes import encode_with_attribute
-from broker.topics.provisional_exchanges import ATTRIBUTE, awaited_broker_groups
+from broker.topics.provisional_exchanges import awaited_broker_groups, is_provisional
+from dledger.codes import EXCHANGE_AWAITS
 from dledger.message.binding_rules import BindingRule
-from dledger.remoting.bodies.topic_groups import TopicGroups
 
 
 async def adopt_bindings(
     context: BrokerContext,
     name: str,
-    copies: Iterable[TopicGroups],
+    copies: Iterable[Mapping[str, list[BindingRule] | None]],
     on_bound: Callable[[int, str], None],
 ) -> None:
     """Bind the queues that only the copies of an exchange have, from its first message on.
@@ -28,7 +28,7 @@ async def adopt_bindings(
     """
     store, wanted = context.store, dict[str, list[BindingRule]]()
     for copy in copies:
-        for queue, rules in copy.bindings.items():
+        for queue, rules in copy.items():
             wanted.setdefault(queue, []).extend(rules or ())
     for queue, rules in sorted(wanted.items()):
         topic = store.topic(name)
@@ -42,10 +42,11 @@ async def adopt_bindings(
 
 
 async def confirm(context: BrokerContext, name: str, reported: Set[str]) -> None:
-    """End the provisional state of an exchange if all broker groups that it awaits have reported.
+    """Remove the attribute once the awaited broker groups have reported, or it has no effect.
 
     Raises:
         DLedgerError: As for `encode_with_attribute` and `RaftNode.submit`.
     """
-    if (topic := context.store.topic(name)) and awaited_broker_groups(topic) <= reported:
-        await context.raft.submit(encode_with_attribute(context, topic, ATTRIBUTE, None))
+    topic = context.store.topic(name)
+    if topic and (awaited_broker_groups(topic) <= reported or not is_provisional(context, topic)):
+        await context.raft.submit(encode_with_attribute(context, topic, EXCHANGE_AWAITS, None))

@@ -53,7 +53,7 @@ class BindingProcessor:
         self,
         context: BrokerContext,
         router: ExchangeRouter,
-        peer_bindings: Callable[[str, str], Awaitable[dict[str, PeerBinding]]],
+        peer_bindings: Callable[[str, str, list[BindingRule]], Awaitable[dict[str, PeerBinding]]],
     ) -> None:
         """For the last argument, see `broker.admin.peer_groups.PeerGroups`."""
         self._peer_bindings = peer_bindings
@@ -125,7 +125,8 @@ class BindingProcessor:
         if bindings.changed(known or (), change.add, change.remove) == known:
             return change
         is_copy = change.from_start  # of rules that were bound earlier
-        for name, (rules, is_silent) in (await self._peer_bindings(source.name, queue)).items():
+        peers = await self._peer_bindings(source.name, queue, change.add)
+        for name, (rules, is_silent) in peers.items():
             if not is_silent:
                 if known is None and rules:  # one rule alone would skip the tasks of the others
                     change = msgspec.structs.replace(change, add=[*rules, *change.add])

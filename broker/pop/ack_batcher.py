@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -38,9 +38,8 @@ class PendingChanges:
         self._raft = raft
         self._log = log
         self._message_keys: Counter[PoppedMessageKey] = Counter()
-        self._indeterminate: dict[
-            PoppedMessageKey, tuple[int, int]
-        ] = {}  # term, and the index that resolves it
+        # The term and the index that resolve each, oldest first.
+        self._indeterminate: OrderedDict[PoppedMessageKey, tuple[int, int]] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._message_keys) + len(self._indeterminate)
@@ -50,6 +49,7 @@ class PendingChanges:
 
     def begin(self, message_keys: Sequence[PoppedMessageKey]) -> None:
         """Record that a proposal for these messages is in flight."""
+        self.drop_resolved()
         self._message_keys.update(message_keys)
 
     def end(
@@ -64,15 +64,15 @@ class PendingChanges:
                 del self._message_keys[message_key]
             if error is not None and not error.definite:
                 self._indeterminate[message_key] = (self._raft.term, self._log.last_index)
+                self._indeterminate.move_to_end(message_key)
 
     def drop_resolved(self) -> None:
         """Stop tracking messages whose proposed change no longer has an unknown outcome.
 
         The outcome is settled once the change's log index is applied or the Raft term changes.
-        Without this call, a message is forgotten only when it is next looked up.
         """
-        for message_key in list(self._indeterminate):
-            self._is_indeterminate(message_key)
+        while self._indeterminate and not self._is_indeterminate(next(iter(self._indeterminate))):
+            pass
 
     def _is_indeterminate(self, message_key: PoppedMessageKey) -> bool:
         if message_key not in self._indeterminate:
@@ -116,6 +116,7 @@ class PopAcks:
             NotLeaderError, DiskFullError, FlowControlError: Rejected; nothing was added.
         """
         self._gate.check()
+        self._pending_changes.drop_resolved()
         if len(self._waiting) >= WAITING_MAX or len(self._pending_changes) >= PENDING_MESSAGES_MAX:
             raise FlowControlError(
                 f"{len(self._pending_changes)} acknowledgements are in flight; retry later"

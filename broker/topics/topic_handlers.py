@@ -37,11 +37,11 @@ from broker.topics.attributes import change_attributes, check_retention
 from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
 from broker.topics.consumption import awaited_groups
-from broker.topics.provisional_exchanges import ATTRIBUTE, attribute_value
+from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
-from dledger.codes import EXCHANGE_SUFFIX, EXT_NO_FORWARD
+from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_SUFFIX, EXT_NO_FORWARD
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     InvalidParameterError,
@@ -293,8 +293,10 @@ class TopicProcessor:
     async def _put_on_newest(self, header: CreateTopicHeader, clearance: Clearance) -> None:
         """Apply a request to the newest configuration, after any automatic change in flight."""
         groups = clearance.groups
-        if clearance.silent and header.topic.endswith(EXCHANGE_SUFFIX):
-            change = f"+{ATTRIBUTE}={attribute_value(clearance.silent)}"
+        if header.topic.endswith(EXCHANGE_SUFFIX) and not self._context.store.topic(header.topic):
+            change = f"-{EXCHANGE_AWAITS}"  # tools copy it from other broker groups
+            if clearance.silent:
+                change = f"+{EXCHANGE_AWAITS}={attribute_value(clearance.silent)}"
             header = replace(header, attributes=f"{header.attributes},{change}")
         for _ in range(_CHANGE_POLLS):
             with suppress(TopicChangingError):

@@ -14,6 +14,7 @@ import msgspec
 from broker.messages.expiry import HAS_MESSAGE_TTL
 from cli.diagnosis.checks import Finding, Level
 from cli.shell_quoting import command_line
+from dledger.codes import EXCHANGE_AWAITS
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.migration import Metadata
 
@@ -99,9 +100,9 @@ def _settings(metadata: Metadata, *, access: bool) -> dict[str, Properties]:
 
 
 def _topics(metadata: Metadata) -> dict[str, Properties]:
+    own = {HAS_MESSAGE_TTL: "", EXCHANGE_AWAITS: ""}  # each broker group sets these by itself
     return {
-        # Each broker group sets HAS_MESSAGE_TTL by itself, when it first needs it.
-        name: {**topic.attributes, "order": str(topic.order).lower(), HAS_MESSAGE_TTL: ""}
+        name: {**topic.attributes, "order": str(topic.order).lower(), **own}
         for name, topic in metadata.topics.items()
     }
 

@@ -36,6 +36,14 @@ class TopicGroups(Struct, frozen=True):
     is_lite: bool = False
 
 
+class Binding(Struct, frozen=True):
+    """One rule by which the exchange in `topic` routes to a task queue."""
+
+    topic: str
+    queue: str
+    rule: BindingRule
+
+
 class TopicQuery(Struct, frozen=True):
     """Request body of EXCHANGE_TOPIC_GROUPS.
 
@@ -46,6 +54,7 @@ class TopicQuery(Struct, frozen=True):
             the consumer groups that are known from other broker groups.
         is_lite: The source creates it as a parent of lite topics.
         is_narrow: Report no other topic.
+        new_bindings: The bindings that the source is about to add.
     """
 
     source: str
@@ -53,6 +62,7 @@ class TopicQuery(Struct, frozen=True):
     is_creating: bool = False
     is_lite: bool = False
     is_narrow: bool = False
+    new_bindings: list[Binding] = []
 
 
 class TopicReport(Struct, frozen=True):
@@ -63,8 +73,10 @@ class TopicReport(Struct, frozen=True):
         names: All topics of the responding broker group. Empty for a narrow query.
         waiting_groups: If it lacks the topic that is being created: the consumer groups that have
             subscribed to it, or that had it before it was deleted.
+        is_contended: It is creating that topic too, and one of the two is a parent of lite topics.
     """
 
     topics: dict[str, TopicGroups]
     names: frozenset[str]
     waiting_groups: list[str] = []
+    is_contended: bool = False

@@ -1,5 +1,6 @@
 """A topic whose only broker group is down is not created in another one."""
 
+import asyncio
 from importlib import import_module
 
 import pytest
@@ -8,19 +9,22 @@ from cli.main import run
 from dledger import (
     Admin,
     AdminConfig,
+    AsyncAdmin,
     GroupConfig,
     Message,
     MessageQueue,
     Producer,
     ProducerConfig,
     SessionConfig,
+    TopicConfig,
 )
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
-from dledger.testing import LocalCluster
+from dledger.testing import AsyncLocalCluster, LocalCluster
 from nameserver.kv_store import KeyValueTable
 from tests.support.waiting import wait_until
 
+PARENT = {"attributes": {"message.type": "LITE"}, "read_queue_count": 1, "write_queue_count": 1}
 peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
 
 
@@ -153,3 +157,18 @@ def test_a_parent_in_a_broker_group_of_an_earlier_release_gets_no_ordinary_copy(
         send = admin._inner._session.call_leader("broker-b", RequestCode.SEND_MESSAGE_V2, header)
         with pytest.raises(DLedgerError, match="one broker group only"):
             admin._loop.run(send)
+
+
+async def test_concurrent_creations_leave_a_parent_in_one_broker_group():
+    async with (
+        AsyncLocalCluster(replicas=1, groups=2) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        for topic in map("parent-{}".format, range(10)):
+            creations = [
+                admin.topology().update(name, TopicConfig(name=topic, **PARENT))
+                for name in ("broker-a", "broker-b")
+            ]
+            outcomes = await asyncio.gather(*creations, return_exceptions=True)
+            [refusal] = filter(None, outcomes)
+            assert "one broker group only" in str(refusal)

@@ -14,7 +14,7 @@ from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.pop_commands import Ack, Acked
 from broker.replicated.pop_table import SPAN_MAX, RunKey, pack_bits
-from dledger.errors import DLedgerError, FlowControlError, NotLeaderError
+from dledger.errors import DLedgerError, FlowControlError, NotLeaderError, RequestTimeoutError
 from tests.support.virtual_loop import run_virtual
 
 
@@ -144,3 +144,16 @@ def test_lingering_acks_are_proposed_with_the_first_urgent_ack() -> None:
         assert len(done) == 5
 
     run_virtual(main())
+
+
+def test_a_change_with_an_unknown_outcome_is_dropped_once_its_entry_is_applied() -> None:
+    raft = Raft()
+    in_flight, first, second = PendingChanges(raft, raft), ("g", "t", 0, 0), ("g", "t", 0, 1)
+    raft.last_index = 2
+    in_flight.begin([first])
+    in_flight.end([first], RequestTimeoutError("no majority"))
+    in_flight.begin([second])
+    assert len(in_flight) == 2
+    raft.applied_index = 2
+    in_flight.begin([second])
+    assert len(in_flight) == 1

@@ -75,6 +75,7 @@ KEPT = {
         "topic IDs are never reused",
         "_ends _inspected _yielded_s",
     ),
+    "admin/own_creations.py:OwnCreations": ("requests in flight", "_checking _passed"),
     "admin/peer_groups.py:PeerGroups": (
         "what other broker groups say",
         "_absent _answers _kept unknown",

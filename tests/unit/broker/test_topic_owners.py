@@ -2,7 +2,8 @@
 
 from broker.admin import topic_owners
 from broker.admin.topic_owners import CREATION_S, TopicOwners
-from dledger.remoting.bodies.topic_groups import TopicReport
+from dledger.message.binding_rules import BindingRule
+from dledger.remoting.bodies.topic_groups import Binding, TopicReport
 
 EMPTY = TopicReport({}, frozenset())
 
@@ -32,3 +33,13 @@ def test_the_oldest_announcement_makes_room(monkeypatch):
     for topic in "xyxz":
         owners.record_announcement("a", topic, 0, is_lite=False)
     assert [topic for topic in "xyz" if owners.possible_owners(topic)] == ["x", "z"]
+
+
+def test_an_announced_binding_counts_until_a_later_report():
+    owners, binding = TopicOwners(), Binding("events", "mail", BindingRule("topic", "user.*"))
+    owners.record_binding("a", binding, 100)
+    owners.record_report("a", EMPTY, requested_s=101)
+    assert owners.recent_bindings("a", "events") == [binding]
+    assert owners.recent_bindings("a", "other") == []
+    owners.record_report("a", EMPTY, requested_s=100 + CREATION_S)
+    assert owners.recent_bindings("a", "events") == []
