@@ -14,8 +14,10 @@ from broker.exchanges.router import ExchangeRouter
 from broker.handler_registry import HandledBy, handles
 from broker.pull.admission import readable_topic
 from broker.replicated import bindings
-from broker.replicated.commands import encode_entry
+from broker.replicated.commands import encode_commit_offsets, encode_entry
 from broker.replicated.feature_levels import Level
+from broker.replicated.pop_table import queue_key, queue_row
+from broker.replicated.topic_generations import generation_of
 from broker.topics.initial_offsets import encode_initial_offsets
 from broker.topics.provisional_exchanges import is_provisional
 from dledger.codes import RequestCode as Code
@@ -32,6 +34,7 @@ from dledger.remoting.bodies.bindings import (
 from dledger.remoting.commands import Command
 from dledger.remoting.pop_headers import ChangeBindingsHeader
 from dledger.remoting.server import Connection
+from store.state.write_batch import ConsumerOffset
 
 CATCH_UP_S: Final = 1.0
 # kombu binds one rule at a time. A backlog waits this long, or the first rule would route it alone.
@@ -101,11 +104,15 @@ class BindingProcessor:
     async def _bind(
         self, command: Command, source: TopicConfig, queue: str, change: BindingChange
     ) -> None:
-        """Start routing to a queue if possible. On a provisional exchange, it misses no message."""
-        context, is_late = self._context, is_provisional(self._context, source)
+        """Start routing to a queue if possible.
+
+        The binding is late if it may restore one that is older than the messages here.
+        """
+        context = self._context
+        is_late = is_provisional(context, source) or self._is_former_queue(source, queue)
         if self._may_start(command, source, queue, change):
             await self._apply(command, source, queue, change, is_late=is_late)
-            if is_late:
+            if is_late and any(low < high for low, high in self._bounds(source)):
                 self._router.pause(source.topic_id, queue, DECLARING_S)
             self._router.add(source.topic_id, queue)
         elif is_late:
@@ -148,12 +155,25 @@ class BindingProcessor:
     ) -> bool:
         """Return whether to start routing. If not, workers read the exchange's topic themselves."""
         context = self._context
-        is_read = any(name == source.name for name, _ in context.store.consumer_offsets(queue))
+        is_read = self._has_offsets(source, queue) and not self._is_former_queue(source, queue)
         return (
             context.store.level >= Level.FOURTH_RELEASE
             and (change.takes_over or not is_read)
             and context.store.topic(queue) is not None
             and context.may(command, of_topic(queue, PUB))
+        )
+
+    def _has_offsets(self, source: TopicConfig, queue: str) -> bool:
+        return any(name == source.name for name, _ in self._context.store.consumer_offsets(queue))
+
+    def _is_former_queue(self, source: TopicConfig, queue: str) -> bool:
+        """Return whether a queue has offsets only because it had some in the deleted exchange."""
+        rows = self._context.store.rows
+        keys = (queue_key(queue, source.topic_id, at) for at in range(source.read_queue_count))
+        return (
+            queue in generation_of(rows, source.name).groups
+            and self._has_offsets(source, queue)
+            and not any(queue_row(rows, key) for key in keys)
         )
 
     async def _apply(
@@ -165,6 +185,7 @@ class BindingProcessor:
         *,
         is_late: bool = False,
     ) -> None:
+        had_offsets = self._has_offsets(source, queue)
         change = await self._reconciled(source, queue, change)
         context, store = self._context, self._context.store
         known = bindings.rules_of(store.rows, source.topic_id, queue)
@@ -178,10 +199,12 @@ class BindingProcessor:
                 f"{BINDINGS_MAX}: unbind some, or use a pattern"
             )
         context.gate.check()
-        first_offsets = [
-            low if change.from_start or is_late or known is not None else high
-            for low, high in self._bounds(source)
-        ]
+        is_new = not (change.from_start or is_late or known is not None)
+        first_offsets = [high if is_new else low for low, high in self._bounds(source)]
+        if is_new and not had_offsets and self._has_offsets(source, queue):
+            # A broker group that was bound a moment ago has just reported the queue's group.
+            ends = [ConsumerOffset(queue, source.name, *each) for each in enumerate(first_offsets)]
+            await context.raft.submit(encode_commit_offsets(ends))
         entry = bindings.ChangeBindings(
             source.name, queue, change.add, change.remove, first_offsets
         )

@@ -220,3 +220,45 @@ def test_a_queue_that_was_deleted_in_one_broker_group_gets_tasks_again(monkeypat
                 return len(received) == 1 + keeps_binding
 
             wait_until(has_all)
+
+
+def tasks_of(connection, name):
+    """Return the tasks of a queue without declaring its bindings."""
+    queue = Queue(name)(connection)
+    return {message.payload for message in iter(lambda: queue.get(no_ack=True), None)}
+
+
+def test_a_new_queue_gets_no_earlier_task_of_a_kept_exchange_in_two_broker_groups():
+    exchange = Exchange("events", type="topic")
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        Connection(f"dledger://{cluster.nameserver}") as connection,
+    ):
+        cluster.create_topic("events%exchange", queue_count=1)
+        admin.retention().set("events%exchange", keep_until_consumed=True)
+        for number in range(10):
+            connection.Producer().publish(number, "x", exchange=exchange)
+        Queue("audit", exchange, "#")(connection).declare()
+        connection.Producer().publish("later", "x", exchange=exchange)
+        received = set()
+        wait_until(lambda: received.update(tasks_of(connection, "audit")) or "later" in received)
+        assert received == {"later"}
+
+
+def test_a_queue_can_be_bound_again_to_an_exchange_that_was_deleted():
+    queue = Queue("mail", Exchange("events", type="topic"), "#")
+    with (
+        LocalCluster(replicas=1) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            queue(connection).declare()
+        admin.delete_topic("events%exchange")
+        wait_until(lambda: "events%exchange" not in admin.topics())
+        CLUSTER_CLIENTS.close()
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            connection.Producer().publish("task", "x", exchange=queue.exchange)
+            queue(connection).declare()
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            assert wait_until(lambda: tasks_of(connection, "mail")) == {"task"}
