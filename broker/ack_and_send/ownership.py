@@ -63,13 +63,16 @@ class Ownership:
 
         Raises:
             StaleHandleError: The consumer no longer owns the input.
-            FlowControlError: The consumer must send a heartbeat first.
+            FlowControlError: The consumer must send a heartbeat first, or its lease is changing.
         """
         committed = self._context.store.consumer_offset(group, topic.name, request.queue_id)
         if request.receipt:
-            has_final = self._context.store.level >= Level.FIFTH_RELEASE
-            attach = attached_final_ack if has_final else attached_ack
-            return [attach(self._leased(group, topic, request, committed))]
+            ack = self._leased(group, topic, request, committed)
+            if self._context.store.level >= Level.FIFTH_RELEASE:
+                return [attached_final_ack(ack)]
+            if _message_key(group, topic, request) in self._pending_changes:
+                raise FlowControlError("the message's lease is being changed; try again")
+            return [attached_ack(ack)]
         self._check_assigned(group, topic, request, committed)
         key = group, topic.topic_id, request.queue_id
         if not request.commit_offset or is_fenced(

@@ -50,6 +50,7 @@ from broker.topics.automatic_attributes import (
 )
 from broker.topics.catalog import Catalog
 from broker.topics.consumption import has_group_table
+from broker.topics.provisional_exchanges import is_provisional
 from broker.topics.queue_changes import TopicChanges
 from dledger.codes import DEAD_LETTER_PREFIX, EXCHANGE_AWAITS
 from dledger.codes import RequestCode as Code
@@ -294,6 +295,9 @@ class PeerGroups:
         known = {group for group, sources in listed.items() if source in sources}
         # A group that has used the topic here stays until a command removes it here.
         own = {group for group, sources in listed.items() if topic_groups.HERE in sources}
+        if not is_provisional(self._context, config):
+            # A queue that is being bound gets its offsets from that request, at the end.
+            own |= {each.queue for each in self.owners.recent_bindings(source, topic)}
         added = [(topic, group) for group in sorted(groups - known - own)]
         removed = [(topic, group) for group in sorted(known - groups)]
         step = max(1, min(PAIRS_PER_COMMAND, OFFSETS_PER_COMMAND // (config.read_queue_count or 1)))

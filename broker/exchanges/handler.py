@@ -14,7 +14,7 @@ from broker.exchanges.router import ExchangeRouter
 from broker.handler_registry import HandledBy, handles
 from broker.pull.admission import readable_topic
 from broker.replicated import bindings
-from broker.replicated.commands import encode_commit_offsets, encode_entry
+from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import queue_key, queue_row
 from broker.replicated.topic_generations import generation_of
@@ -34,7 +34,6 @@ from dledger.remoting.bodies.bindings import (
 from dledger.remoting.commands import Command
 from dledger.remoting.pop_headers import ChangeBindingsHeader
 from dledger.remoting.server import Connection
-from store.state.write_batch import ConsumerOffset
 
 CATCH_UP_S: Final = 1.0
 # kombu binds one rule at a time. A backlog waits this long, or the first rule would route it alone.
@@ -92,7 +91,9 @@ class BindingProcessor:
         if bindings.is_routed(context.store.rows, source.topic_id, queue):
             self._router.add(source.topic_id, queue)
             if change.add and self._router.is_paused(source.topic_id, queue):
-                self._router.pause(source.topic_id, queue, DECLARING_S)
+                known = bindings.rules_of(context.store.rows, source.topic_id, queue) or ()
+                if set(change.add) - set(known):
+                    self._router.pause(source.topic_id, queue, DECLARING_S)
             elif not await self._catch_up(source, queue) and change.remove:
                 raise FlowControlError(f"earlier messages are being routed to {queue}; try again")
             await self._apply(command, source, queue, change)
@@ -185,7 +186,6 @@ class BindingProcessor:
         *,
         is_late: bool = False,
     ) -> None:
-        had_offsets = self._has_offsets(source, queue)
         change = await self._reconciled(source, queue, change)
         context, store = self._context, self._context.store
         known = bindings.rules_of(store.rows, source.topic_id, queue)
@@ -201,10 +201,6 @@ class BindingProcessor:
         context.gate.check()
         is_new = not (change.from_start or is_late or known is not None)
         first_offsets = [high if is_new else low for low, high in self._bounds(source)]
-        if is_new and not had_offsets and self._has_offsets(source, queue):
-            # A broker group that was bound a moment ago has just reported the queue's group.
-            ends = [ConsumerOffset(queue, source.name, *each) for each in enumerate(first_offsets)]
-            await context.raft.submit(encode_commit_offsets(ends))
         entry = bindings.ChangeBindings(
             source.name, queue, change.add, change.remove, first_offsets
         )

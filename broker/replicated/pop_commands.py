@@ -36,9 +36,11 @@ from broker.replicated.pop_table import (
     queue_row,
     run_of_message,
     run_row,
+    run_starting_at,
     unpack_bits,
     valid_cursor,
 )
+from store.state.feature_tables import RowChanges
 from store.state.write_batch import ConsumerOffset, WriteBatch
 
 ACKS_PER_COMMAND_MAX: Final = 4096
@@ -401,9 +403,20 @@ def apply_attached(batch: WriteBatch, attached: DecodedAttachedCommand) -> None:
     if attached.kind == ATTACHED_FINAL_ACK and (topic := batch.topic(ack.topic)) is not None:
         [offset] = offsets_of(ack.key.start, unpack_bits(ack.bits))
         queue = queue_key(ack.group, topic.topic_id, ack.queue_id)
-        if (key := run_of_message(batch.rows, queue, offset)) is not None:
+        if (key := _current_run(batch.rows, queue, ack.key, offset)) is not None:
             ack = msgspec.structs.replace(ack, key=key, bits=pack_bits(1 << offset - key.start))
     apply_acks(batch, AckMessages([ack]))
+
+
+def _current_run(rows: RowChanges, queue: bytes, known: RunKey, offset: int) -> RunKey | None:
+    """Return the run of a message that was in the run `known`. A scan is the last resort."""
+    run = run_row(rows, queue, known)
+    if run is not None and unpack_bits(run.bits) >> offset - known.start & 1:
+        return known
+    changed = run_starting_at(rows, queue, offset)  # where a change of its lease puts it
+    if changed is not None and unpack_bits(changed[1].bits) & 1:
+        return changed[0]
+    return run_of_message(rows, queue, offset)
 
 
 def store_queue(

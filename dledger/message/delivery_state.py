@@ -61,6 +61,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
 
     Attributes:
         number: Orders the deliveries by their arrival in this process; 0 for a rebuilt message.
+        group: The consumer group; empty for a rebuilt message.
         id: Identifies the delivery. Empty until the message is pickled or the process forks.
         rejection: The instructions given to `nack`, or None if it was not called.
         outputs: The state of `ack_and_send`, or None if it was not called.
@@ -72,6 +73,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     """
 
     number: int = 0
+    group: str = ""
     id: str = ""
     rejection: Rejection | None = None
     outputs: OutputState | None = None

@@ -73,12 +73,12 @@ class Delivery:
         state = self.message.delivery_state
         return (state and state.rejection) or self.message.rejection
 
-    def open(self) -> None:
+    def open(self, group: str) -> None:
         """Mark the message as delivered, and decompress it. Changes do not reach a redelivery."""
         message = self.message
         self.is_open = True
         self.stored = Content.of(message)
-        message.delivery_state = DeliveryState(next_delivery_number())
+        message.delivery_state = DeliveryState(next_delivery_number(), group)
         if message.sys_flag & _COMPRESSED:
             decompress_body(message)
 
@@ -443,7 +443,7 @@ class DeliveryQueue:
     def _hand_out(self, delivery: Delivery) -> None:
         if self._tracer is not None:
             delivery.handed = self._tracer.handed(delivery.message)
-        delivery.open()
+        delivery.open(self._broker.group)
         if self.unsent.is_used:
             self.unsent.discard((delivery.message,))
 

@@ -292,7 +292,7 @@ class LeasingConsumer(AsyncLifetime):
         self._nacks.watch(messages)
         self._unsent.discard(messages)
         for message in messages:
-            message.delivery_state = DeliveryState(next_delivery_number())
+            message.delivery_state = DeliveryState(next_delivery_number(), self.group)
 
     def _check_receive(self, max_messages: int, invisible_s: float, wait_s: float) -> None:
         if not 1 <= max_messages <= self.config.receive_max:

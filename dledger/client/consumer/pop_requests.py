@@ -157,7 +157,8 @@ class Popper:
 
     async def ack(self, message: ReceivedMessage) -> None:
         """Acknowledge a message. See `AsyncSimpleConsumer.ack`."""
-        await self._acks.ack(*self._handle(message))
+        async with self._turn(message):
+            await self._acks.ack(*self._handle(message))
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], patience_s: float
@@ -198,7 +199,7 @@ class Popper:
                 state.receipt_change = receipt, receipt_of(message)
 
     def _turn(self, message: ReceivedMessage) -> asyncio.Lock:
-        """Return the lock under which a change sees the receipt handle of the one before."""
+        """Return the lock under which a request sees the receipt handle of the change before it."""
         return self._changing.setdefault(id(message.properties), asyncio.Lock())
 
     async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:

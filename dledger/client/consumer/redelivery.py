@@ -78,7 +78,7 @@ class BrokerRedelivery:
         dead_letters_only: bool = False,
     ) -> None:
         self._session = session
-        self._group = group
+        self.group = group
         self._reconsume_max = reconsume_max
         self._timeout_s = timeout_s
         self._dead_letters_only = dead_letters_only
@@ -113,7 +113,7 @@ class BrokerRedelivery:
             finally:
                 (taken if is_taken else kept)()
 
-        self._tasks.spawn(work(), f"send back {self._group}")
+        self._tasks.spawn(work(), f"send back {self.group}")
 
     async def drain(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the requests in flight."""
@@ -127,16 +127,16 @@ class BrokerRedelivery:
                 return False
             try:
                 config = await group_config(
-                    self._session, broker_name, self._group, timeout_s=_CONFIG_TIMEOUT_S
+                    self._session, broker_name, self.group, timeout_s=_CONFIG_TIMEOUT_S
                 )
             except DLedgerError as error:
                 logger.info(
                     "cannot read the consumer group's retry limit: group=%s error=%s",
-                    self._group,
+                    self.group,
                     error,
                 )
                 return False
-            limit = GroupConfig(name=self._group).retry_max if config is None else config.retry_max
+            limit = GroupConfig(name=self.group).retry_max if config is None else config.retry_max
         return 0 <= limit <= message.reconsume_times
 
     async def send_back(
@@ -149,7 +149,7 @@ class BrokerRedelivery:
         """
         header = ConsumerSendBackHeader(
             physical_offset=message.physical_offset,
-            group=self._group,
+            group=self.group,
             delay_level=delay_level(rejection),
             origin_message_id=message.offset_message_id,
             origin_topic=message.properties.get(Property.RETRY_TOPIC, message.topic),
@@ -196,8 +196,8 @@ class BrokerRedelivery:
             Property.DELAY: str(max(1, min(level, len(DELAY_LEVELS_MS)))),
         }
         header = SendMessageHeaderV2(
-            producer_group=self._group,
-            topic=RETRY_PREFIX + self._group,
+            producer_group=self.group,
+            topic=RETRY_PREFIX + self.group,
             queue_id=0,
             born_timestamp_ms=message.born_timestamp_ms,
             flag=message.flag,

@@ -24,12 +24,12 @@ class _Entry(NamedTuple):
 _latest: WeakValueDictionary[_Position, DeliveryState] = WeakValueDictionary()  # of all consumers
 
 
-def state_of_rebuilt(message: ReceivedMessage) -> DeliveryState | None:
-    """Return the state of the latest call with a rebuilt copy of a message, by any consumer."""
-    found, own = _latest.get(_position(message)), message.delivery_state
+def state_of_other_call(message: ReceivedMessage) -> DeliveryState | None:
+    """Return the state of the group's latest call with a rebuilt copy or another delivery."""
+    found, own = _latest.get(_position(message)), message.delivery_state or DeliveryState()
     if found is None or found is own:
         return None
-    return found if own is None or not own.number or found.number in (0, own.number) else None
+    return found if not own.group or found.group in ("", own.group) else None
 
 
 class UnsentInputs:

@@ -347,7 +347,9 @@ def test_a_failed_call_with_an_earlier_delivery_counts_for_the_present_one(stage
         [first] = consumer.receive()
         consumer.change_invisible_duration(first, 0)
         [again] = consumer.receive()
+        watch = Watch(again)
         fail(consumer, first)
+        assert "has not succeeded" in str(watch.refusal())
         with pytest.raises(ReceiptHandleError, match="did not succeed"):
             consumer.ack(again)
 
@@ -360,6 +362,16 @@ def test_an_inbox_sees_the_failed_call_of_any_copy(stage, passed):
         watch = Watch(message)
         fail(consumer, passed(message))
         assert "has not succeeded" in str(watch.refusal()) and Watch(message).refusal() is None
+
+
+async def test_an_ack_waits_for_the_extension_in_flight(stage):
+    stage.put(b"in")
+    settings = {"subscriptions": {stage.name: "*"}, **stage.place}
+    async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
+        [message] = await consumer.receive()
+        extension = consumer.change_invisible_duration(message, 60, extend=True)
+        await asyncio.gather(extension, consumer.ack(message))
+    assert stage.committed() == 1
 
 
 async def test_a_refusal_uses_up_no_retry_though_an_extension_is_in_flight(stage):
