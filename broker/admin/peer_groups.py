@@ -114,6 +114,7 @@ class PeerGroups:
         self._topics = topics
         self._others = others
         self._answers: dict[str, Answer] = {}  # the last one of each other broker group
+        self._terms: dict[str, int] = {}  # the term in which this replica led then, or 0
         self._asking = asyncio.Lock()  # an older answer must not replace a newer one
         # By other broker group: the kept topics that it did not have when it last responded.
         self._absent: dict[str, set[str]] = {}
@@ -232,7 +233,11 @@ class PeerGroups:
         """Return an exchange's rules in a broker group, with the announced ones if it is silent."""
         found = self._answers.get(name, {}).get(topic)
         routed = dict(found.bindings) if found else {}
-        for each in self.owners.recent_bindings(name, topic) if name in silent else ():
+        if name not in silent:
+            return routed
+        if self._terms.get(name) != self._context.raft.term:  # another leader got announcements
+            return dict.fromkeys(routed)
+        for each in self.owners.recent_bindings(name, topic):
             routed[each.queue] = changed(routed.get(each.queue) or (), [each.rule], ())
         return routed
 
@@ -256,12 +261,14 @@ class PeerGroups:
         names = await self._others.names()
         self._absent = {name: self._absent[name] for name in names if name in self._absent}
         self._answers = {name: self._answers[name] for name in names if name in self._answers}
+        self._terms = {name: self._terms[name] for name in names if name in self._terms}
         self.owners.set_groups(names)
         answers = await asyncio.gather(*(self._ask_one(name, query) for name in names))
         return dict(zip(names, answers, strict=True))
 
     async def _ask_one(self, name: str, query: TopicQuery) -> Answer | DLedgerError:
-        requested_s = self._context.clock.monotonic()
+        requested_s, raft = self._context.clock.monotonic(), self._context.raft
+        term = raft.term if raft.is_serving else 0
         try:
             report = await fetch_report(self._others, name, query, TIMEOUT_S)
         except FATAL_ERRORS:
@@ -270,6 +277,7 @@ class PeerGroups:
             self.owners.responsive.discard(name)
             return error
         self.owners.record_report(name, report, requested_s)
+        self._terms[name] = term
         return report.topics
 
     async def _store(self, source: str, answer: Answer, wanted: Collection[str]) -> None:

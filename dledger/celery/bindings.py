@@ -81,7 +81,7 @@ class ExchangeBindings:
                     await self._client.extend_topic(self._queue, name)
             if rules is None and wanted:
                 # A new broker group has offsets for the queue, although no worker reads there.
-                change = BindingChange(add=wanted, from_start=True, takes_over=bool(known))
+                change = BindingChange(add=wanted, from_start=True, takes_over=True)
                 await self._request(name, change)
             elif default and (missed := [rule for rule in wanted if rule not in (rules or ())]):
                 await self._request(name, BindingChange(add=missed))

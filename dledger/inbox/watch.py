@@ -5,7 +5,7 @@ Such a message comes again to be processed. If its record were committed, it wou
 
 from __future__ import annotations
 
-from dledger.client.consumer.unsent_inputs import state_of_other_call
+from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.errors import InvalidParameterError
 from dledger.message import ReceivedMessage
 from dledger.message.delivery_state import DeliveryState, OutputState
@@ -20,7 +20,7 @@ class Watch:
 
     def _unsent(self) -> list[OutputState | None]:
         """Return the calls of `ack_and_send` that have not succeeded."""
-        states = self._message.delivery_state, state_of_other_call(self._message)
+        states = self._message.delivery_state, latest_call(self._message)
         return [state.outputs for state in states if state and state.awaits_outputs]
 
     @property

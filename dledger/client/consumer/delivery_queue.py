@@ -143,7 +143,7 @@ class DeliveryQueue:
         self._paused = False
         self._is_blocked = False  # stopping or paused: one flag for the hot path
         self._reset_checks: deque[None] = deque()  # one per pending check; delivery waits for all
-        self.unsent = UnsentInputs()
+        self.unsent = UnsentInputs(broker.group)
         self.last_error = ""  # the reason for the latest failure of any message
 
     def __repr__(self) -> str:

@@ -110,7 +110,7 @@ class LeasingConsumer(AsyncLifetime):
             IgnoredOptions(group), "call change_invisible_duration() or reject()"
         )
         self._popper = Popper(self._session, group)
-        self._unsent = UnsentInputs()
+        self._unsent = UnsentInputs(group)
         self._closed = False
 
     async def ack(self, message: ReceivedMessage) -> None:

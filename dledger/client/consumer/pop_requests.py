@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
@@ -54,6 +55,7 @@ from dledger.remoting.pop_headers import (
 
 ANY_QUEUE = -1
 _GRACE_S = 5.0  # added to the broker's long-poll timeout
+_TURN_S = 1.0
 _NOTHING = frozenset(
     {ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL, ResponseCode.PULL_NOT_FOUND}
 )
@@ -198,9 +200,19 @@ class Popper:
                 await self.release(message, max(handle.invisible_ms, least_ms))
                 state.receipt_change = receipt, receipt_of(message)
 
-    def _turn(self, message: ReceivedMessage) -> asyncio.Lock:
-        """Return the lock under which a request sees the receipt handle of the change before it."""
-        return self._changing.setdefault(id(message.properties), asyncio.Lock())
+    @asynccontextmanager
+    async def _turn(self, message: ReceivedMessage) -> AsyncIterator[None]:
+        """Wait briefly for the message's earlier requests, which may change its receipt handle."""
+        lock = self._changing.setdefault(id(message.properties), asyncio.Lock())
+        is_held = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TURN_S):
+                is_held = await lock.acquire()
+        try:
+            yield
+        finally:
+            if is_held:
+                lock.release()
 
     async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:
         handle, topic = self._handle(message)

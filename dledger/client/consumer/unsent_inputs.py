@@ -21,15 +21,14 @@ class _Entry(NamedTuple):
     called_at: int  # above the numbers of all deliveries that had arrived by then
 
 
-_latest: WeakValueDictionary[_Position, DeliveryState] = WeakValueDictionary()  # of all consumers
+# The latest calls of all consumers by group, and of any group under the empty name.
+_latest: WeakValueDictionary[tuple[str, _Position], DeliveryState] = WeakValueDictionary()
 
 
-def state_of_other_call(message: ReceivedMessage) -> DeliveryState | None:
-    """Return the state of the group's latest call with a rebuilt copy or another delivery."""
-    found, own = _latest.get(_position(message)), message.delivery_state or DeliveryState()
-    if found is None or found is own:
-        return None
-    return found if not own.group or found.group in ("", own.group) else None
+def latest_call(message: ReceivedMessage) -> DeliveryState | None:
+    """Return the state of the group's latest call, even with a rebuilt copy or another delivery."""
+    own = message.delivery_state
+    return _latest.get((own.group if own else "", _position(message)))
 
 
 class UnsentInputs:
@@ -43,8 +42,9 @@ class UnsentInputs:
         is_used: Whether a call was ever added. If not, a consumer's hot path skips this table.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, group: str) -> None:
         self.is_used = False
+        self._group = group
         self._lock = threading.Lock()
         self._positions: OrderedDict[_Position, _Entry] = OrderedDict()
 
@@ -72,7 +72,7 @@ class UnsentInputs:
         self.is_used = True
         position = _position(message)
         with self._lock:
-            _latest[position] = state
+            _latest[self._group, position] = _latest["", position] = state
             self._positions[position] = _Entry(state, next_delivery_number())
             if len(self._positions) > COUNT_MAX:
                 self._positions.popitem(last=False)

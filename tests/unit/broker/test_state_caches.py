@@ -78,7 +78,7 @@ KEPT = {
     "admin/own_creations.py:OwnCreations": ("requests in flight", "_checking _passed"),
     "admin/peer_groups.py:PeerGroups": (
         "what other broker groups say",
-        "_absent _answers _kept unknown",
+        "_absent _answers _kept _terms unknown",
     ),
     "topics/subscribers.py:Subscribers": ("what clients have said", "_pending"),
     "lite/sweeper.py:LiteSweeper": (LEADER_ONLY, None),
