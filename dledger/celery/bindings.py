@@ -47,9 +47,12 @@ class ExchangeBindings:
         names = await self._broker_names()
         return None not in [await self._request(name, BindingChange()) for name in names]
 
-    async def repair(self, rules: Sequence[BindingRule]) -> None:
-        """Bind the queue in broker groups that the topic has reached, or that were down."""
-        await self._spread(await self._broker_names(refresh=True), rules)
+    async def repair(self, rules: Sequence[BindingRule], *, was_routed: bool = False) -> None:
+        """Bind the queue in broker groups that the topic has reached, or that were down.
+
+        `was_routed` says that the worker relies on the brokers, and does not read the topic.
+        """
+        await self._spread(await self._broker_names(refresh=True), rules, was_routed=was_routed)
 
     async def _change(self, change: BindingChange) -> bool:
         """Apply a change in every broker group of the topic, and return whether they all route.
@@ -67,7 +70,9 @@ class ExchangeBindings:
             names = await self._broker_names(refresh=True)
         return None not in results.values()
 
-    async def _spread(self, names: Sequence[str], default: Sequence[BindingRule]) -> None:
+    async def _spread(
+        self, names: Sequence[str], default: Sequence[BindingRule], *, was_routed: bool = False
+    ) -> None:
         """Give the broker groups that do not route the rules of the others, or else `default`.
 
         With a `default`, the others also get the rules that they have missed.
@@ -81,7 +86,8 @@ class ExchangeBindings:
                     await self._client.extend_topic(self._queue, name)
             if rules is None and wanted:
                 # A new broker group has offsets for the queue, although no worker reads there.
-                change = BindingChange(add=wanted, from_start=True, takes_over=True)
+                takes_over = was_routed or bool(known)
+                change = BindingChange(add=wanted, from_start=True, takes_over=takes_over)
                 await self._request(name, change)
             elif default and (missed := [rule for rule in wanted if rule not in (rules or ())]):
                 await self._request(name, BindingChange(add=missed))

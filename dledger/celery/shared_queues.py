@@ -86,7 +86,10 @@ class SharedQueue:
         )
         fetcher.start()
         self._client.join(self._name)
-        self._consuming = fetcher, start_task(self._repair_bindings(), f"bindings {self._name}")
+        self._consuming = (
+            fetcher,
+            start_task(self._repair_bindings(receiver), f"bindings {self._name}"),
+        )
 
     def cancel(self) -> None:
         """Stop fetching and release the undelivered messages."""
@@ -227,12 +230,13 @@ class SharedQueue:
             if not await self._exchange(topic).is_routed()
         }
 
-    async def _repair_bindings(self) -> None:
+    async def _repair_bindings(self, receiver: QueueReceiver) -> None:
         while True:
             await asyncio.sleep(REPAIR_S)
             for topic, bindings in list(self._bindings.items()):
+                was_routed = topic not in receiver.topics
                 try:
-                    await self._exchange(topic).repair(_rules(bindings))
+                    await self._exchange(topic).repair(_rules(bindings), was_routed=was_routed)
                 except DLedgerError as error:
                     logger.debug("cannot check bindings: topic=%s error=%s", topic, error)
 

@@ -27,3 +27,11 @@ async def test_a_broker_group_gets_the_rules_that_it_missed_but_none_that_was_re
     await bindings.repair(["old", "missed", "removed"])
     added = [(call.args[0], call.args[1].add) for call in bindings._request.call_args_list]
     assert [each for each in added if each[1]] == [("b", ["missed"])]
+
+
+async def test_a_worker_that_relies_on_routing_restores_it_where_none_is_left():
+    bindings = ExchangeBindings(AsyncMock(), "mail", "shop%exchange")
+    bindings._broker_names = AsyncMock(return_value=["a"])
+    bindings._request = AsyncMock(return_value=None)
+    await bindings.repair(["rule"], was_routed=True)
+    assert bindings._request.call_args.args[1].takes_over
