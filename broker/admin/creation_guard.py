@@ -47,7 +47,7 @@ class TopicElsewhereError(RequestError):
 
 
 class CreationGuard:
-    """Refuses to create a topic that an unavailable broker group may have."""
+    """Announces a new topic, and refuses one that an unavailable broker group may have."""
 
     def __init__(
         self, context: BrokerContext, owners: TopicOwners, own: OwnCreations, others: OtherGroups

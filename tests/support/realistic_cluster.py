@@ -126,10 +126,11 @@ class RealisticCluster(LocalCluster):
 
     def lose_majority(self):
         """Kill the leader of broker-b and as many followers as it takes to prevent an election."""
-        leader = self.kill_leader(DOWN)
+        leader = self.leader(DOWN)
         followers = [replica for replica in self.replicas(DOWN) if replica != leader]
         for replica in followers[: len(followers) // 2]:
             self.kill(replica)
+        self.kill(leader)  # last, or the followers could elect one of them first
 
     @contextlib.contextmanager
     def whole(self):
