@@ -116,7 +116,8 @@ class PopAcks:
             NotLeaderError, DiskFullError, FlowControlError: Rejected; nothing was added.
         """
         self._gate.check()
-        self._pending_changes.drop_resolved()
+        if len(self._pending_changes) >= PENDING_MESSAGES_MAX:
+            self._pending_changes.drop_resolved()
         if len(self._waiting) >= WAITING_MAX or len(self._pending_changes) >= PENDING_MESSAGES_MAX:
             raise FlowControlError(
                 f"{len(self._pending_changes)} acknowledgements are in flight; retry later"

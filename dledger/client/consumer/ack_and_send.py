@@ -414,19 +414,23 @@ class OutputSender:
         Raises:
             ConnectFailedError: The topic may be in a broker group that is down.
         """
-        record = functools.partial(self._busy.record_route, topic)
-        now_s, count = asyncio.get_running_loop().time, self._config.default_topic_queue_count
+        now_s = asyncio.get_running_loop().time
         try:
-            try:
-                route = await self._session.route(topic)
-                if not route.publish_queues:  # it may be writable again
-                    route = await self._session.route(topic, refresh=True)
-            except RouteNotFoundError:
-                route = await self._session.route(topic, guess_queues=count)
+            route = await self._look_up_route(topic)
         except DLedgerError as error:
-            record(now_s(), is_missing=is_transient(error))
+            self._busy.record_route(topic, now_s(), is_missing=is_transient(error))
             raise
-        record(now_s(), is_missing=False)
+        self._busy.record_route(topic, now_s(), is_missing=False)
+        return route
+
+    async def _look_up_route(self, topic: str) -> TopicRoute:
+        try:
+            route = await self._session.route(topic)
+            if not route.publish_queues:  # it may be writable again
+                route = await self._session.route(topic, refresh=True)
+        except RouteNotFoundError:
+            count = self._config.default_topic_queue_count
+            route = await self._session.route(topic, guess_queues=count)
         return route
 
     async def _send_directly(self, queue: MessageQueue, item: Pending) -> None:

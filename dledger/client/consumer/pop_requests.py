@@ -55,7 +55,7 @@ from dledger.remoting.pop_headers import (
 
 ANY_QUEUE = -1
 _GRACE_S = 5.0  # added to the broker's long-poll timeout
-_TURN_S = 1.0
+_TURN_S = 1.0  # the longest wait for a message's earlier requests
 _NOTHING = frozenset(
     {ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL, ResponseCode.PULL_NOT_FOUND}
 )
