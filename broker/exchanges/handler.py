@@ -99,7 +99,8 @@ class BindingProcessor:
             await self._apply(command, source, queue, change)
         elif change.add:
             await self._bind(command, source, queue, change)
-        state = BindingState(rules=bindings.rules_of(context.store.rows, source.topic_id, queue))
+        rules = bindings.rules_of(context.store.rows, source.topic_id, queue)
+        state = BindingState(rules=rules, topic_id=source.topic_id)
         connection.reply(command, body=msgspec.json.encode(state))
 
     async def _bind(

@@ -24,6 +24,8 @@ class ExchangeBindings:
         self._client = client
         self._queue = queue
         self._topic = topic
+        self._topic_ids: dict[str, int] = {}  # by broker group, from its last response
+        self._declared: set[tuple[str, int]] = set()  # those that once had all the worker's rules
 
     async def add(self, rules: Sequence[BindingRule], *, is_complete: bool = False) -> bool:
         """Add rules, and return whether all brokers of the topic route to the queue.
@@ -33,6 +35,8 @@ class ExchangeBindings:
         """
         await self._client.ensure_topic(self._topic, is_ordered=True)
         if await self._change(BindingChange(add=list(rules), takes_over=is_complete)):
+            if is_complete:
+                self._declared.update(self._topic_ids.items())
             return True
         await self._start_at_end()
         return False
@@ -50,9 +54,17 @@ class ExchangeBindings:
     async def repair(self, rules: Sequence[BindingRule], *, was_routed: bool = False) -> None:
         """Bind the queue in broker groups that the topic has reached, or that were down.
 
-        `was_routed` says that the worker relies on the brokers, and does not read the topic.
+        `was_routed` says that the worker relies on the brokers, and does not read the topic. Its
+        rules are then declared again if the exchange is a new one. In the same exchange, a missing
+        rule was removed on purpose.
         """
-        await self._spread(await self._broker_names(refresh=True), rules, was_routed=was_routed)
+        names = await self._broker_names(refresh=True)
+        await self._spread(names, rules, was_routed=was_routed)
+        if was_routed:
+            current = {(name, self._topic_ids[name]) for name in names}
+            if self._declared.isdisjoint(current):
+                await self._change(BindingChange(add=list(rules), takes_over=True))
+            self._declared |= current
 
     async def _change(self, change: BindingChange) -> bool:
         """Apply a change in every broker group of the topic, and return whether they all route.
@@ -98,7 +110,9 @@ class ExchangeBindings:
 
     async def _request(self, broker_name: str, change: BindingChange) -> list[BindingRule] | None:
         session = self._client.session
-        return await change_bindings(session, broker_name, self._topic, self._queue, change)
+        state = await change_bindings(session, broker_name, self._topic, self._queue, change)
+        self._topic_ids[broker_name] = state.topic_id
+        return state.rules
 
     async def _start_at_end(self) -> None:
         """Have the queue's workers read the topic from its present end, unless they have begun."""

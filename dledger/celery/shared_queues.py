@@ -54,6 +54,7 @@ class SharedQueue:
         self._name = name
         self._bindings = bindings
         self._prefetch = prefetch
+        self._exchanges: dict[str, ExchangeBindings] = {}  # by topic
         self._reader: Reader | None = None
         self._receiver: QueueReceiver | None = None
         self._consuming: tuple[Fetcher, asyncio.Task[None]] | None = None
@@ -220,7 +221,9 @@ class SharedQueue:
     # --- bindings -------------------------------------------------------------------------------
 
     def _exchange(self, topic: str) -> ExchangeBindings:
-        return ExchangeBindings(self._client, self._name, topic)
+        if topic not in self._exchanges:
+            self._exchanges[topic] = ExchangeBindings(self._client, self._name, topic)
+        return self._exchanges[topic]
 
     async def _unrouted(self) -> dict[str, str]:
         """Wait for routing; return the tag expression for each exchange that is not routed."""

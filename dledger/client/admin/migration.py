@@ -107,11 +107,12 @@ class Migration:
         Returns:
             False if that is needed but impossible, because `target` lacks the queue's topic.
         """
-        rules = await change_bindings(self._session, source, topic, queue, BindingChange())
-        if not rules:
+        original = await change_bindings(self._session, source, topic, queue, BindingChange())
+        if not original.rules:
             return True
-        change = BindingChange(add=rules, takes_over=True, from_start=True)
-        return await change_bindings(self._session, target, topic, queue, change) is not None
+        change = BindingChange(add=original.rules, takes_over=True, from_start=True)
+        copy = await change_bindings(self._session, target, topic, queue, change)
+        return copy.rules is not None
 
     async def blocked_outputs(self, broker_name: str) -> list[BlockedOutputs]:
         """Return the outputs of ack-and-send that a broker group fails to forward to others."""

@@ -7,15 +7,14 @@ import msgspec
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError
-from dledger.message.binding_rules import BindingRule
 from dledger.remoting.bodies.bindings import BindingChange, BindingState
 from dledger.remoting.pop_headers import ChangeBindingsHeader
 
 
 async def change_bindings(
     session: ClientSession, broker_name: str, topic: str, queue: str, change: BindingChange
-) -> list[BindingRule] | None:
-    """Apply a change; return the resulting rules, or `None` if the broker does not route."""
+) -> BindingState:
+    """Apply a change, and return the resulting state."""
     header = ChangeBindingsHeader(consumer_group=queue, topic=topic)
     try:
         response = await session.call_leader(
@@ -24,5 +23,5 @@ async def change_bindings(
     except BrokerResponseError as error:
         if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise
-        return None
-    return msgspec.json.decode(response.body, type=BindingState).rules
+        return BindingState()
+    return msgspec.json.decode(response.body, type=BindingState)

@@ -29,10 +29,16 @@ class BindingChange(Struct, frozen=True, kw_only=True, rename="camel", omit_defa
     from_start: bool = False
 
 
-class BindingState(Struct, frozen=True, kw_only=True):
-    """The response body of CHANGE_BINDINGS. `rules` is None unless the broker routes."""
+class BindingState(Struct, frozen=True, kw_only=True, rename="camel"):
+    """The response body of CHANGE_BINDINGS.
+
+    Attributes:
+        rules: None unless the broker routes.
+        topic_id: Changes when the exchange's topic is created again. 0 from earlier releases.
+    """
 
     rules: list[BindingRule] | None = None
+    topic_id: int = 0
 
 
 def decode_binding_change(data: bytes) -> BindingChange:

@@ -5,33 +5,57 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dledger.celery.bindings import ExchangeBindings
+from dledger.remoting.bodies.bindings import BindingState
+
+
+class Brokers:
+    """Broker groups that store rules, and record the changes that add some."""
+
+    def __init__(self, monkeypatch, **rules):
+        self.rules, self.topic_id, self.added = rules, 1, []
+        self.client = AsyncMock()
+        self.bindings = ExchangeBindings(self.client, "mail", "shop%exchange")
+        self.bindings._broker_names = AsyncMock(side_effect=lambda **_: sorted(self.rules))
+        monkeypatch.setattr("dledger.celery.bindings.change_bindings", self._change)
+
+    async def _change(self, _session, name, _topic, _queue, change):
+        if change.add:
+            self.added.append((name, change))
+            self.rules[name] = list(dict.fromkeys([*(self.rules[name] or ()), *change.add]))
+        return BindingState(rules=self.rules[name], topic_id=self.topic_id)
 
 
 @pytest.mark.parametrize("is_routed_elsewhere", [False, True])
-async def test_a_new_broker_group_takes_over_if_another_routes_already(is_routed_elsewhere):
-    bindings = ExchangeBindings(client := AsyncMock(), "mail", "shop%exchange")
-    bindings._broker_names = AsyncMock(return_value=["a", "b"])
-    known = {"a": ["rule"]} if is_routed_elsewhere else {}
-    bindings._request = AsyncMock(side_effect=lambda name, _: known.get(name))
-    await bindings.repair(["rule"])
-    name, change = bindings._request.call_args.args
+async def test_a_new_broker_group_takes_over_if_another_routes_already(
+    monkeypatch, is_routed_elsewhere
+):
+    brokers = Brokers(monkeypatch, a=["rule"] if is_routed_elsewhere else None, b=None)
+    await brokers.bindings.repair(["rule"])
+    name, change = brokers.added[-1]
     assert (name, change.add, change.takes_over) == ("b", ["rule"], is_routed_elsewhere)
-    client.extend_topic.assert_awaited_with("mail", "b")
+    brokers.client.extend_topic.assert_awaited_with("mail", "b")
 
 
-async def test_a_broker_group_gets_the_rules_that_it_missed_but_none_that_was_removed():
-    bindings = ExchangeBindings(AsyncMock(), "mail", "shop%exchange")
-    bindings._broker_names = AsyncMock(return_value=["a", "b"])
-    known = {"a": ["old", "missed"], "b": ["old"]}
-    bindings._request = AsyncMock(side_effect=lambda name, _: known[name])
-    await bindings.repair(["old", "missed", "removed"])
-    added = [(call.args[0], call.args[1].add) for call in bindings._request.call_args_list]
-    assert [each for each in added if each[1]] == [("b", ["missed"])]
+async def test_a_broker_group_gets_the_rules_that_it_missed_but_none_that_was_removed(monkeypatch):
+    brokers, rules = Brokers(monkeypatch, a=None, b=None), ["old", "missed", "removed"]
+    await brokers.bindings.add(rules, is_complete=True)
+    brokers.rules = {"a": ["old", "missed"], "b": ["old"]}
+    await brokers.bindings.repair(rules, was_routed=True)
+    assert brokers.rules == {"a": ["old", "missed"], "b": ["old", "missed"]}
 
 
-async def test_a_worker_that_relies_on_routing_restores_it_where_none_is_left():
-    bindings = ExchangeBindings(AsyncMock(), "mail", "shop%exchange")
-    bindings._broker_names = AsyncMock(return_value=["a"])
-    bindings._request = AsyncMock(return_value=None)
-    await bindings.repair(["rule"], was_routed=True)
-    assert bindings._request.call_args.args[1].takes_over
+async def test_a_worker_that_relies_on_routing_restores_it_where_none_is_left(monkeypatch):
+    brokers = Brokers(monkeypatch, a=None)
+    await brokers.bindings.repair(["rule"], was_routed=True)
+    assert brokers.added[0][1].takes_over
+
+
+@pytest.mark.parametrize(("name", "topic_id"), [("a", 2), ("b", 1)], ids=["deleted", "forgotten"])
+async def test_a_worker_declares_its_rules_once_in_a_new_exchange(monkeypatch, name, topic_id):
+    brokers, rules = Brokers(monkeypatch, a=None), ["sender's", "worker's"]
+    await brokers.bindings.add(rules, is_complete=True)
+    brokers.topic_id = topic_id
+    for expected in (rules, ["sender's"]):
+        brokers.rules = {name: ["sender's"]}
+        await brokers.bindings.repair(rules, was_routed=True)
+        assert brokers.rules == {name: expected}
