@@ -241,7 +241,7 @@ class NameserverProcessor:
             ),
             self._now_ms(),
         )
-        self._key_values.remember_group(header.broker_name, header.cluster_name)
+        self._remember_group(header.broker_name, header.cluster_name)
         if header.broker_id == LEADER_ID and header.incarnation:
             self._leaders[header.broker_name] = connection
         if outcome.is_new_member or outcome.is_new_leader:
@@ -262,6 +262,17 @@ class NameserverProcessor:
             response.master_address = outcome.leader_address
             response.ha_server_address = outcome.leader_ha_address
         return to_ext(response), self._key_values.order_topics()
+
+    def _remember_group(self, name: str, cluster: str) -> None:
+        if self._key_values.has_missed_changes(name):
+            # Its topics and bindings may be outdated, so it could skip new messages.
+            self._routes.set_write_wiped(name, True)
+            logger.warning(
+                "a forgotten broker group has registered; it gets no sends until "
+                "`dledger broker-group add`: broker_name=%s",
+                name,
+            )
+        self._key_values.remember_group(name, cluster)
 
     def _unregister(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.UnregisterBrokerHeader)

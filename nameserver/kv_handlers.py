@@ -147,14 +147,23 @@ class KeyValueHandlers:
             return
         self._save()
 
+    def has_missed_changes(self, broker_name: str) -> bool:
+        """Return whether a broker group was forgotten, and others have continued without it."""
+        if self._table.find(FORGOTTEN_GROUPS_NAMESPACE, broker_name) is None:
+            return False
+        return bool(self._table.tables().get(BROKER_GROUPS_NAMESPACE, {}).keys() - {broker_name})
+
     def remember_group(self, broker_name: str, cluster: str) -> None:
         """Persist a broker group's name, so that tools can find it while the group is down.
 
-        A failure is only logged, because it must not fail the registration.
+        One that `has_missed_changes` is stored as read-only. A failure is only logged, because it
+        must not fail the registration.
         """
         if self._table.find(BROKER_GROUPS_NAMESPACE, broker_name) == cluster:
             return
         try:
+            if self.has_missed_changes(broker_name):
+                self._table.put(WRITE_WIPED_NAMESPACE, broker_name, "true")
             self._table.delete(FORGOTTEN_GROUPS_NAMESPACE, broker_name)
             self._table.put(BROKER_GROUPS_NAMESPACE, broker_name, cluster)
             self._save()

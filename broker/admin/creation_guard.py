@@ -88,6 +88,7 @@ class CreationGuard:
             )
         groups = {group for topic in found.values() for group in topic.groups}
         groups.update(*(report.waiting_groups for report in reports.values()))
+        groups.update(self._owners.former_groups(name, ignored=reports))
         return Clearance(groups, silent)
 
     def check_for_send(self, name: str, then: Checked) -> None:
@@ -150,4 +151,4 @@ class CreationGuard:
             return False
         if is_lite or not owners.has_listed_groups:
             return True
-        return bool(owners.responsive or owners.possible_owners(name))
+        return bool(owners.responsive or owners.possible_owners(name) or owners.former_groups(name))

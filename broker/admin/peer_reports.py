@@ -12,8 +12,8 @@ from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of, protections
 from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated import bindings
-from broker.replicated.topic_generations import generation_of
-from broker.topics.consumption import Consumption, awaited_groups
+from broker.replicated.topic_generations import former_groups, generation_of
+from broker.topics.consumption import Consumption, groups_for_copy
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, RequestCode
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
@@ -36,16 +36,19 @@ async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreati
     answer = Answer() if query.is_narrow else await _describe_all(context, set(query.topics))
     store, former, is_contended = context.store, list[str](), False
     for name in query.topics if query.is_creating else ():
-        groups = awaited_groups(context, name)
+        groups = groups_for_copy(context, name)
         if (topic := store.topic(name)) is None:
             former = sorted({*groups, *generation_of(store.rows, name).groups})
             is_contended = own.conflicts_with(name, query.is_lite)
         else:
             is_kept = policy_of(topic).keep_until_consumed
             answer[name] = TopicGroups(is_kept, sorted(groups), is_lite=topic.is_lite)
-    return TopicReport(
-        answer, frozenset(() if query.is_narrow else store.topics), former, is_contended
-    )
+    if query.is_narrow:
+        return TopicReport(answer, frozenset(), former, is_contended)
+    deleted = {
+        name: groups for name, groups in former_groups(store.rows).items() if not store.topic(name)
+    }
+    return TopicReport(answer, frozenset(store.topics), former, is_contended, deleted)
 
 
 async def fetch_report(
@@ -109,7 +112,8 @@ def _describe(
     """Return what another broker group needs to know about a topic, if anything."""
     is_kept, own = policy_of(topic).keep_until_consumed, protections(topic)
     if may_span(topic) and (is_kept or topic.name in wanted):
-        return TopicGroups(is_kept, sorted(groups_of(topic.name)), own, routed)
+        groups = [group for group in groups_of(topic.name) if routed.get(group) != []]
+        return TopicGroups(is_kept, sorted(groups), own, routed)
     if topic.is_lite:
         return TopicGroups(False, [], is_lite=True)
     return TopicGroups(False, [], own, routed) if own or routed else None

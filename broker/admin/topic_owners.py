@@ -94,6 +94,11 @@ class TopicOwners:
             *(name for name, announced in self._announced.items() if topic in announced),
         }
 
+    def former_groups(self, topic: str, ignored: Collection[str] = ()) -> set[str]:
+        """Return a deleted topic's consumer groups, by the reports of all but `ignored`."""
+        reports = (report for name, report in self._reports.items() if name not in ignored)
+        return {group for report in reports for group in report.deleted.get(topic, ())}
+
     def is_lite_parent(self, topic: str) -> bool:
         """Return whether a topic was reported or announced as a parent of lite topics."""
         reported = (report.topics.get(topic) for report in self._reports.values())

@@ -98,6 +98,12 @@ def queues_of(rows: RowReader, topic_id: int) -> list[str]:
     return [key[_NAME_AT:].decode() for key, _ in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id))]
 
 
+def unbound_queues(rows: RowReader | RowChanges, topic_id: int) -> set[str]:
+    """Return the queues that have lost all their rules. No new copy of the exchange awaits them."""
+    found = rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id), limit=_ROWS_MAX)
+    return {key[_NAME_AT:].decode() for key, raw in found if not _decode(raw)}
+
+
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
     """Delete the bindings to a deleted exchange."""
     for key, _ in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id), limit=_ROWS_MAX):

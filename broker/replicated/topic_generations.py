@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated import topic_groups
+from broker.replicated import bindings, topic_groups
 from broker.replicated.feature_levels import Level
 from dledger.model import TopicConfig
 from store.state.feature_tables import TOPIC_GENERATIONS, RowChanges, RowReader
@@ -65,7 +65,8 @@ def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
     groups = batch.groups_in(topic.topic_id)
     if batch.level >= Level.FIFTH_RELEASE and not topic_groups.is_seeding(rows):
         awaited = topic_groups.groups_of(rows, topic.name)  # a released group keeps its offsets
-        groups = [group for group in groups if group in awaited]
+        unbound = bindings.unbound_queues(rows, topic.topic_id)
+        groups = [group for group in groups if group in awaited and group not in unbound]
     groups = groups[:GROUPS_MAX]
     if not starts and not groups:
         return
@@ -106,6 +107,12 @@ def _remove_group(rows: RowChanges, key: bytes, generation: TopicGeneration, gro
     if group in generation.groups:
         left = [name for name in generation.groups if name != group]
         rows.put(TOPIC_GENERATIONS, key, _encode(msgspec.structs.replace(generation, groups=left)))
+
+
+def former_groups(rows: RowReader) -> dict[str, list[str]]:
+    """Return the consumer groups that topics had when they were last deleted, by topic."""
+    found = rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX)
+    return {key.decode(): groups for key, value in found if (groups := _decode(value).groups)}
 
 
 def first_offset(rows: RowReader, topic: str, queue_id: int) -> int:

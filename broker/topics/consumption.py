@@ -23,7 +23,7 @@ from broker import system_topics
 from broker.append.kept_share import FAILURE_HOLDERS
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
-from broker.replicated import topic_groups
+from broker.replicated import bindings, topic_groups
 from broker.replicated.feature_levels import Level
 from broker.runtime.consumer_activity import GroupQueue
 from dledger.codes import REPLAY_GROUP
@@ -74,6 +74,14 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
     else:
         groups.update(store.groups_in(topic))
     return _of_users(groups)
+
+
+def groups_for_copy(context: BrokerContext, topic: str) -> set[str]:
+    """Return the groups that a topic is to wait for when it is created in another broker group."""
+    groups, store = awaited_groups(context, topic), context.store
+    if (config := store.topic(topic)) is not None:
+        groups -= bindings.unbound_queues(store.rows, config.topic_id)
+    return groups
 
 
 def implicit_groups(topic: str) -> set[str]:

@@ -36,7 +36,7 @@ from broker.runtime.quotas import parse_quotas
 from broker.topics.attributes import change_attributes, check_retention
 from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
-from broker.topics.consumption import awaited_groups
+from broker.topics.consumption import awaited_groups, groups_for_copy
 from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
 from dledger import lite
@@ -317,7 +317,9 @@ class TopicProcessor:
         check_capacity("topics_max", limit, self._context.store.topics, wanted)
 
     def _consumers(self, topic: str, *, sharing_only: bool) -> set[str]:
-        online = self._context.clients.groups_of_topic(topic, sharing_only=sharing_only)
+        if sharing_only:  # as another broker group asks before it creates the topic
+            return groups_for_copy(self._context, topic)
+        online = self._context.clients.groups_of_topic(topic, sharing_only=False)
         return awaited_groups(self._context, topic).union(online)
 
     def _topic(self, name: str) -> TopicConfig:

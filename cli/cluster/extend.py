@@ -38,7 +38,7 @@ async def copy_users(admin: AsyncAdmin, target: str, report: Report) -> None:
 
 
 async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) -> list[str]:
-    """Put a broker group into service after `copy_users`, also one that was being retired.
+    """Put a broker group into service after `copy_users`, also a retired or forgotten one.
 
     Returns:
         The sorted names of the topics created.
@@ -51,6 +51,8 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
         await _copy_settings(admin, target, report)
     created = await extend(admin, target, report=report) if topics else []
     if target in await migration.unrouted():
+        if not topics:
+            await _copy_bindings(admin, await _other_groups(admin, target), target, report)
         await _reopen_topics(admin, target)
         await migration.set_routed(target, True)
         report(f"{target}: accepts sends again")
@@ -159,12 +161,7 @@ async def copy_topics(
                 if mode.topic in there.topics and (mode.group, mode.topic) not in known:
                     await migration.set_request_mode(target, mode)
                     known.add((mode.group, mode.topic))
-    with _optional("bindings were not copied", report, ResponseCode.NO_PERMISSION):
-        topics = (await migration.metadata(target)).topics
-        for source in sources:
-            for topic, queue in (await migration.metadata(source)).possible_bindings():
-                if topic in topics and queue in topics:
-                    await migration.copy_bindings(source, target, topic, queue)
+    await _copy_bindings(admin, sources, target, report)
     return sorted(created)
 
 
@@ -200,6 +197,18 @@ async def _model_topics(admin: AsyncAdmin, sources: Iterable[str]) -> dict[str, 
             if name not in found or is_writable(config) > is_writable(found[name]):
                 found[name] = config
     return found
+
+
+async def _copy_bindings(
+    admin: AsyncAdmin, sources: Iterable[str], target: str, report: Report
+) -> None:
+    migration = admin.migration()
+    with _optional("bindings were not copied", report, ResponseCode.NO_PERMISSION):
+        topics = (await migration.metadata(target)).topics
+        for source in sources:
+            for topic, queue in (await migration.metadata(source)).possible_bindings():
+                if topic in topics and queue in topics:
+                    await migration.copy_bindings(source, target, topic, queue)
 
 
 async def _copy_later_changes(

@@ -230,7 +230,8 @@ class Retirement:
                 "Consume backlogs first, enlarge the disks, or choose another target with --to"
             )
         # An earlier run may have copied some of the ids, which would now count twice.
-        is_resumed = self._name in await self._migration.unrouted()
+        is_unrouted = self._name in await self._migration.unrouted()
+        is_resumed = is_unrouted and not succession.open_topics()
         if not is_resumed and (id_shortage := succession.id_shortage()):
             target, id_room = id_shortage
             raise CommandError(

@@ -253,7 +253,8 @@ def forget(
     """Make the nameservers forget a broker group that was shut down permanently.
 
     Until it is forgotten, cluster-wide commands fail because they cannot reach it. Run `retire`
-    before you stop it, or the messages that wait in it are lost.
+    before you stop it, or the messages that wait in it are lost. If it is started again, it gets no
+    sends until you run `add`.
     """
 
     async def operation(admin: PartialAdmin) -> bool:

@@ -131,8 +131,8 @@ async def check_agreement(remoting: RemotingClient, status: ClusterStatus) -> li
     names = sorted({each.group for each in status.replicas})
     unrouted = await _keys(remoting, _responding(status.nameservers), WRITE_WIPED_NAMESPACE)
     warnings = [
-        f"{name} gets no sends; finish with `{command_line('broker-group retire', name)}` or "
-        f"undo with `{command_line('broker-group add', name)}`"
+        f"{name} gets no sends; empty it with `{command_line('broker-group retire', name)}` or "
+        f"put it into service with `{command_line('broker-group add', name)}`"
         for name in names
         if name in unrouted
     ]

@@ -74,9 +74,11 @@ class TopicReport(Struct, frozen=True):
         waiting_groups: If it lacks the topic that is being created: the consumer groups that have
             subscribed to it, or that had it before it was deleted.
         is_contended: It is creating that topic too, and one of the two is a parent of lite topics.
+        deleted: The consumer groups of its deleted topics, by topic. Empty for a narrow query.
     """
 
     topics: dict[str, TopicGroups]
     names: frozenset[str]
     waiting_groups: list[str] = []
     is_contended: bool = False
+    deleted: dict[str, list[str]] = {}

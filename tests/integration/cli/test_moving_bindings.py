@@ -3,6 +3,7 @@
 import pytest
 from kombu import Connection, Exchange, Queue
 
+from broker.replicated import topic_groups
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.remoting.bodies.bindings import BindingChange
@@ -36,7 +37,7 @@ def bind(operator, queue, topic, *, topic_in=("broker-b",)):
 def routing_keys(operator, broker_name):
     rules = operator.call(
         lambda admin: change_bindings(admin._session, broker_name, TOPIC, "mail", BindingChange())
-    )
+    ).rules
     return rules and [rule.routing_key for rule in rules]
 
 
@@ -79,3 +80,53 @@ def test_an_added_broker_group_gets_earlier_bindings_and_those_of_a_client_with_
         Queue("mail", SHOP, "reminder")(connection).declare()
     assert routing_keys(three, "broker-b") == ["invoice", "reminder"]
     assert routing_keys(three, "broker-c") == ["invoice", "reminder"]
+
+
+@pytest.mark.parametrize("options", [[], ["--no-topics"]])
+def test_a_forgotten_broker_group_gets_no_sends_until_it_has_the_new_bindings(three, options):
+    def writable():
+        route = three.call(lambda admin: admin._session.route(TOPIC, refresh=True))
+        return {queue.broker_name for queue in route.publish_queues}
+
+    three.cluster.create_topic("mail", queue_count=1)
+    bind(three, Queue("mail", SHOP, "invoice"), TOPIC, topic_in=("broker-a", "broker-b"))
+    three.cluster.stop("broker-b-0")
+    three.run("broker-group forget broker-b")
+    CLUSTER_CLIENTS.close()
+    with connect(three) as connection:
+        Queue("mail", SHOP, "reminder")(connection).declare()
+    three.cluster.restart()
+    three.cluster.wait_until_serving()
+    assert writable() == {"broker-a"}
+    assert "broker-b gets no sends" in three.disagreements()
+    three.run("broker-group add broker-b", *options)
+    assert routing_keys(three, "broker-b") == ["invoice", "reminder"]
+    assert writable() == {"broker-a", "broker-b"}
+
+
+def test_the_only_broker_group_gets_sends_although_it_was_forgotten(capfd):
+    with LocalCluster(replicas=1) as cluster:
+        one = Operator(cluster, capfd)
+        cluster.create_topic(TOPIC)
+        cluster.stop("broker-a-0")
+        one.run("broker-group forget broker-a")
+        cluster.restart()
+        cluster.wait_until_serving()
+        assert one.call(lambda admin: admin.migration().unrouted()) == set()
+
+
+@pytest.mark.parametrize("is_deleted", [False, True], ids=["added", "created again"])
+def test_a_new_copy_of_an_exchange_does_not_wait_for_an_unbound_queue(three, is_deleted):
+    bind(three, Queue("mail", SHOP, "invoice"), TOPIC)
+    with connect(three) as connection:
+        audit = Queue("audit", SHOP, "#")(connection.default_channel)
+        audit.declare()
+        audit.unbind_from(SHOP, "#")
+    if is_deleted:
+        three.run(f"topic delete {TOPIC} --yes")
+        three.cluster.create_topic(TOPIC, groups=["broker-b"])
+    else:
+        three.run("broker-group add broker-c")
+    host = three.cluster._hosts["broker-b-0" if is_deleted else "broker-c-0"]
+    host._loop.run(host._broker._services.peer_groups.ask())
+    assert [*topic_groups.groups_of(host._broker.store.rows, TOPIC)] == ["mail"]

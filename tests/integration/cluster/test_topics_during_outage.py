@@ -126,7 +126,9 @@ def test_a_broker_group_counts_until_it_is_forgotten_though_the_nameserver_lost_
         create(cluster, "plain")
 
 
-def test_a_topic_that_is_created_again_elsewhere_keeps_its_consumer_groups():
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_topic_that_is_created_again_elsewhere_keeps_its_consumer_groups(monkeypatch, is_down):
+    monkeypatch.setattr("dledger.testing.server_loader.broker.admin.topic_owners.CREATION_S", 0)
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
@@ -135,6 +137,10 @@ def test_a_topic_that_is_created_again_elsewhere_keeps_its_consumer_groups():
         admin.create_group(GroupConfig(name="offline"))
         admin.set_committed("offline", admin.queues("plain")[0], 0)
         admin.delete_topic("plain")
+        if is_down:
+            exchange(cluster, "broker-b")
+            cluster.stop("broker-a-0")
+            exchange(cluster, "broker-b")
         create(cluster, "plain")
         assert admin.committed("offline", MessageQueue("plain", "broker-b", 0)) == 0
 
