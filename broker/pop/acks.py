@@ -33,8 +33,8 @@ from broker.replicated.pop_commands import Ack, Acked, Change, ChangeVisibility
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import (
     SPAN_MAX,
+    DoneCheck,
     RunKey,
-    are_done,
     offsets_of,
     pack_bits,
     queue_key,
@@ -391,6 +391,6 @@ class PopDeadLetterProcessor:
                 at, size_bytes, _ = _UNIT.unpack(unit)
                 times = max(deliveries, header.attempts)
                 return DeadLetterCandidate(key, offset, at, size_bytes, times, REJECTED_REASON)
-        if are_done(store.rows, queue, offset, 1):
+        if DoneCheck(store.rows, queue).are_done(offset, 1):
             return None
         raise StaleHandleError("the receipt handle has expired or is unknown")

@@ -21,10 +21,10 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import (
     SPAN_MAX,
     U62,
+    DoneCheck,
     QueueRow,
     RunKey,
     RunRow,
-    are_done,
     clear,
     drop_runs,
     lowest_in_flight,
@@ -319,6 +319,7 @@ class _AckedQueue:
         stored = batch.consumer_offset(ack.group, topic_id, ack.queue_id)
         self._offset = -1 if stored is None else stored
         self._is_valid = valid_cursor(self._row, self._offset) >= 0
+        self._done = DoneCheck(batch.rows, key)
         self._ended = 0
         self._is_touched = False
 
@@ -334,8 +335,9 @@ class _AckedQueue:
         if held:
             self._is_touched = True
             self._ended += clear(rows, self._key, ack.key, held) == 0
+            self._done.mark_done(ack.key.start, held)
         rest = wanted & ~held
-        if rest and not are_done(rows, self._key, ack.key.start, rest):
+        if rest and not self._done.are_done(ack.key.start, rest):
             return Acked.STALE
         return Acked.DONE if held else Acked.BEFORE
 

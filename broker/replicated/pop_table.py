@@ -244,26 +244,50 @@ def lowest_in_flight(rows: RowChanges, queue: bytes, cursor: int) -> int:
     return cursor
 
 
-def are_done(rows: RowReader | RowChanges, queue: bytes, start: int, bits: int) -> bool:
-    """Return whether all given messages were popped and are no longer in flight."""
-    row = queue_row(rows, queue)
-    offsets = offsets_of(start, bits)
-    # Lite topics are delivered independently of each other, so also beyond the cursor.
-    if row is None or (offsets[-1] >= row.cursor and rows.get(POP, lite_key(queue)) is None):
-        return False
-    if offsets[-1] < row.floor:
-        return True
-    first = _run_key(queue, RunKey(max(0, offsets[0] - SPAN_MAX), 0))
-    # Each relevant run has at least one message within a range of three spans.
-    limit = min(row.run_count, 3 * SPAN_MAX)
-    for key, raw in rows.scan(POP, b"r" + queue, start=first, limit=limit):
-        run_start, _ = _RUN.unpack_from(key, len(key) - _RUN.size)
-        if run_start > offsets[-1]:
-            break
-        out = unpack_bits(_decode_run(raw).bits)
-        if any(o >= run_start and out >> (o - run_start) & 1 for o in offsets):
+class DoneCheck:
+    """Tells which messages of a queue were popped and are no longer in flight.
+
+    That takes a scan of up to three spans of runs, so the acknowledgements of one command share
+    it. While an instance is used, rows may only be cleared, and `mark_done` must be told.
+    """
+
+    def __init__(self, rows: RowReader | RowChanges, queue: bytes) -> None:
+        self._rows = rows
+        self._queue = queue
+        self._in_flight: dict[int, int] = {}  # a bitmap for each `offset // SPAN_MAX`
+
+    def are_done(self, start: int, bits: int) -> bool:
+        """Return whether all given messages are done."""
+        rows, offsets = self._rows, offsets_of(start, bits)
+        if (row := queue_row(rows, self._queue)) is None:
             return False
-    return True
+        # Lite topics are delivered independently of each other, so also beyond the cursor.
+        if offsets[-1] >= row.cursor and rows.get(POP, lite_key(self._queue)) is None:
+            return False
+        return offsets[-1] < row.floor or not any(
+            self._bitmap(offset // SPAN_MAX, row.run_count) >> offset % SPAN_MAX & 1
+            for offset in offsets
+        )
+
+    def mark_done(self, start: int, bits: int) -> None:
+        """Record that messages were cleared from their run."""
+        for offset in offsets_of(start, bits) if self._in_flight else ():
+            if (span := offset // SPAN_MAX) in self._in_flight:
+                self._in_flight[span] &= ~(1 << offset % SPAN_MAX)
+
+    def _bitmap(self, span: int, run_count: int) -> int:
+        if span not in self._in_flight:
+            low, found = max(0, span - 1) * SPAN_MAX, 0
+            first = _run_key(self._queue, RunKey(low, 0))
+            # Each relevant run has at least one message within a range of three spans.
+            limit = min(run_count, 3 * SPAN_MAX)
+            for key, raw in self._rows.scan(POP, b"r" + self._queue, start=first, limit=limit):
+                start, _ = _RUN.unpack_from(key, len(key) - _RUN.size)
+                if start >= (span + 1) * SPAN_MAX:
+                    break
+                found |= unpack_bits(_decode_run(raw).bits) << start - low
+            self._in_flight[span] = found >> span * SPAN_MAX - low
+        return self._in_flight[span]
 
 
 # --- changing -------------------------------------------------------------------------------------

@@ -105,6 +105,7 @@ KEPT = {
         "_grown _replay_to _selected _timer _timer_due_ms",
     ),
     "replicated/group_clock.py:GroupClock": (SELF_INVALIDATING, "_read _serves"),
+    "replicated/pop_table.py:DoneCheck": ("one command", None),
     "replicated/queue_locks.py:LockClock": (LEADER_ONLY, None),
     "replicated/offset_resets.py:PendingResets": (SELF_INVALIDATING, "_followed _pending"),
     "replicated/live_settings.py:LiveSettings": ("of this replica alone", "_local"),
