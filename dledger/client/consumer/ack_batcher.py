@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import base64
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Final, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
@@ -79,7 +79,7 @@ class AckBatcher:
             for handle, topic in messages
         ]
         try:
-            return [await _error_of(result) for result in results]
+            return [await error_of(result) for result in results]
         finally:
             for result in results:
                 result.cancel()  # no effect on completed futures
@@ -234,7 +234,8 @@ def _bytes(bits: int) -> bytes:
     return bits.to_bytes((bits.bit_length() + 7) // 8, "little")
 
 
-async def _error_of(result: asyncio.Future[None]) -> DLedgerError | None:
+async def error_of(result: Awaitable[None]) -> DLedgerError | None:
+    """Wait for an acknowledgement, and return its error if it fails."""
     try:
         await result
     except DLedgerError as error:

@@ -71,6 +71,12 @@ def _rollback_error(message: ReceivedMessage) -> ReceiptHandleError | None:
     )
 
 
+def _has_sent(message: ReceivedMessage) -> bool:
+    """Return whether `ack_and_send` has acknowledged a delivery."""
+    state = message.delivery_state
+    return state is not None and state.outputs is not None and not state.awaits_outputs
+
+
 def _unsent_error(message: ReceivedMessage) -> ReceiptHandleError:
     return ReceiptHandleError(
         f"message {message.message_id} cannot be acknowledged, because {UNSENT_REASON}: repeat "
@@ -132,7 +138,8 @@ class LeasingConsumer(AsyncLifetime):
         """
         if refusal := self._refusal(message):
             raise refusal
-        await self._popper.ack(message)
+        if not _has_sent(message):
+            await self._popper.ack(message)
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], *, patience_s: float = 0.0
@@ -153,9 +160,10 @@ class LeasingConsumer(AsyncLifetime):
                 acknowledged.
         """
         refusals = [self._refusal(each) for each in messages]
-        allowed = [each for each, refusal in zip(messages, refusals, strict=True) if not refusal]
-        outcomes = iter(await self._popper.ack_all(allowed, patience_s))
-        return [refusal or next(outcomes) for refusal in refusals]
+        due = [at for at, each in enumerate(messages) if not (refusals[at] or _has_sent(each))]
+        errors = await self._popper.ack_all([messages[at] for at in due], patience_s)
+        outcomes = dict(zip(due, errors, strict=True))
+        return [outcomes.get(at, refusal) for at, refusal in enumerate(refusals)]
 
     @returns_coroutine
     def ack_and_send(
@@ -203,7 +211,7 @@ class LeasingConsumer(AsyncLifetime):
                     delay_ms = round(1000 * self._outputs.redelivery_delay_s(outputs))
                     await self._popper.uncount(message, call.state, delay_ms)
             raise
-        self._unsent.discard([message])
+        self._unsent.record_success(message)
         return results
 
     async def _store_following_lease(self, call: Call, outputs: list[Message]) -> list[SendResult]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.ack_batcher import AckBatcher, call_with_handle
+from dledger.client.consumer.ack_batcher import AckBatcher, call_with_handle, error_of
 from dledger.client.consumer.decompression import decode_messages
 from dledger.client.consumer.filters import MATCH_ALL, Subscription
 from dledger.codes import (
@@ -26,6 +27,7 @@ from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
     NotAdmittedError,
+    ReceiptHandleError,
     RemoteProtocolError,
     RequestTimeoutError,
 )
@@ -59,6 +61,7 @@ _TURN_S = 1.0  # the longest wait for a message's earlier requests
 _NOTHING = frozenset(
     {ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL, ResponseCode.PULL_NOT_FOUND}
 )
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,20 +162,23 @@ class Popper:
 
     async def ack(self, message: ReceivedMessage) -> None:
         """Acknowledge a message. See `AsyncSimpleConsumer.ack`."""
-        async with self._turn(message):
-            await self._acks.ack(*self._handle(message))
+        await self._in_turn(message, lambda: self._acks.ack(*self._handle(message)))
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], patience_s: float
     ) -> list[DLedgerError | None]:
         """Acknowledge several messages. See `AsyncSimpleConsumer.ack_all`."""
         handles = [self._handle(message) for message in messages]
-        return await self._acks.ack_all(handles, patience_s)
+        errors = await self._acks.ack_all(handles, patience_s)
+        for at, error in enumerate(errors):
+            if _is_stale(error) and self._may_have_changed(messages[at], handles[at][0]):
+                errors[at] = await error_of(self.ack(messages[at]))
+        return errors
 
     async def change(self, message: ReceivedMessage, invisible_ms: int) -> None:
         """Set the remaining lease duration of a message and update its receipt handle."""
-        async with self._turn(message):
-            await self._change(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, message, invisible_ms)
+        code = RequestCode.CHANGE_MESSAGE_INVISIBLETIME
+        await self._in_turn(message, lambda: self._change(code, message, invisible_ms))
 
     async def release(self, message: ReceivedMessage, delay_ms: int = 0) -> bool:
         """Return a message to its queue without counting the delivery.
@@ -180,6 +186,56 @@ class Popper:
         Returns:
             False, having done nothing, if the broker does not support this.
         """
+        return await self._in_turn(message, lambda: self._release(message, delay_ms))
+
+    async def uncount(self, message: ReceivedMessage, state: DeliveryState, least_ms: int) -> None:
+        """Undo the count of a delivery once, unless its broker group is down.
+
+        The lease starts again, for at least `least_ms`. All copies of the message stay valid.
+        """
+
+        async def request() -> None:
+            (handle, _), receipt = self._handle(message), receipt_of(message)
+            if state.is_uncounted or not self._session.has_leader(handle.broker_name):
+                return
+            state.is_uncounted = True  # even after an error that may hide a success
+            try:
+                await self._release(message, max(handle.invisible_ms, least_ms))
+            except ReceiptHandleError as error:
+                state.is_uncounted = not error.definite
+                raise
+            state.receipt_change = receipt, receipt_of(message)
+
+        await self._in_turn(message, request)
+
+    async def _in_turn(self, message: ReceivedMessage, request: Callable[[], Awaitable[_T]]) -> _T:
+        """Make a request after the message's earlier ones, which may change its receipt handle.
+
+        They may hang for long, so this waits only briefly. If they then turn out to have made the
+        handle stale, the request is repeated with the new one.
+        """
+        lock = self._changing.setdefault(id(message.properties), asyncio.Lock())
+        is_held = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_TURN_S):
+                is_held = await lock.acquire()
+        try:
+            while True:
+                receipt = receipt_of(message)
+                try:
+                    return await request()
+                except ReceiptHandleError as error:
+                    is_held = is_held or (error.definite and await lock.acquire())
+                    if not error.definite or receipt_of(message) == receipt:
+                        raise
+        finally:
+            if is_held:
+                lock.release()
+
+    def _may_have_changed(self, message: ReceivedMessage, handle: ReceiptHandle) -> bool:
+        return id(message.properties) in self._changing or self._handle(message)[0] != handle
+
+    async def _release(self, message: ReceivedMessage, delay_ms: int) -> bool:
         try:
             await self._change(RequestCode.RELEASE_POPPED, message, delay_ms)
         except BrokerResponseError as error:
@@ -187,32 +243,6 @@ class Popper:
                 raise
             return False
         return True
-
-    async def uncount(self, message: ReceivedMessage, state: DeliveryState, least_ms: int) -> None:
-        """Undo the count of a delivery once, unless its broker group is down.
-
-        The lease starts again, for at least `least_ms`. All copies of the message stay valid.
-        """
-        async with self._turn(message):
-            (handle, _), receipt = self._handle(message), receipt_of(message)
-            if not state.is_uncounted and self._session.has_leader(handle.broker_name):
-                state.is_uncounted = True  # even after an error, which may hide a success
-                await self.release(message, max(handle.invisible_ms, least_ms))
-                state.receipt_change = receipt, receipt_of(message)
-
-    @asynccontextmanager
-    async def _turn(self, message: ReceivedMessage) -> AsyncIterator[None]:
-        """Wait briefly for the message's earlier requests, which may change its receipt handle."""
-        lock = self._changing.setdefault(id(message.properties), asyncio.Lock())
-        is_held = False
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_TURN_S):
-                is_held = await lock.acquire()
-        try:
-            yield
-        finally:
-            if is_held:
-                lock.release()
 
     async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:
         handle, topic = self._handle(message)
@@ -316,6 +346,10 @@ def receipt_of(message: ReceivedMessage) -> str:
         raise InvalidParameterError("the message was not received by a simple consumer")
     change = message.delivery_state and message.delivery_state.receipt_change
     return change[1] if change and change[0] == text else text
+
+
+def _is_stale(error: DLedgerError | None) -> bool:
+    return isinstance(error, ReceiptHandleError) and error.definite
 
 
 def subscribe_unfiltered(topic: str, version: int) -> Subscription:

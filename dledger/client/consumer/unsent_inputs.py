@@ -6,37 +6,68 @@ import threading
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
-from weakref import WeakValueDictionary
 
+from dledger.client.consumer.ack_and_send import input_id
 from dledger.message import ReceivedMessage
 from dledger.message.delivery_state import DeliveryState, next_delivery_number
 
 COUNT_MAX: Final = 100_000
 
-_Position = tuple[str, int, int, int]
+# A rebuilt message shares at least its position in the log with the input, and a retry its ID.
+_Key = tuple[str, int, int, int] | str
+_Keys = tuple[_Key, _Key]
 
 
-class _Entry(NamedTuple):
+class _Call(NamedTuple):
     state: DeliveryState
     called_at: int  # above the numbers of all deliveries that had arrived by then
 
 
-# The latest calls of all consumers by group, and of any group under the empty name.
-_latest: WeakValueDictionary[tuple[str, _Position], DeliveryState] = WeakValueDictionary()
+class _Calls:
+    """The latest call for each of the last `COUNT_MAX` pairs of a group and an input."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._calls: OrderedDict[tuple[str, _Key], _Call] = OrderedDict()
+
+    def __bool__(self) -> bool:
+        return bool(self._calls)
+
+    def get(self, group: str, keys: _Keys) -> _Call | None:
+        found = filter(None, (self._calls.get((group, key)) for key in keys))
+        return max(found, key=lambda call: call.called_at, default=None)
+
+    def put(self, group: str, keys: _Keys, call: _Call) -> None:
+        with self._lock:
+            for key in keys:
+                self._calls[group, key] = call
+            while len(self._calls) > len(keys) * COUNT_MAX:
+                self._calls.popitem(last=False)
+
+    def remove(self, group: str, keys: _Keys) -> None:
+        with self._lock:
+            for key in keys:
+                self._calls.pop((group, key), None)
+
+
+# The calls of all consumers, also under the empty group name. Only a success removes one, because
+# an inbox may still be working on a message that has been delivered again.
+_latest: Final = _Calls()
 
 
 def latest_call(message: ReceivedMessage) -> DeliveryState | None:
     """Return the state of the group's latest call, even with a rebuilt copy or another delivery."""
     own = message.delivery_state
-    return _latest.get((own.group if own else "", _position(message)))
+    call = _latest.get(own.group if own else "", _keys(message)) if _latest else None
+    return call and call.state
 
 
 class UnsentInputs:
-    """The calls by their input's position in the log. Thread-safe.
+    """One consumer's calls, by input. Thread-safe.
 
-    This finds a call for a message that the application has rebuilt from its fields, and that
-    therefore does not share the delivery's state. A message that goes to another consumer is never
-    discarded, so the oldest entries give way.
+    This finds a call that was made with another object than the delivered one: a message that the
+    application has rebuilt from its fields, or has kept from an earlier delivery. A message that
+    goes to another consumer is never discarded, so the oldest entries give way.
 
     Attributes:
         is_used: Whether a call was ever added. If not, a consumer's hot path skips this table.
@@ -45,15 +76,14 @@ class UnsentInputs:
     def __init__(self, group: str) -> None:
         self.is_used = False
         self._group = group
-        self._lock = threading.Lock()
-        self._positions: OrderedDict[_Position, _Entry] = OrderedDict()
+        self._calls = _Calls()
 
     def state_of(self, message: ReceivedMessage) -> DeliveryState | None:
         """Return the state that records a message's call, or its own if there was no call."""
         own = message.delivery_state
-        if not self._positions or (own is not None and own.outputs is not None):
+        if not self._calls or (own is not None and own.outputs is not None):
             return own
-        found = self._positions.get(_position(message))
+        found = self._calls.get(self._group, _keys(message))
         if found is None:
             return own
         # A consumer that works for another one sees no `receive`, which would discard the call.
@@ -70,20 +100,25 @@ class UnsentInputs:
         if not state.awaits_outputs:
             return
         self.is_used = True
-        position = _position(message)
-        with self._lock:
-            _latest[self._group, position] = _latest["", position] = state
-            self._positions[position] = _Entry(state, next_delivery_number())
-            if len(self._positions) > COUNT_MAX:
-                self._positions.popitem(last=False)
+        keys, call = _keys(message), _Call(state, next_delivery_number())
+        self._calls.put(self._group, keys, call)
+        for group in (self._group, ""):
+            _latest.put(group, keys, call)
+
+    def record_success(self, message: ReceivedMessage) -> None:
+        """Forget the calls for an input whose outputs are stored."""
+        keys = _keys(message)
+        self._calls.remove(self._group, keys)
+        for group in (self._group, ""):
+            if (call := _latest.get(group, keys)) and not call.state.awaits_outputs:
+                _latest.remove(group, keys)
 
     def discard(self, messages: Iterable[ReceivedMessage]) -> None:
-        """Forget messages that are acknowledged, or have been delivered again."""
-        if self._positions:
-            with self._lock:
-                for message in messages:
-                    self._positions.pop(_position(message), None)
+        """Forget the calls for messages that have been delivered again."""
+        for message in messages if self._calls else ():
+            self._calls.remove(self._group, _keys(message))
 
 
-def _position(message: ReceivedMessage) -> _Position:
-    return message.broker_name, message.physical_offset, message.queue_id, message.queue_offset
+def _keys(message: ReceivedMessage) -> _Keys:
+    position = message.broker_name, message.physical_offset, message.queue_id, message.queue_offset
+    return position, input_id(message)

@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import gc
 import pickle
 import subprocess
 import sys
@@ -354,6 +355,32 @@ def test_a_failed_call_with_an_earlier_delivery_counts_for_the_present_one(stage
             consumer.ack(again)
 
 
+def test_a_failed_call_with_the_first_delivery_counts_for_its_retry(stage):
+    stage.put(b"in")
+    with stage.push(manual_ack=True) as consumer:
+        messages = consumer.messages()
+        first = next(messages)
+        first.nack(delay=0.01)
+        consumer.ack(first)
+        retry = next(messages)
+        assert retry.source_topic.startswith("%RETRY%")
+        watch = Watch(retry)
+        fail(consumer, first)
+        assert "has not succeeded" in str(watch.refusal())
+        assert not consumer.ack(retry)
+
+
+def test_an_inbox_sees_the_failed_call_of_a_rebuilt_message_after_a_redelivery(stage):
+    stage.put(b"in")
+    with stage.simple() as consumer:
+        [message] = consumer.receive(invisible_s=0.1)
+        watch = Watch(message)
+        fail(consumer, FORMS["rebuilt"](message))
+        wait_until(consumer.receive)
+        gc.collect()
+        assert "has not succeeded" in str(watch.refusal())
+
+
 @in_any_form
 def test_an_inbox_sees_the_failed_call_of_any_copy(stage, passed):
     stage.put(b"in")
@@ -364,17 +391,25 @@ def test_an_inbox_sees_the_failed_call_of_any_copy(stage, passed):
         assert "has not succeeded" in str(watch.refusal()) and Watch(message).refusal() is None
 
 
-async def test_an_ack_waits_for_the_extension_in_flight(stage):
+@pytest.mark.parametrize("turn_s", [1, 0], ids=["waits", "overtakes"])
+@pytest.mark.parametrize("is_batch", [False, True], ids=["ack", "ack_all"])
+async def test_an_ack_follows_the_extension_in_flight(stage, monkeypatch, is_batch, turn_s):
+    monkeypatch.setattr("dledger.client.consumer.pop_requests._TURN_S", turn_s)
     stage.put(b"in")
     settings = {"subscriptions": {stage.name: "*"}, **stage.place}
     async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
         [message] = await consumer.receive()
         extension = consumer.change_invisible_duration(message, 60, extend=True)
-        await asyncio.gather(extension, consumer.ack(message))
+        ack = consumer.ack_all([message]) if is_batch else consumer.ack(message)
+        assert await asyncio.gather(extension, ack) == [None, [None] if is_batch else None]
     assert stage.committed() == 1
 
 
-async def test_a_refusal_uses_up_no_retry_though_an_extension_is_in_flight(stage):
+@pytest.mark.parametrize("turn_s", [1, 0], ids=["waits", "overtakes"])
+async def test_a_refusal_uses_up_no_retry_though_an_extension_is_in_flight(
+    stage, monkeypatch, turn_s
+):
+    monkeypatch.setattr("dledger.client.consumer.pop_requests._TURN_S", turn_s)
     stage.fill(stage.near)
     stage.put(b"in")
     config = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=1))
