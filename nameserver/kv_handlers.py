@@ -11,6 +11,7 @@ from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
     FORGOTTEN_GROUPS_NAMESPACE,
     ORDER_TOPIC_NAMESPACE,
+    RETURNED,
     WRITE_WIPED_NAMESPACE,
 )
 from dledger.errors import DLedgerError, NotFoundError
@@ -142,7 +143,8 @@ class KeyValueHandlers:
     def save_write_wiped(self, broker_name: str, is_wiped: bool) -> None:
         """Persist whether an administrator has made a broker group read-only."""
         if is_wiped:
-            self._table.put(WRITE_WIPED_NAMESPACE, broker_name, "true")
+            value = self.write_wiped.get(broker_name, "true")
+            self._table.put(WRITE_WIPED_NAMESPACE, broker_name, value)
         elif not self._table.delete(WRITE_WIPED_NAMESPACE, broker_name):
             return
         self._save()
@@ -163,7 +165,7 @@ class KeyValueHandlers:
             return
         try:
             if self.has_missed_changes(broker_name):
-                self._table.put(WRITE_WIPED_NAMESPACE, broker_name, "true")
+                self._table.put(WRITE_WIPED_NAMESPACE, broker_name, RETURNED)
             self._table.delete(FORGOTTEN_GROUPS_NAMESPACE, broker_name)
             self._table.put(BROKER_GROUPS_NAMESPACE, broker_name, cluster)
             self._save()

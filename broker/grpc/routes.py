@@ -171,6 +171,9 @@ class RouteHandlers:
                 locations.append(await self._groups.own(settings))
             elif not locations:
                 raise NotLeaderError(None, self._context.raft.term)
+        if any(each.topic.is_lite for each in locations):
+            # A forgotten broker group can return with a former parent of this name.
+            locations = [each for each in locations if each.topic.permission & _WRITE] or locations
         own_name = self._context.config.broker_name
         client = call.client
         requester = RouteRequester(

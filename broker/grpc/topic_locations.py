@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from broker.context import BrokerContext
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import Permission, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, NotFoundError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies import (
@@ -38,6 +38,7 @@ REQUEST_S: Final = 3.0
 CACHE_TTL_S: Final = 10.0
 # Size of each cache. A full cache is cleared.
 CACHE_ENTRIES_MAX: Final = 4096
+_WRITE: Final = int(Permission.WRITE)
 
 
 class TopicLocation(NamedTuple):
@@ -68,8 +69,16 @@ class TopicLocator:
         self._last_addresses: dict[str, Mapping[int, str]] = {}  # gRPC addresses by broker group
 
     async def own(self, topic: TopicConfig) -> TopicLocation:
-        """Return a topic's location in this replica's broker group."""
+        """Return a topic's location in this replica's broker group.
+
+        It is writable only if it was so in the route that `others` last saw. Only nameservers know
+        whether the broker group gets sends.
+        """
         raft, config = self._context.raft, self._context.config
+        route = self._routes.get(topic.name)
+        for queues in route.queue_datas if route else ():
+            if queues.broker_name == config.broker_name and not queues.permission & _WRITE:
+                topic = msgspec.structs.replace(topic, permission=topic.permission & ~_WRITE)
         addresses = {
             LEADER_ID if member.id == raft.leader_id else member.number + 1: member.address
             for member in raft.configuration.members

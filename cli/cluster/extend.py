@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from broker.system_topics import is_system_group, is_system_topic
-from cli.diagnosis.agreement import compare_groups
+from cli.diagnosis.agreement import FINDINGS_MAX, compare_groups, outdated_topics
 from cli.diagnosis.checks import Level
 from cli.errors import CommandError, UsageError
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
 from dledger.errors import BrokerResponseError
 from dledger.model import GroupConfig, TopicConfig
+from dledger.remoting.bodies.migration import Metadata
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -44,15 +45,19 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
         The sorted names of the topics created.
 
     Raises:
-        CommandError: Only some of the broker groups have access control.
+        CommandError: Only some of the broker groups have access control, or the broker group was
+            forgotten and has missed changes of its topics.
+        UsageError: It was forgotten, and `topics` is false.
     """
     migration = admin.migration()
+    if await migration.has_returned(target):
+        if not topics:
+            raise UsageError(f"{target} was forgotten, so it needs the topics: omit --no-topics")
+        await _check_topics(admin, target)
     with _optional("settings were not copied", report):
         await _copy_settings(admin, target, report)
     created = await extend(admin, target, report=report) if topics else []
     if target in await migration.unrouted():
-        if not topics:
-            await _copy_bindings(admin, await _other_groups(admin, target), target, report)
         await _reopen_topics(admin, target)
         await migration.set_routed(target, True)
         report(f"{target}: accepts sends again")
@@ -258,11 +263,26 @@ async def _reopen_topics(admin: AsyncAdmin, target: str) -> None:
             await admin.topology().change(target, replace(config, permission=permission), {})
 
 
+async def _check_topics(admin: AsyncAdmin, target: str) -> None:
+    """Refuse outdated attributes, which could delete messages. Either side may be the right one."""
+    found = await _metadata(admin)
+    if down := await admin.migration().broker_groups() - found.keys():
+        raise CommandError(f"{target} gets no sends until it can be compared with {min(down)}")
+    if texts := outdated_topics(found, target):
+        raise CommandError(
+            f"{target} gets no sends, because topics have changed since it was forgotten:\n"
+            + "\n".join(texts[:FINDINGS_MAX])
+        )
+
+
+async def _metadata(admin: AsyncAdmin) -> dict[str, Metadata]:
+    names = sorted((await admin.cluster()).brokers)
+    return {name: await admin.migration().metadata(name) for name in names}
+
+
 async def _report_differences(admin: AsyncAdmin, report: Report) -> None:
     with _optional("the broker groups were not compared", report, ResponseCode.NO_PERMISSION):
-        names = sorted((await admin.cluster()).brokers)
-        found = {name: await admin.migration().metadata(name) for name in names}
-        for finding in compare_groups(found):
+        for finding in compare_groups(await _metadata(admin)):
             if finding.level is not Level.GOOD:
                 report(f"warning: {finding.text}")
 

@@ -28,6 +28,7 @@ from cli.cluster.extend import (
     copy_topics,
     is_writable,
 )
+from cli.diagnosis.agreement import split_parents
 from cli.diagnosis.causes import plural
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.shell_quoting import command_line
@@ -259,6 +260,8 @@ class Retirement:
             raise CommandError(
                 f"{error.address} runs an older version: upgrade all broker groups first"
             ) from error
+        if split := split_parents({self._name: own, **dict(zip(staying, others, strict=True))}):
+            raise CommandError(split[0])
         # Checked in every round, so that a parent created meanwhile is not closed or copied.
         if parents := sorted(name for name, topic in own.topics.items() if topic.is_lite):
             delete = command_line("topic delete", parents[0])

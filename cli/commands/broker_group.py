@@ -260,6 +260,12 @@ def forget(
     async def operation(admin: PartialAdmin) -> bool:
         was_closed = group in await admin.migration().unrouted()
         await admin.forget(group)
+        order_topics = await admin.migration().order_topics()
+        for topic in sorted(topic for topic, counts in order_topics.items() if group in counts):
+            print_notice(
+                f"warning: keys of {topic} are still pinned to {group}; pin them to other queues "
+                f"with `{command_line('topic order', topic)} --queues`"
+            )
         return was_closed
 
     if not run_admin(nameserver, operation, changes=True, needs=()):

@@ -6,7 +6,7 @@ Queue counts and topic permissions may differ, and a topic need not be in every 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -53,8 +53,36 @@ def compare_groups(groups: Mapping[str, Metadata]) -> list[Finding]:
         if len(texts) > FINDINGS_MAX:
             texts[FINDINGS_MAX:] = [f"{len(texts) - FINDINGS_MAX:,} more of this kind: {kind.noun}"]
         findings += [Finding(check=CHECK, level=kind.level, text=text) for text in texts]
+    findings += [
+        Finding(check=CHECK, level=Level.PROBLEM, text=text)
+        for text in split_parents(groups)[:FINDINGS_MAX]
+    ]
     text = "the broker groups agree on users, settings, topics and consumer groups"
     return findings or [Finding(check=CHECK, level=Level.GOOD, text=text)]
+
+
+def outdated_topics(groups: Mapping[str, Metadata], name: str) -> list[str]:
+    """Describe the topics in which the named broker group agrees with none of the others."""
+    topics = {group: _topics(metadata) for group, metadata in groups.items()}
+    own, texts = topics.pop(name), split_parents(groups)
+    for topic, properties in sorted(own.items()):
+        others = {group: found[topic] for group, found in topics.items() if topic in found}
+        if others and properties not in others.values():
+            difference = _unequal({name: properties, **others})
+            texts.append(f"topic {topic} differs: {difference}; repeat `dledger topic update`")
+    return texts
+
+
+def split_parents(groups: Mapping[str, Metadata]) -> list[str]:
+    """Describe the parents of lite topics that exist twice, as after a forgotten one's return."""
+    parents = {name for each in groups.values() for name, it in each.topics.items() if it.is_lite}
+    return [
+        f"{name} is a parent of lite topics, but exists in {', '.join(holders)}; lite consumers "
+        "read only the one that gets sends; save the other's messages with `dledger consume`, and "
+        "stop and forget its broker group"
+        for name in sorted(parents)
+        if len(holders := [group for group, each in groups.items() if name in each.topics]) > 1
+    ]
 
 
 def compare_nameservers(order_topics: Mapping[str, Properties]) -> list[Finding]:
@@ -62,6 +90,21 @@ def compare_nameservers(order_topics: Mapping[str, Properties]) -> list[Finding]
     text = _unequal(order_topics, FINDINGS_MAX)
     text = text and f"nameservers differ in order topics: {text}; repeat `dledger topic order`"
     return [Finding(check=CHECK, level=Level.PROBLEM, text=text)] if text else []
+
+
+def compare_unrouted(unrouted: Mapping[str, Properties], names: Iterable[str]) -> list[Finding]:
+    """Report the named broker groups that only some nameservers, given by address, leave out."""
+    findings = []
+    for name in names:
+        offering = [address for address, table in unrouted.items() if name not in table]
+        if 0 < len(offering) < len(unrouted):
+            text = (
+                f"{name} should get no sends, but nameserver {offering[0]} offers it to producers; "
+                f"run `{command_line('broker-group retire', name)}`, or stop it and run "
+                f"`{command_line('broker-group forget', name)}`"
+            )
+            findings.append(Finding(check=CHECK, level=Level.PROBLEM, text=text))
+    return findings
 
 
 def _differences(kind: _Kind, groups: Mapping[str, Metadata]) -> Iterator[str]:

@@ -14,7 +14,7 @@ from typing import Final
 
 from broker.config import GROUP_SETTINGS
 from cli.cluster.probe import member_addresses, read_settings
-from cli.diagnosis.agreement import CHECK, compare_groups, compare_nameservers
+from cli.diagnosis.agreement import CHECK, compare_groups, compare_nameservers, compare_unrouted
 from cli.diagnosis.checks import Finding, Level, Members, Observation, Routes, diagnose
 from cli.diagnosis.retention import retention_findings
 from cli.shell_quoting import command_line
@@ -129,12 +129,12 @@ async def collect_status(
 async def check_agreement(remoting: RemotingClient, status: ClusterStatus) -> list[Finding]:
     """Compare the broker groups' metadata. It can be large, so `collect_status` leaves it out."""
     names = sorted({each.group for each in status.replicas})
-    unrouted = await _keys(remoting, _responding(status.nameservers), WRITE_WIPED_NAMESPACE)
+    unrouted = await _tables(remoting, _responding(status.nameservers), WRITE_WIPED_NAMESPACE)
     warnings = [
         f"{name} gets no sends; empty it with `{command_line('broker-group retire', name)}` or "
         f"put it into service with `{command_line('broker-group add', name)}`"
         for name in names
-        if name in unrouted
+        if any(name in table for table in unrouted.values())
     ]
     leaders = {each.group: each.address for each in status.replicas if each.serves}
     found: dict[str, Metadata] = {}
@@ -152,6 +152,7 @@ async def check_agreement(remoting: RemotingClient, status: ClusterStatus) -> li
     return [
         *compare_groups(found),
         *compare_nameservers(order_topics),
+        *compare_unrouted(unrouted, names),
         *(Finding(check=CHECK, level=Level.WARNING, text=text) for text in warnings),
     ]
 

@@ -219,6 +219,8 @@ class AsyncAdmin(AsyncLifetime):
         known = await self._topic_configs(name, groups)
         model = next(iter(known.values()), None) or await self._model_topic(name, groups)
         if lite or model.is_lite:
+            if broker_names is None:
+                groups = await self.migration().prefer_routed(groups)
             groups = lite_parent_groups(name, groups, known, broker_names, queue_count)
             attributes = {**model.attributes, "message.type": LITE_TYPE}
             model = msgspec.structs.replace(model, attributes=attributes, **_ONE_QUEUE)

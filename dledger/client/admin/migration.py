@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import ORDER_TOPIC_NAMESPACE, WRITE_WIPED_NAMESPACE, ResponseCode
+from dledger.codes import ORDER_TOPIC_NAMESPACE, RETURNED, WRITE_WIPED_NAMESPACE, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import BrokerResponseError
 from dledger.remoting.bodies import decode_kv_table
@@ -141,6 +142,18 @@ class Migration:
     async def unrouted(self) -> set[str]:
         """Return the broker groups that are left out of producers' routes."""
         return set(await self._key_values(WRITE_WIPED_NAMESPACE))
+
+    async def has_returned(self, broker_name: str) -> bool:
+        """Return whether a broker group is left out because it had been forgotten."""
+        return (await self._key_values(WRITE_WIPED_NAMESPACE)).get(broker_name) == RETURNED
+
+    async def prefer_routed(self, broker_names: Sequence[str]) -> list[str]:
+        """Return those of the broker groups that get sends, or all if none is known to."""
+        unrouted = set[str]()
+        if len(broker_names) > 1:
+            with suppress(BrokerResponseError):  # an earlier release may hide the list
+                unrouted = await self.unrouted()
+        return [name for name in broker_names if name not in unrouted] or list(broker_names)
 
     async def order_topics(self) -> dict[str, dict[str, int]]:
         """Return the fixed queue counts of every order topic, by topic and broker group."""

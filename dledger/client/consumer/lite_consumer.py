@@ -238,10 +238,12 @@ class AsyncLiteConsumer(LeasingConsumer):
             )
 
     async def _source(self) -> PopSource:
-        queues = (await self._session.route(self.topic)).subscribe_queues
-        if not queues:
+        route = await self._session.route(self.topic)
+        if not (queues := route.subscribe_queues):
             raise RouteNotFoundError(f"topic {self.topic} has no readable queue")
-        return PopSource(self.topic, queues[0].broker_name)
+        # A forgotten broker group can return with a former parent of this name, but gets no sends.
+        current = next((each for each in queues if each in route.publish_queues), queues[0])
+        return PopSource(self.topic, current.broker_name)
 
     # --- receiving ------------------------------------------------------------------------------
 

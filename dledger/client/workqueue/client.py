@@ -93,8 +93,9 @@ class WorkQueueClient:
                 # Workers start at the earliest offset, so they skip nothing after an outage.
                 create = functools.partial(self.admin.create_topic, topic, force=True)
                 if is_ordered:
-                    names = sorted((await self.admin.cluster()).brokers)[:1] or None
-                    await create(queue_count=1, broker_names=names)
+                    running = sorted((await self.admin.cluster()).brokers)
+                    names = await self.admin.migration().prefer_routed(running)
+                    await create(queue_count=1, broker_names=names[:1] or None)
                 else:
                     await create()
                 logger.info("topic created: topic=%s", topic)

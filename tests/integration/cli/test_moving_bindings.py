@@ -82,8 +82,7 @@ def test_an_added_broker_group_gets_earlier_bindings_and_those_of_a_client_with_
     assert routing_keys(three, "broker-c") == ["invoice", "reminder"]
 
 
-@pytest.mark.parametrize("options", [[], ["--no-topics"]])
-def test_a_forgotten_broker_group_gets_no_sends_until_it_has_the_new_bindings(three, options):
+def test_a_forgotten_broker_group_gets_no_sends_until_it_has_the_new_bindings(three):
     def writable():
         route = three.call(lambda admin: admin._session.route(TOPIC, refresh=True))
         return {queue.broker_name for queue in route.publish_queues}
@@ -99,20 +98,10 @@ def test_a_forgotten_broker_group_gets_no_sends_until_it_has_the_new_bindings(th
     three.cluster.wait_until_serving()
     assert writable() == {"broker-a"}
     assert "broker-b gets no sends" in three.disagreements()
-    three.run("broker-group add broker-b", *options)
+    assert "omit --no-topics" in three.run("broker-group add broker-b --no-topics", code=2)
+    three.run("broker-group add broker-b")
     assert routing_keys(three, "broker-b") == ["invoice", "reminder"]
     assert writable() == {"broker-a", "broker-b"}
-
-
-def test_the_only_broker_group_gets_sends_although_it_was_forgotten(capfd):
-    with LocalCluster(replicas=1) as cluster:
-        one = Operator(cluster, capfd)
-        cluster.create_topic(TOPIC)
-        cluster.stop("broker-a-0")
-        one.run("broker-group forget broker-a")
-        cluster.restart()
-        cluster.wait_until_serving()
-        assert one.call(lambda admin: admin.migration().unrouted()) == set()
 
 
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["added", "created again"])

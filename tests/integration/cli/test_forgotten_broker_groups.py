@@ -1,0 +1,125 @@
+"""Tests of a broker group that is started again after it was forgotten."""
+
+import asyncio
+from contextlib import contextmanager
+
+import pytest
+from kombu import Connection, Exchange, Queue
+
+from cli.diagnosis.agreement import compare_unrouted
+from dledger import LiteConsumer, Message, Producer
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.grpc import definitions_pb2 as pb
+from dledger.testing import LocalCluster
+from tests.integration.cli.test_broker_groups import QUICKLY, Operator
+from tests.support.grpc_clients import connected
+from tests.support.waiting import wait_until
+
+READ_ONLY, READ_WRITE = 2, 4  # in gRPC routes
+
+
+@pytest.fixture
+def two(capfd):
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        yield Operator(cluster, capfd)
+        CLUSTER_CLIENTS.close()
+
+
+def stop(operator, name):
+    operator.cluster.stop(f"{name}-0")
+    wait_until(lambda: name not in operator.call(lambda admin: admin.cluster()).brokers)
+
+
+@contextmanager
+def forgotten(operator):
+    """Keep broker-a down and forgotten within the block. Yield the output of `forget`."""
+    stop(operator, "broker-a")
+    output = operator.run("broker-group forget broker-a")
+    host = operator.cluster._hosts["broker-b-0"]
+    host._loop.run(host._broker._services.peer_groups.ask())
+    yield output
+    operator.cluster.restart()
+    operator.cluster.wait_until_serving()
+
+
+def grpc_route(operator, topic):
+    """Return the permission of each broker group in the route that broker-a gives."""
+
+    async def query():
+        async with connected(operator.cluster.grpc.split(";")[0]) as client:
+            return await client.done("QueryRoute", topic=pb.Resource(name=topic))
+
+    return {queue.broker.name: queue.permission for queue in asyncio.run(query()).message_queues}
+
+
+def test_it_gets_no_sends_while_its_attributes_are_outdated(two):
+    two.run("topic create orders --no-keep-until-consumed")
+    with forgotten(two):
+        two.run("topic update orders --keep-until-consumed")
+    assert "false in broker-a but true in broker-b" in two.run("broker-group add broker-a", code=1)
+    assert grpc_route(two, "orders") == {"broker-a": READ_ONLY, "broker-b": READ_WRITE}
+    two.run("topic update orders --keep-until-consumed")
+    two.run("broker-group add broker-a")
+    assert grpc_route(two, "orders") == {"broker-a": READ_WRITE, "broker-b": READ_WRITE}
+
+
+def test_it_is_not_added_while_another_broker_group_is_down(two):
+    with forgotten(two):
+        pass
+    stop(two, "broker-b")
+    assert "broker-b" in two.run("broker-group add broker-a", code=1)
+    assert two.call(lambda admin: admin.migration().has_returned("broker-a"))
+
+
+def test_its_former_parent_does_not_hide_the_new_one(two):
+    def send(body):
+        with Producer(**two.place) as producer:
+            producer.send(Message("chats", body).with_lite_topic("ann"))
+
+    two.run("topic create chats --lite --broker-group broker-a")
+    send(b"former")
+    with forgotten(two):
+        two.run("topic create chats --lite")
+    send(b"new")
+    with LiteConsumer("g", "chats", lite_topics="*", **two.place) as consumer:
+        assert [message.body for message in consumer.receive()] == [b"new"]
+    assert grpc_route(two, "chats") == {"broker-b": READ_WRITE}
+    problem = "exists in broker-a, broker-b"
+    assert problem in two.disagreements(code=4)
+    assert problem in two.run("broker-group add broker-a", code=1)
+    assert problem in two.run("broker-group retire broker-a", *QUICKLY, code=1)
+    assert "former" in two.run("consume chats --group rescue --from earliest --count 2")
+
+
+def test_new_exchanges_and_parents_are_created_where_they_get_sends(two):
+    with forgotten(two):
+        pass
+    with Connection(f"dledger://{two.cluster.nameserver}") as connection:
+        Queue("mail", Exchange("shop", "topic"), "#")(connection).declare()
+    parents = ["chats", "feeds", "rooms", "users"]
+    for name in parents:
+        two.run("topic create --lite", name)
+    assert not {"shop%exchange", *parents} & two.metadata("broker-a").topics.keys()
+
+
+def test_forget_warns_of_keys_that_are_pinned_to_it(two):
+    two.run("topic create orders")
+    two.run("topic order orders --queues broker-a:4;broker-b:4")
+    with forgotten(two) as output:
+        assert "keys of orders are still pinned to broker-a" in output
+
+
+def test_the_only_broker_group_gets_sends(capfd):
+    with LocalCluster(replicas=1) as cluster:
+        one = Operator(cluster, capfd)
+        stop(one, "broker-a")
+        one.run("broker-group forget broker-a")
+        cluster.restart()
+        cluster.wait_until_serving()
+        assert one.call(lambda admin: admin.migration().unrouted()) == set()
+
+
+def test_doctor_reports_a_nameserver_that_offers_it():
+    unrouted = {"first:1": {"broker-a": "returned", "gone": "true"}, "second:1": {}}
+    [finding] = compare_unrouted(unrouted, ["broker-a", "broker-b"])
+    assert finding.text.startswith("broker-a should get no sends, but nameserver second:1")
