@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.workqueue.client import WorkQueueClient
+from dledger.codes import EXCHANGE_SUFFIX
 from dledger.errors import NotPermittedError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
@@ -24,6 +25,7 @@ class ExchangeBindings:
         self._client = client
         self._queue = queue
         self._topic = topic
+        self._is_missing = False  # at the last repair
         self._topic_ids: dict[str, int] = {}  # by broker group, from its last response
         self._declared: set[tuple[str, int]] = set()  # those that once had all the worker's rules
 
@@ -56,8 +58,10 @@ class ExchangeBindings:
 
         `was_routed` says that the worker relies on the brokers, and does not read the topic. Its
         rules are then declared again if the exchange is a new one. In the same exchange, a missing
-        rule was removed on purpose.
+        rule was removed on purpose. An exchange that stays missing is created again.
         """
+        if rules and self._topic.endswith(EXCHANGE_SUFFIX):
+            await self._restore_exchange()
         names = await self._broker_names(refresh=True)
         await self._spread(names, rules, was_routed=was_routed)
         if was_routed:
@@ -65,6 +69,14 @@ class ExchangeBindings:
             if self._declared.isdisjoint(current):
                 await self._change(BindingChange(add=list(rules), takes_over=True))
             self._declared |= current
+
+    async def _restore_exchange(self) -> None:
+        """Create an exchange that was missing twice. Once only, a nameserver may have restarted."""
+        was_missing = self._is_missing
+        self._is_missing = await self._client.is_gone(self._topic)
+        if was_missing and self._is_missing:
+            await self._client.create_ordered_topic(self._topic)
+            self._is_missing = False
 
     async def _change(self, change: BindingChange) -> bool:
         """Apply a change in every broker group of the topic, and return whether they all route.

@@ -221,6 +221,10 @@ class RouteCache:
         if topic in self._routes:
             self._unlisted_ms.setdefault(topic, now_ms)
 
+    def is_unlisted(self, topic: str) -> bool:
+        """Return whether a nameserver has failed to list a topic since its route was last used."""
+        return topic in self._unlisted_ms
+
     def record_use(self, topic: str) -> None:
         """Postpone the expiry of a topic's route."""
         self._unlisted_ms.pop(topic, None)

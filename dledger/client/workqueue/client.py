@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -80,6 +79,14 @@ class WorkQueueClient:
             return False
         return True
 
+    async def is_gone(self, topic: str) -> bool:
+        """Return whether no nameserver lists a topic, although every broker group has a leader."""
+        if await self.has_topic(topic) and not self.session.routes.is_unlisted(topic):
+            return False
+        brokers = (await self.admin.cluster()).brokers
+        led = [name for name, data in brokers.items() if 0 in data.addresses]
+        return bool(led) and not await self.session.missing_groups(led)
+
     def knows_topic(self, topic: str) -> bool:
         """Return whether `ensure_topic` has nothing to do. Thread-safe."""
         return topic in self._topics
@@ -91,15 +98,18 @@ class WorkQueueClient:
         async with self._declaring:
             if topic not in self._topics and not await self.has_topic(topic):
                 # Workers start at the earliest offset, so they skip nothing after an outage.
-                create = functools.partial(self.admin.create_topic, topic, force=True)
                 if is_ordered:
-                    running = sorted((await self.admin.cluster()).brokers)
-                    names = await self.admin.migration().prefer_routed(running)
-                    await create(queue_count=1, broker_names=names[:1] or None)
+                    await self.create_ordered_topic(topic, force=True)
                 else:
-                    await create()
+                    await self.admin.create_topic(topic, force=True)
                 logger.info("topic created: topic=%s", topic)
             self._topics.add(topic)
+
+    async def create_ordered_topic(self, topic: str, *, force: bool = False) -> None:
+        """Create a topic with one queue in the cluster. For `force`, see `Admin.create_topic`."""
+        running = sorted((await self.admin.cluster()).brokers)
+        names = (await self.admin.migration().prefer_routed(running))[:1] or None
+        await self.admin.create_topic(topic, queue_count=1, broker_names=names, force=force)
 
     async def extend_topic(self, topic: str, broker_name: str) -> None:
         """Create a topic in a broker group that lacks it, unless no broker group has it."""

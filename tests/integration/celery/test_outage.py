@@ -262,3 +262,32 @@ def test_a_queue_can_be_bound_again_to_an_exchange_that_was_deleted():
             queue(connection).declare()
         with Connection(f"dledger://{cluster.nameserver}") as connection:
             assert wait_until(lambda: tasks_of(connection, "mail")) == {"task"}
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True], ids=["deleted", "forgotten"])
+def test_a_running_consumer_restores_its_exchange(monkeypatch, is_forgotten):
+    monkeypatch.setattr("dledger.celery.shared_queues.REPAIR_S", 0.1)
+    exchange = Exchange("events", type="topic")
+    queue = Queue("mail", [binding(exchange, "user.*"), binding(exchange, "team.*")])
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        Connection(
+            f"dledger://{cluster.nameserver}", transport_options={"send_timeout": 1}
+        ) as kombu,
+        kombu.Consumer([queue], on_message=print),
+    ):
+        host = cluster._hosts["broker-b-0" if is_forgotten else "broker-a-0"]
+        store = host._broker.store
+        if is_forgotten:
+            host._loop.run(host._broker._services.peer_groups.ask())
+            cluster.stop("broker-a-0")
+            wait_until(lambda: "broker-a" not in admin.cluster().brokers)
+            client = kombu.default_channel.cluster_client
+            assert not client.run(client.queues.is_gone("events%exchange"))
+            run(["broker-group", "forget", "broker-a", "--nameserver", cluster.nameserver])
+            host._loop.run(host._broker._services.peer_groups.ask())
+        else:
+            admin.delete_topic("events%exchange")
+        topic = wait_until(lambda: store.topic("events%exchange"))
+        assert len(wait_until(lambda: bindings.rules_of(store.rows, topic.topic_id, "mail"))) == 2

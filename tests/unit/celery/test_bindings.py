@@ -13,7 +13,7 @@ class Brokers:
 
     def __init__(self, monkeypatch, **rules):
         self.rules, self.topic_id, self.added = rules, 1, []
-        self.client = AsyncMock()
+        self.client = AsyncMock(is_gone=AsyncMock(return_value=False))
         self.bindings = ExchangeBindings(self.client, "mail", "shop%exchange")
         self.bindings._broker_names = AsyncMock(side_effect=lambda **_: sorted(self.rules))
         monkeypatch.setattr("dledger.celery.bindings.change_bindings", self._change)
