@@ -198,6 +198,9 @@ class PopAckProcessor:
         message_key = (header.consumer_group, header.topic, header.queue_id, header.queue_offset)
         if self._dead_letters.is_in_flight(message_key):
             raise StaleHandleError("the message is being moved to the dead letters")
+        if self._context.store.level < Level.FIFTH_RELEASE and message_key in self._pending_changes:
+            # An ack-and-send that is still waiting for its batch would name the old lease.
+            raise FlowControlError("the message is being acknowledged or changed; try again")
         self._context.gate.check()
         changed = Change(
             *message_key[:3], key, header.queue_offset, header.invisible_ms, is_release

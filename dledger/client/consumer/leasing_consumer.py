@@ -26,7 +26,7 @@ from dledger.client.consumer.pop_requests import (
     receipt_of,
 )
 from dledger.client.consumer.redelivery import BrokerRedelivery
-from dledger.client.consumer.unsent_inputs import UnsentInputs
+from dledger.client.consumer.unsent_inputs import UnsentInputs, mark_given_back
 from dledger.client.credentials import client_credentials
 from dledger.client.handler_validation import FailureLog
 from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
@@ -53,12 +53,6 @@ def lease_ms(seconds: float) -> int:
     if not 0 <= seconds <= INVISIBLE_MAX_S:
         raise InvalidParameterError(f"invalid seconds {seconds}: expected 0 to {INVISIBLE_MAX_S}")
     return round(seconds * 1000)
-
-
-def mark_given_back(message: ReceivedMessage) -> None:
-    """Keep an inbox from committing a message's record. Call it before a request that may fail."""
-    if message.delivery_state is not None:
-        message.delivery_state.give_backs += 1
 
 
 def _rollback_error(message: ReceivedMessage) -> ReceiptHandleError | None:
@@ -261,7 +255,7 @@ class LeasingConsumer(AsyncLifetime):
         """
         duration_ms = lease_ms(seconds)
         if not (extend and duration_ms):
-            mark_given_back(message)
+            mark_given_back(message, self.group)
         await self._popper.change(message, duration_ms)
 
     async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
@@ -277,7 +271,7 @@ class LeasingConsumer(AsyncLifetime):
             DLedgerError: The dead letter was stored, but the acknowledgement failed; see `ack`. The
                 message may also be redelivered.
         """
-        mark_given_back(message)
+        mark_given_back(message, self.group)
         broker_name = self._popper.broker_of(message)
         redelivery = BrokerRedelivery(
             self._session,

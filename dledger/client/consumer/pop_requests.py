@@ -214,11 +214,13 @@ class Popper:
         They may hang for long, so this waits only briefly. If they then turn out to have made the
         handle stale, the request is repeated with the new one.
         """
-        lock = self._changing.setdefault(id(message.properties), asyncio.Lock())
-        is_held = False
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_TURN_S):
-                is_held = await lock.acquire()
+        fresh, is_held = asyncio.Lock(), False
+        if (lock := self._changing.setdefault(id(message.properties), fresh)) is fresh:
+            is_held = await lock.acquire()  # at once, and without the cost of a timer
+        else:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_TURN_S):
+                    is_held = await lock.acquire()
         try:
             while True:
                 receipt = receipt_of(message)

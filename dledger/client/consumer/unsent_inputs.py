@@ -62,6 +62,16 @@ def latest_call(message: ReceivedMessage) -> DeliveryState | None:
     return call and call.state
 
 
+def mark_given_back(message: ReceivedMessage, group: str) -> None:
+    """Keep an inbox from committing a message's record. Call it before a request that may fail."""
+    state = message.delivery_state = message.delivery_state or DeliveryState()
+    state.give_backs += 1
+    if state.is_rebuilt:  # the inbox may know another object
+        call = _Call(state, next_delivery_number())
+        for name in (group, ""):
+            _latest.put(name, _keys(message), call)
+
+
 class UnsentInputs:
     """One consumer's calls, by input. Thread-safe.
 

@@ -9,6 +9,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
+from types import SimpleNamespace
 
 import pytest
 from msgspec import msgpack
@@ -379,6 +380,37 @@ def test_an_inbox_sees_the_failed_call_of_a_rebuilt_message_after_a_redelivery(s
         wait_until(consumer.receive)
         gc.collect()
         assert "has not succeeded" in str(watch.refusal())
+
+
+@in_any_form
+def test_an_inbox_sees_that_any_copy_was_given_back(stage, passed):
+    stage.put(b"in")
+    with stage.simple() as consumer:
+        [message] = consumer.receive()
+        watch = Watch(message)
+        consumer.change_invisible_duration(passed(message), 0)
+        [again] = consumer.receive()
+        assert watch.is_given_back and Watch(again).refusal() is None
+
+
+@pytest.mark.parametrize("steps", range(0, 40, 8))
+async def test_at_level_3_an_extension_does_not_void_a_call(cluster, stage, monkeypatch, steps):
+    async def extend():
+        for _ in range(steps):
+            await asyncio.sleep(0)
+        with suppress(ReceiptHandleError):
+            await consumer.change_invisible_duration(message, 60, extend=True)
+
+    stage.put(*[b"in"] * 10)
+    settings = {"subscriptions": {stage.name: "*"}, **stage.place}
+    async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
+        messages = await consumer.receive(10)
+        for name in ("pop.acks", "ack_and_send.ownership"):
+            level = SimpleNamespace(FOURTH_RELEASE=0, FIFTH_RELEASE=1 << 30)
+            monkeypatch.setattr(f"dledger.testing.server_loader.broker.{name}.Level", level)
+        for message in messages:
+            await asyncio.gather(extend(), consumer.ack_and_send(message, Message(stage.near, b"")))
+    assert stage.committed() == len(messages) == 10
 
 
 @in_any_form
