@@ -257,8 +257,11 @@ def forget(
     sends until you run `add`.
     """
 
-    async def operation(admin: PartialAdmin) -> bool:
-        was_closed = group in await admin.migration().unrouted()
+    async def operation(admin: PartialAdmin) -> str:
+        """Forget the broker group, and return the reason why it may still have messages."""
+        reason = "" if group in await admin.migration().unrouted() else f"{group} was not retired"
+        if await admin.migration().has_returned(group):
+            reason = f"{group} may not have been retired since its return"
         await admin.forget(group)
         order_topics = await admin.migration().order_topics()
         for topic in sorted(topic for topic, counts in order_topics.items() if group in counts):
@@ -266,11 +269,11 @@ def forget(
                 f"warning: keys of {topic} are still pinned to {group}; pin them to other queues "
                 f"with `{command_line('topic order', topic)} --queues`"
             )
-        return was_closed
+        return reason
 
-    if not run_admin(nameserver, operation, changes=True, needs=()):
+    if reason := run_admin(nameserver, operation, changes=True, needs=()):
         print_notice(
-            f"warning: {group} was not retired, so its delayed messages, retries, dead letters and "
+            f"warning: {reason}, so its delayed messages, retries, dead letters and "
             "open transactions are only on its disks; to get them, start it and run: "
             + command_line("broker-group retire", group)
         )

@@ -109,6 +109,12 @@ def test_forget_warns_of_keys_that_are_pinned_to_it(two):
         assert "keys of orders are still pinned to broker-a" in output
 
 
+def test_a_second_forget_still_warns_of_its_messages(two):
+    for reason in ("was not retired", "may not have been retired"):
+        with forgotten(two) as output:
+            assert reason in output
+
+
 def test_the_only_broker_group_gets_sends(capfd):
     with LocalCluster(replicas=1) as cluster:
         one = Operator(cluster, capfd)
