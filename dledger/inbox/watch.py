@@ -17,7 +17,6 @@ class Watch:
     def __init__(self, message: ReceivedMessage) -> None:
         self._message = message
         self._earlier = self._unsent()  # these failures may be made up for by the outbox
-        self._earlier_call = latest_call(message)
 
     def _unsent(self) -> list[OutputState | None]:
         """Return the calls of `ack_and_send` that have not succeeded."""
@@ -31,12 +30,7 @@ class Watch:
     @property
     def is_given_back(self) -> bool:
         """Whether the handler has asked for another delivery, or for a dead letter."""
-        if self._state.give_backs > 0 or self._message.is_nacked:
-            return True
-        other = latest_call(self._message)
-        if other is None or other is self._earlier_call:
-            return False
-        return other.is_rebuilt and other.give_backs > 0
+        return self._state.give_backs > 0 or self._message.is_nacked
 
     def refusal(self) -> InvalidParameterError | None:
         """Return the error that keeps the record from being committed, if there is one."""

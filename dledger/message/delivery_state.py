@@ -87,11 +87,6 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         _states.add(_IdentityRef(self, _states.discard))
 
     @property
-    def is_rebuilt(self) -> bool:
-        """Whether the application has built the message from its fields, without their state."""
-        return not self.number
-
-    @property
     def awaits_outputs(self) -> bool:
         """Whether `ack_and_send` was called and has not succeeded."""
         return self.outputs is not None and self.outputs.phase is not OutputPhase.DONE

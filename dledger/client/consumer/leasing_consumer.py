@@ -26,7 +26,7 @@ from dledger.client.consumer.pop_requests import (
     receipt_of,
 )
 from dledger.client.consumer.redelivery import BrokerRedelivery
-from dledger.client.consumer.unsent_inputs import UnsentInputs, mark_given_back
+from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.credentials import client_credentials
 from dledger.client.handler_validation import FailureLog
 from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
@@ -55,6 +55,12 @@ def lease_ms(seconds: float) -> int:
     return round(seconds * 1000)
 
 
+def mark_given_back(message: ReceivedMessage) -> None:
+    """Keep an inbox from committing a message's record. Call it before a request that may fail."""
+    if message.delivery_state is not None:
+        message.delivery_state.give_backs += 1
+
+
 def _rollback_error(message: ReceivedMessage) -> ReceiptHandleError | None:
     state = message.delivery_state
     if state is None or not state.is_rolled_back or state.is_dead_letter:
@@ -63,12 +69,6 @@ def _rollback_error(message: ReceivedMessage) -> ReceiptHandleError | None:
         f"message {message.message_id} cannot be acknowledged, because the inbox rolled its work "
         "back when it was given back: let it be redelivered; to extend a lease, pass extend=True"
     )
-
-
-def _has_sent(message: ReceivedMessage) -> bool:
-    """Return whether `ack_and_send` has acknowledged a delivery."""
-    state = message.delivery_state
-    return state is not None and state.outputs is not None and not state.awaits_outputs
 
 
 def _unsent_error(message: ReceivedMessage) -> ReceiptHandleError:
@@ -132,8 +132,7 @@ class LeasingConsumer(AsyncLifetime):
         """
         if refusal := self._refusal(message):
             raise refusal
-        if not _has_sent(message):
-            await self._popper.ack(message)
+        await self._popper.ack(message)
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], *, patience_s: float = 0.0
@@ -154,10 +153,9 @@ class LeasingConsumer(AsyncLifetime):
                 acknowledged.
         """
         refusals = [self._refusal(each) for each in messages]
-        due = [at for at, each in enumerate(messages) if not (refusals[at] or _has_sent(each))]
-        errors = await self._popper.ack_all([messages[at] for at in due], patience_s)
-        outcomes = dict(zip(due, errors, strict=True))
-        return [outcomes.get(at, refusal) for at, refusal in enumerate(refusals)]
+        allowed = [each for each, refusal in zip(messages, refusals, strict=True) if not refusal]
+        outcomes = iter(await self._popper.ack_all(allowed, patience_s))
+        return [refusal or next(outcomes) for refusal in refusals]
 
     @returns_coroutine
     def ack_and_send(
@@ -205,7 +203,7 @@ class LeasingConsumer(AsyncLifetime):
                     delay_ms = round(1000 * self._outputs.redelivery_delay_s(outputs))
                     await self._popper.uncount(message, call.state, delay_ms)
             raise
-        self._unsent.record_success(message)
+        self._unsent.record_success(message, call.state)
         return results
 
     async def _store_following_lease(self, call: Call, outputs: list[Message]) -> list[SendResult]:
@@ -255,7 +253,7 @@ class LeasingConsumer(AsyncLifetime):
         """
         duration_ms = lease_ms(seconds)
         if not (extend and duration_ms):
-            mark_given_back(message, self.group)
+            mark_given_back(message)
         await self._popper.change(message, duration_ms)
 
     async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
@@ -271,7 +269,7 @@ class LeasingConsumer(AsyncLifetime):
             DLedgerError: The dead letter was stored, but the acknowledgement failed; see `ack`. The
                 message may also be redelivered.
         """
-        mark_given_back(message, self.group)
+        mark_given_back(message)
         broker_name = self._popper.broker_of(message)
         redelivery = BrokerRedelivery(
             self._session,

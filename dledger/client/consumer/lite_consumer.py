@@ -10,9 +10,8 @@ from contextlib import suppress
 from typing import Final
 
 from dledger.client.config import SimpleConsumerConfig, one_of
-from dledger.client.consumer.leasing_consumer import LeasingConsumer, lease_ms
+from dledger.client.consumer.leasing_consumer import LeasingConsumer, lease_ms, mark_given_back
 from dledger.client.consumer.pop_requests import PopSource, is_permanent
-from dledger.client.consumer.unsent_inputs import mark_given_back
 from dledger.client.hooks import HandleHook
 from dledger.client.retry import backoff_s
 from dledger.clock import Clock
@@ -334,7 +333,7 @@ class AsyncLiteConsumer(LeasingConsumer):
             ReceiptHandleError: This consumer no longer holds the message. Nothing took effect.
             DLedgerError: As for `AsyncSimpleConsumer.reject`.
         """
-        mark_given_back(message, self.group)
+        mark_given_back(message)
         # Renewing the lease proves that no other member has processed the message meanwhile.
         await self._popper.change(message, _REJECT_LEASE_MS)
         await super().reject(message, reason)
@@ -346,7 +345,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         `per_topic` above 1, also suspend the later messages received from that lite topic. The
         errors are those of `ack`.
         """
-        mark_given_back(message, self.group)
+        mark_given_back(message)
         if message.delivery_state is not None and message.delivery_state.receipt_change:
             await self._popper.change(message, lease_ms(seconds))  # it is uncounted already
         else:

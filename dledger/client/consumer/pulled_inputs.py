@@ -105,7 +105,7 @@ class PulledInputs:
             return []
         finally:
             if not call.state.awaits_outputs:
-                self._deliveries.unsent.record_success(message)
+                self._deliveries.unsent.record_success(message, call.state)
                 self._deliveries.outputs_stored(message)
             elif not call.state.is_sending:
                 self._deliveries.outputs_failed(message)

@@ -62,16 +62,6 @@ def latest_call(message: ReceivedMessage) -> DeliveryState | None:
     return call and call.state
 
 
-def mark_given_back(message: ReceivedMessage, group: str) -> None:
-    """Keep an inbox from committing a message's record. Call it before a request that may fail."""
-    state = message.delivery_state = message.delivery_state or DeliveryState()
-    state.give_backs += 1
-    if state.is_rebuilt:  # the inbox may know another object
-        call = _Call(state, next_delivery_number())
-        for name in (group, ""):
-            _latest.put(name, _keys(message), call)
-
-
 class UnsentInputs:
     """One consumer's calls, by input. Thread-safe.
 
@@ -115,12 +105,12 @@ class UnsentInputs:
         for group in (self._group, ""):
             _latest.put(group, keys, call)
 
-    def record_success(self, message: ReceivedMessage) -> None:
-        """Forget the calls for an input whose outputs are stored."""
+    def record_success(self, message: ReceivedMessage, state: DeliveryState) -> None:
+        """Forget the calls for an input whose outputs the call with `state` has stored."""
         keys = _keys(message)
         self._calls.remove(self._group, keys)
         for group in (self._group, ""):
-            if (call := _latest.get(group, keys)) and not call.state.awaits_outputs:
+            if (call := _latest.get(group, keys)) and call.state is state:
                 _latest.remove(group, keys)
 
     def discard(self, messages: Iterable[ReceivedMessage]) -> None:

@@ -291,3 +291,39 @@ def test_a_running_consumer_restores_its_exchange(monkeypatch, is_forgotten):
             admin.delete_topic("events%exchange")
         topic = wait_until(lambda: store.topic("events%exchange"))
         assert len(wait_until(lambda: bindings.rules_of(store.rows, topic.topic_id, "mail"))) == 2
+
+
+def test_repeated_declarations_do_not_extend_the_pause_of_a_late_binding():
+    queue = Queue("mail", Exchange("events", type="topic"), "#")
+
+    def declare():
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            queue(connection).declare()
+            return tasks_of(connection, "mail")
+
+    with (
+        LocalCluster(replicas=1) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        declare()
+        admin.delete_topic("events%exchange")
+        wait_until(lambda: "events%exchange" not in admin.topics())
+        CLUSTER_CLIENTS.close()
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            connection.Producer().publish("task", "x", exchange=queue.exchange)
+        assert wait_until(declare) == {"task"}
+
+
+def test_a_new_leader_does_not_trust_the_bindings_that_it_heard_of_as_a_follower():
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        cluster.create_topic("events%exchange", groups=["broker-a"])
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            Queue("mail", Exchange("events", type="topic"), "#")(connection).declare()
+        host = cluster._hosts["broker-b-0"]
+        peers = host._broker._services.peer_groups
+        host._loop.run(peers.ask())
+        cluster.stop("broker-a-0")
+        question = "events%exchange", "mail", []
+        assert host._loop.run(peers.peer_bindings(*question))["broker-a"].rules
+        peers._terms["broker-a"] = 0  # as a follower records it
+        assert host._loop.run(peers.peer_bindings(*question))["broker-a"] == (None, True)

@@ -29,6 +29,7 @@ from dledger import (
     SimpleConsumerConfig,
 )
 from dledger.client.cluster.session import ClientSession
+from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError
 from dledger.inbox.watch import Watch
@@ -382,19 +383,28 @@ def test_an_inbox_sees_the_failed_call_of_a_rebuilt_message_after_a_redelivery(s
         assert "has not succeeded" in str(watch.refusal())
 
 
-@in_any_form
-def test_an_inbox_sees_that_any_copy_was_given_back(stage, passed):
+@pytest.mark.parametrize("kind", ["simple", "push"])
+def test_a_successful_call_leaves_nothing_in_memory(stage, kind):
+    stage.put(b"in")
+    with getattr(stage, kind)() as consumer:
+        message = consumer.receive()[0] if kind == "simple" else next(consumer.messages())
+        consumer.ack_and_send(message, Message(stage.near, b"out"))
+        assert latest_call(message) is None
+
+
+@pytest.mark.parametrize("form", ["copy", "pickled"])
+def test_an_inbox_sees_that_a_copy_was_given_back(stage, form):
     stage.put(b"in")
     with stage.simple() as consumer:
         [message] = consumer.receive()
         watch = Watch(message)
-        consumer.change_invisible_duration(passed(message), 0)
+        consumer.change_invisible_duration(FORMS[form](message), 0)
         [again] = consumer.receive()
         assert watch.is_given_back and Watch(again).refusal() is None
 
 
 @pytest.mark.parametrize("steps", range(0, 40, 8))
-async def test_at_level_3_an_extension_does_not_void_a_call(cluster, stage, monkeypatch, steps):
+async def test_at_level_3_an_extension_does_not_void_a_call(stage, monkeypatch, steps):
     async def extend():
         for _ in range(steps):
             await asyncio.sleep(0)
@@ -411,6 +421,19 @@ async def test_at_level_3_an_extension_does_not_void_a_call(cluster, stage, monk
         for message in messages:
             await asyncio.gather(extend(), consumer.ack_and_send(message, Message(stage.near, b"")))
     assert stage.committed() == len(messages) == 10
+
+
+def test_at_level_3_an_extension_waits_for_a_call_in_the_next_batch(stage, monkeypatch):
+    stage.put(b"in")
+    config = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=1))
+    with stage.simple(config=config) as consumer:
+        [message] = consumer.receive()
+        module = "dledger.testing.server_loader.broker.pop.acks"
+        monkeypatch.setattr(f"{module}.Level", SimpleNamespace(FIFTH_RELEASE=1 << 30))
+        monkeypatch.setattr(f"{module}.PendingChanges.__contains__", lambda *_: True)
+        monkeypatch.setattr(f"{module}.PopDeadLetters.is_in_flight", lambda *_: False)
+        with pytest.raises(DLedgerError, match="being acknowledged"):
+            consumer.change_invisible_duration(message, 60, extend=True)
 
 
 @in_any_form
