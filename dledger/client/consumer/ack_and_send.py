@@ -216,10 +216,14 @@ def _second_call_error(message: ReceivedMessage, state: str) -> LocalProtocolErr
 
 def is_transient(error: Exception) -> bool:
     """Return whether the same call can be expected to succeed later."""
-    if not isinstance(error, DLedgerError):
+    if not isinstance(error, DLedgerError) or isinstance(error, AlreadyAcknowledgedError):
         return False
     is_busy = classify_error(error).step in (Step.WAIT, Step.FIND_LEADER)
     return is_busy or not error.definite or isinstance(error, QueueLostError)
+
+
+class AlreadyAcknowledgedError(QueueLostError):
+    """This consumer has acknowledged the delivery without outputs."""
 
 
 class _UnsupportedError(MessageRejectedError):

@@ -72,6 +72,13 @@ class PopSource:
     broker_name: str
 
 
+class _Turns(asyncio.Lock):
+    """The order of one message's requests, which are numbered from 1."""
+
+    started = 0
+    last_succeeded = 0
+
+
 class Popper:
     """The sender of one consumer group's pop requests.
 
@@ -83,7 +90,7 @@ class Popper:
         self._session = session
         self._group = group
         self._acks = AckBatcher(session, group)
-        self._changing: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
+        self._changing: WeakValueDictionary[int, _Turns] = WeakValueDictionary()
 
     async def pop(
         self,
@@ -162,7 +169,9 @@ class Popper:
 
     async def ack(self, message: ReceivedMessage) -> None:
         """Acknowledge a message. See `AsyncSimpleConsumer.ack`."""
-        await self._in_turn(message, lambda: self._acks.ack(*self._handle(message)))
+        await self._in_turn(
+            message, lambda: self._acks.ack(*self._handle(message)), in_any_order=True
+        )
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], patience_s: float
@@ -170,9 +179,14 @@ class Popper:
         """Acknowledge several messages. See `AsyncSimpleConsumer.ack_all`."""
         handles = [self._handle(message) for message in messages]
         errors = await self._acks.ack_all(handles, patience_s)
-        for at, error in enumerate(errors):
-            if _is_stale(error) and self._may_have_changed(messages[at], handles[at][0]):
-                errors[at] = await error_of(self.ack(messages[at]))
+        repeats = {
+            at: error_of(self.ack(messages[at]))
+            for at, error in enumerate(errors)
+            if _is_stale(error) and self._may_have_changed(messages[at], handles[at][0])
+        }
+        if repeats:
+            for at, error in zip(repeats, await asyncio.gather(*repeats.values()), strict=True):
+                errors[at] = error
         return errors
 
     async def change(self, message: ReceivedMessage, invisible_ms: int) -> None:
@@ -206,16 +220,25 @@ class Popper:
                 raise
             state.receipt_change = receipt, receipt_of(message)
 
-        await self._in_turn(message, request)
+        await self._in_turn(message, request, in_any_order=True)
 
-    async def _in_turn(self, message: ReceivedMessage, request: Callable[[], Awaitable[_T]]) -> _T:
+    async def _in_turn(
+        self,
+        message: ReceivedMessage,
+        request: Callable[[], Awaitable[_T]],
+        *,
+        in_any_order: bool = False,
+    ) -> _T:
         """Make a request after the message's earlier ones, which may change its receipt handle.
 
         They may hang for long, so this waits only briefly. If they then turn out to have made the
-        handle stale, the request is repeated with the new one.
+        handle stale, the request is repeated with the new one. A request that a later one has
+        overtaken is repeated only with `in_any_order`.
         """
-        fresh, is_held = asyncio.Lock(), False
-        if (lock := self._changing.setdefault(id(message.properties), fresh)) is fresh:
+        fresh, is_held = _Turns(), False
+        lock = self._changing.setdefault(id(message.properties), fresh)
+        lock.started = number = lock.started + 1
+        if lock is fresh:
             is_held = await lock.acquire()  # at once, and without the cost of a timer
         else:
             with suppress(TimeoutError):
@@ -225,11 +248,15 @@ class Popper:
             while True:
                 receipt = receipt_of(message)
                 try:
-                    return await request()
+                    result = await request()
                 except ReceiptHandleError as error:
                     is_held = is_held or (error.definite and await lock.acquire())
-                    if not error.definite or receipt_of(message) == receipt:
+                    is_overtaken = lock.last_succeeded > number and not in_any_order
+                    if not error.definite or is_overtaken or receipt_of(message) == receipt:
                         raise
+                else:
+                    lock.last_succeeded = max(lock.last_succeeded, number)
+                    return result
         finally:
             if is_held:
                 lock.release()

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.ack_and_send import (
+    AlreadyAcknowledgedError,
     Call,
     Input,
     OutputSender,
@@ -199,7 +200,7 @@ class PulledInputs:
         if (await self._queues.offsets.committed(self._group, queue) or 0) <= offset:
             return False
         if window.has_finished(offset):
-            raise QueueLostError(
+            raise AlreadyAcknowledgedError(
                 f"message {message.message_id} is already acknowledged: call ack_and_send before "
                 "the handler returns or the loop continues, or use manual_ack"
             )

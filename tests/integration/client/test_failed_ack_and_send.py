@@ -29,6 +29,8 @@ from dledger import (
     SimpleConsumerConfig,
 )
 from dledger.client.cluster.session import ClientSession
+from dledger.client.consumer import pop_requests
+from dledger.client.consumer.ack_and_send import is_transient
 from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError
@@ -370,6 +372,46 @@ def test_a_failed_call_with_the_first_delivery_counts_for_its_retry(stage):
         fail(consumer, first)
         assert "has not succeeded" in str(watch.refusal())
         assert not consumer.ack(retry)
+
+
+def test_a_call_for_an_acknowledged_delivery_counts_as_a_failure(stage):
+    stage.put(b"in")
+    with stage.push(manual_ack=True) as consumer:
+        message = next(consumer.messages())
+        consumer.ack(message)
+        consumer.commit()
+        with pytest.raises(DLedgerError, match="already acknowledged") as caught:
+            consumer.ack_and_send(message, Message(stage.near, b"out"))
+        assert not is_transient(caught.value)
+
+
+async def test_an_extension_that_was_overtaken_does_not_undo_a_give_back(stage, monkeypatch):
+    async def delay_first(*arguments):
+        if not is_delayed.is_set():
+            is_delayed.set()
+            await is_given_back.wait()
+        return await call(*arguments)
+
+    call, is_delayed, is_given_back = (
+        pop_requests.call_with_handle,
+        asyncio.Event(),
+        asyncio.Event(),
+    )
+    monkeypatch.setattr(pop_requests, "call_with_handle", delay_first)
+    monkeypatch.setattr(pop_requests, "_TURN_S", 0)
+    stage.put(b"in")
+    settings = {"subscriptions": {stage.name: "*"}, **stage.place}
+    async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
+        [message] = await consumer.receive()
+        extension = asyncio.create_task(
+            consumer.change_invisible_duration(message, 60, extend=True)
+        )
+        await is_delayed.wait()
+        await consumer.change_invisible_duration(message, 0)
+        is_given_back.set()
+        with pytest.raises(ReceiptHandleError):
+            await extension
+        assert await consumer.receive()
 
 
 def test_an_inbox_sees_the_failed_call_of_a_rebuilt_message_after_a_redelivery(stage):
