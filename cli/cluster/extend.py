@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from broker.system_topics import is_system_group, is_system_topic
-from cli.diagnosis.agreement import FINDINGS_MAX, compare_groups, outdated_topics
+from cli.diagnosis.agreement import FINDINGS_MAX, compare_groups, outdated, split_parents
 from cli.diagnosis.checks import Level
 from cli.errors import CommandError, UsageError
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
@@ -46,14 +46,14 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
 
     Raises:
         CommandError: Only some of the broker groups have access control, or the broker group was
-            forgotten and has missed changes of its topics.
+            forgotten and has missed changes.
         UsageError: It was forgotten, and `topics` is false.
     """
     migration = admin.migration()
-    if await migration.has_returned(target):
+    if target in await migration.returned():
         if not topics:
             raise UsageError(f"{target} was forgotten, so it needs the topics: omit --no-topics")
-        await _check_topics(admin, target)
+        await _check_is_current(admin, target)
     with _optional("settings were not copied", report):
         await _copy_settings(admin, target, report)
     created = await extend(admin, target, report=report) if topics else []
@@ -179,10 +179,11 @@ def is_writable(topic: TopicConfig) -> bool:
 
 
 async def _other_groups(admin: AsyncAdmin, name: str) -> list[str]:
+    """Return the broker groups to copy from. One that was forgotten may be outdated."""
     brokers = (await admin.cluster()).brokers
     if name not in brokers:
         raise UsageError(f"there is no broker group {name}; known: {sorted(brokers)}")
-    return sorted(brokers.keys() - {name})
+    return sorted(brokers.keys() - {name} - await admin.migration().returned())
 
 
 async def _user_topics(admin: AsyncAdmin, group: str) -> dict[str, TopicConfig]:
@@ -263,14 +264,15 @@ async def _reopen_topics(admin: AsyncAdmin, target: str) -> None:
             await admin.topology().change(target, replace(config, permission=permission), {})
 
 
-async def _check_topics(admin: AsyncAdmin, target: str) -> None:
+async def _check_is_current(admin: AsyncAdmin, target: str) -> None:
     """Refuse outdated attributes, which could delete messages. Either side may be the right one."""
     found = await _metadata(admin)
     if down := await admin.migration().broker_groups() - found.keys():
         raise CommandError(f"{target} gets no sends until it can be compared with {min(down)}")
-    if texts := outdated_topics(found, target):
+    current = {name: found[name] for name in await _other_groups(admin, target) if name in found}
+    if texts := [*split_parents(found, target), *outdated(target, found[target], current)]:
         raise CommandError(
-            f"{target} gets no sends, because topics have changed since it was forgotten:\n"
+            f"{target} gets no sends, because it has missed changes:\n"
             + "\n".join(texts[:FINDINGS_MAX])
         )
 

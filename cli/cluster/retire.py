@@ -260,7 +260,8 @@ class Retirement:
             raise CommandError(
                 f"{error.address} runs an older version: upgrade all broker groups first"
             ) from error
-        if split := split_parents({self._name: own, **dict(zip(staying, others, strict=True))}):
+        found = dict(zip(staying, others, strict=True))
+        if split := split_parents({self._name: own, **found}, self._name):
             raise CommandError(split[0])
         # Checked in every round, so that a parent created meanwhile is not closed or copied.
         if parents := sorted(name for name, topic in own.topics.items() if topic.is_lite):
@@ -271,11 +272,15 @@ class Retirement:
                 "For each, stop its producers, wait until it is consumed and has no delayed "
                 f"messages, then run `{delete}` and `{create}` with its settings"
             )
-        return Succession(own, dict(zip(staying, others, strict=True)))
+        return Succession(own, found)
 
     async def _hand_over(self, succession: Succession) -> None:
-        """Copy the users, consumer groups and topics that the other broker groups lack."""
-        for name in succession.staying:
+        """Copy the users, consumer groups and topics that the other broker groups lack.
+
+        A broker group that was forgotten may have deleted or outdated users and consumer groups.
+        """
+        has_returned = self._name in await self._migration.returned()
+        for name in () if has_returned else succession.staying:
             if users := await self._migration.copy_users(self._name, name):
                 self._report(f"{name}: copied the users {_some(users)}")
             await copy_consumer_groups(self._admin, [self._name], name, self._report)

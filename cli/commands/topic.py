@@ -298,24 +298,37 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
 @app.command("delete")
 def delete(
     name: Name,
+    group: Annotated[
+        str | None,
+        typer.Option(
+            "--broker-group",
+            help="Delete it only in this broker group, which was forgotten and has returned.",
+        ),
+    ] = None,
     yes: YesOption = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
     """Delete a topic with all its messages."""
-    if not yes and not confirm(f"Delete {name} with all its messages?"):
+    where = "" if group is None else f" in {group}"
+    if not yes and not confirm(f"Delete {name} with all its messages{where}?"):
         print_notice(f"{name} was not deleted")
         raise typer.Abort
 
     async def operation(admin: AsyncAdmin) -> None:
-        await admin.topic(name)
-        await admin.delete_topic(name)
+        holders = await admin.topic(name)
+        if group is None:
+            await admin.delete_topic(name)
+        elif group in holders and group in await admin.migration().returned():
+            await admin.topology().delete(group, name)
+        else:
+            raise UsageError(f"{group} is no forgotten broker group that has returned with {name}")
 
     run_admin(nameserver, operation, changes=True)
     if json_output:
         print_json({"topic": name, "deleted": True})
     else:
-        print_line(f"{name} deleted")
+        print_line(f"{name} deleted{where}")
 
 
 @app.command("extend")

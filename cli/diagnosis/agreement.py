@@ -61,27 +61,42 @@ def compare_groups(groups: Mapping[str, Metadata]) -> list[Finding]:
     return findings or [Finding(check=CHECK, level=Level.GOOD, text=text)]
 
 
-def outdated_topics(groups: Mapping[str, Metadata], name: str) -> list[str]:
-    """Describe the topics in which the named broker group agrees with none of the others."""
-    topics = {group: _topics(metadata) for group, metadata in groups.items()}
-    own, texts = topics.pop(name), split_parents(groups)
-    for topic, properties in sorted(own.items()):
-        others = {group: found[topic] for group, found in topics.items() if topic in found}
-        if others and properties not in others.values():
-            difference = _unequal({name: properties, **others})
-            texts.append(f"topic {topic} differs: {difference}; repeat `dledger topic update`")
+def outdated(name: str, own: Metadata, others: Mapping[str, Metadata]) -> list[str]:
+    """Describe the topics and run-time settings in which a broker group agrees with no other."""
+
+    def settings(metadata: Metadata) -> dict[str, Properties]:
+        values = metadata.live_settings
+        return {key: {"the value": values.get(key, "not set")} for key in own.live_settings}
+
+    texts = []
+    for noun, command, read in (
+        ("topic", "topic update", _topics),
+        ("setting", "config", settings),
+    ):
+        objects = {group: read(metadata) for group, metadata in others.items()}
+        for key, properties in sorted(read(own).items()):
+            theirs = {group: found[key] for group, found in objects.items() if key in found}
+            if theirs and properties not in theirs.values():
+                difference = _unequal({name: properties, **theirs})
+                texts.append(
+                    f"{noun} {key} differs: {difference}; change it with `dledger {command}`"
+                )
     return texts
 
 
-def split_parents(groups: Mapping[str, Metadata]) -> list[str]:
-    """Describe the parents of lite topics that exist twice, as after a forgotten one's return."""
+def split_parents(groups: Mapping[str, Metadata], suspect: str = "") -> list[str]:
+    """Describe the parents of lite topics that exist twice, as after a forgotten group's return.
+
+    `suspect` limits them to those in that broker group.
+    """
     parents = {name for each in groups.values() for name, it in each.topics.items() if it.is_lite}
     return [
         f"{name} is a parent of lite topics, but exists in {', '.join(holders)}; lite consumers "
-        "read only the one that gets sends; save the other's messages with `dledger consume`, and "
-        "stop and forget its broker group"
+        "read only the one that gets sends; save the other's messages with `dledger consume --from "
+        f"earliest`, then run `{command_line('topic delete', name)} --broker-group` for it"
         for name in sorted(parents)
         if len(holders := [group for group, each in groups.items() if name in each.topics]) > 1
+        and suspect in ("", *holders)
     ]
 
 

@@ -62,6 +62,8 @@ class ExchangeBindings:
         """
         if rules and self._topic.endswith(EXCHANGE_SUFFIX):
             await self._restore_exchange()
+            if self._is_missing:
+                return
         names = await self._broker_names(refresh=True)
         await self._spread(names, rules, was_routed=was_routed)
         if was_routed:

@@ -236,12 +236,14 @@ class SharedQueue:
     async def _repair_bindings(self, receiver: QueueReceiver) -> None:
         while True:
             await asyncio.sleep(REPAIR_S)
-            for topic, bindings in list(self._bindings.items()):
-                was_routed = topic not in receiver.topics
-                try:
-                    await self._exchange(topic).repair(_rules(bindings), was_routed=was_routed)
-                except DLedgerError as error:
-                    logger.debug("cannot check bindings: topic=%s error=%s", topic, error)
+            await asyncio.gather(*(self._repair(topic, receiver) for topic in list(self._bindings)))
+
+    async def _repair(self, topic: str, receiver: QueueReceiver) -> None:
+        rules = _rules(self._bindings.get(topic, []))
+        try:
+            await self._exchange(topic).repair(rules, was_routed=topic not in receiver.topics)
+        except DLedgerError as error:
+            logger.debug("cannot check bindings: topic=%s error=%s", topic, error)
 
 
 def _rules(bindings: list[Binding]) -> list[BindingRule]:

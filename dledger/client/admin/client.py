@@ -73,7 +73,6 @@ from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import (
     AddReplicaHeader,
     DeleteGroupHeader,
-    DeleteTopicHeader,
     GetConsumerConnectionsHeader,
     GetConsumeStatsHeader,
     GetTopicConfigHeader,
@@ -217,7 +216,8 @@ class AsyncAdmin(AsyncLifetime):
         validate_topic(name)
         groups = await self._broker_groups(broker_names)
         known = await self._topic_configs(name, groups)
-        model = next(iter(known.values()), None) or await self._model_topic(name, groups)
+        current = await self.migration().prefer_routed([*known]) if len(known) < len(groups) else []
+        model = known[[*current, *known][0]] if known else await self._model_topic(name, groups)
         if lite or model.is_lite:
             if broker_names is None:
                 groups = await self.migration().prefer_routed(groups)
@@ -256,9 +256,7 @@ class AsyncAdmin(AsyncLifetime):
 
         async def delete(group: str) -> None:
             try:
-                await self._session.call_leader(
-                    group, RequestCode.DELETE_TOPIC_IN_BROKER, DeleteTopicHeader(topic=name)
-                )
+                await self.topology().delete(group, name)
             except BrokerResponseError as error:
                 if error.code != ResponseCode.TOPIC_NOT_EXIST:
                     raise
@@ -381,6 +379,7 @@ class AsyncAdmin(AsyncLifetime):
             with suppress(RouteNotFoundError):
                 routed = (await self._session.route(name, refresh=True)).groups
                 holders = [group for group in others if 0 in routed.get(group, ())]
+                holders = await self.migration().prefer_routed(holders)
                 for config in (await self._topic_configs(name, holders[:1])).values():
                     is_priority = config.attributes.get("message.type", "").upper() == "PRIORITY"
                     count = config.write_queue_count  # each priority is a queue

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Final, TypeVar
 
 from dledger.client.cluster.binding_requests import change_bindings
@@ -143,16 +142,13 @@ class Migration:
         """Return the broker groups that are left out of producers' routes."""
         return set(await self._key_values(WRITE_WIPED_NAMESPACE))
 
-    async def has_returned(self, broker_name: str) -> bool:
-        """Return whether a broker group is left out because it had been forgotten."""
-        return (await self._key_values(WRITE_WIPED_NAMESPACE)).get(broker_name) == RETURNED
+    async def returned(self) -> set[str]:
+        """Return the broker groups that are left out because they had been forgotten."""
+        return {name for name, value in (await self._marks()).items() if value == RETURNED}
 
     async def prefer_routed(self, broker_names: Sequence[str]) -> list[str]:
         """Return those of the broker groups that get sends, or all if none is known to."""
-        unrouted = set[str]()
-        if len(broker_names) > 1:
-            with suppress(BrokerResponseError):  # an earlier release may hide the list
-                unrouted = await self.unrouted()
+        unrouted = await self._marks() if len(broker_names) > 1 else {}
         return [name for name in broker_names if name not in unrouted] or list(broker_names)
 
     async def order_topics(self) -> dict[str, dict[str, int]]:
@@ -165,6 +161,14 @@ class Migration:
             broker_name, code, None, encode_body(body), timeout_s=TIMEOUT_S
         )
         return decode_body(response.body, result)
+
+    async def _marks(self) -> dict[str, str]:
+        try:
+            return await self._key_values(WRITE_WIPED_NAMESPACE)
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.NO_PERMISSION:
+                raise
+            return {}  # only an earlier release hides the table
 
     async def _key_values(self, namespace: str) -> dict[str, str]:
         header = to_ext(GetKvListHeader(namespace=namespace))

@@ -15,7 +15,7 @@ from dledger.message import validate_topic
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.admin_headers import topic_header
 from dledger.remoting.bodies import decode_group_table, decode_topic_table, encode_group_config
-from dledger.remoting.headers import CreateTopicHeader
+from dledger.remoting.headers import CreateTopicHeader, DeleteTopicHeader
 from dledger.remoting.nameserver_headers import (
     DeleteKvConfigHeader,
     GetKvConfigHeader,
@@ -68,6 +68,11 @@ class Topology:
         parts = (f"-{of}" if to is None else f"+{of}={to}" for of, to in attributes.items())
         header = topic_header(config, ",".join(parts))
         await self._session.call_leader(broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+
+    async def delete(self, broker_name: str, topic: str) -> None:
+        """Delete a topic with its messages in one broker group only."""
+        header = DeleteTopicHeader(topic=topic)
+        await self._session.call_leader(broker_name, RequestCode.DELETE_TOPIC_IN_BROKER, header)
 
     async def extend(self, broker_name: str, configs: Iterable[TopicConfig]) -> list[str]:
         """Create topics with their attributes in a broker group, leaving existing ones unchanged.

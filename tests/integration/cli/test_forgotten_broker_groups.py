@@ -7,12 +7,13 @@ import pytest
 from kombu import Connection, Exchange, Queue
 
 from cli.diagnosis.agreement import compare_unrouted
-from dledger import LiteConsumer, Message, Producer
+from dledger import GroupConfig, LiteConsumer, Message, Producer
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.grpc import definitions_pb2 as pb
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator
 from tests.support.grpc_clients import connected
+from tests.support.stored import bodies_in
 from tests.support.waiting import wait_until
 
 READ_ONLY, READ_WRITE = 2, 4  # in gRPC routes
@@ -63,12 +64,41 @@ def test_it_gets_no_sends_while_its_attributes_are_outdated(two):
     assert grpc_route(two, "orders") == {"broker-a": READ_WRITE, "broker-b": READ_WRITE}
 
 
+def test_it_gets_no_sends_while_a_setting_is_outdated(two):
+    two.run("config set store.retention_hours=4d")
+    with forgotten(two):
+        two.run("config set store.retention_hours=30d")
+    assert "store.retention_hours differs" in two.run("broker-group add broker-a", code=1)
+    two.run("config set store.retention_hours=30d")
+    two.run("broker-group add broker-a")
+
+
+@pytest.mark.parametrize("command", ["broker-group add broker-c", "topic create orders"])
+def test_its_attributes_are_not_copied(two, command):
+    two.run("topic create orders --no-keep-until-consumed")
+    with forgotten(two):
+        two.run("topic update orders --keep-until-consumed")
+    two.cluster.add_group(1)
+    two.run(command)
+    assert two.metadata("broker-c").topics["orders"].attributes["keep.until.consumed"] == "true"
+
+
+def test_its_retirement_does_not_restore_outdated_consumer_groups(two):
+    two.call(lambda admin: admin.create_group(GroupConfig(name="billing", consume_enable=False)))
+    two.call(lambda admin: admin.create_group(GroupConfig(name="old")))
+    with forgotten(two):
+        two.call(lambda admin: admin.create_group(GroupConfig(name="billing")))
+        two.run("consumer delete --group old --yes")
+    two.run("broker-group retire broker-a", *QUICKLY)
+    assert two.metadata("broker-b").groups == {"billing": GroupConfig(name="billing")}
+
+
 def test_it_is_not_added_while_another_broker_group_is_down(two):
     with forgotten(two):
         pass
     stop(two, "broker-b")
     assert "broker-b" in two.run("broker-group add broker-a", code=1)
-    assert two.call(lambda admin: admin.migration().has_returned("broker-a"))
+    assert two.call(lambda admin: admin.migration().returned()) == {"broker-a"}
 
 
 def test_its_former_parent_does_not_hide_the_new_one(two):
@@ -89,6 +119,11 @@ def test_its_former_parent_does_not_hide_the_new_one(two):
     assert problem in two.run("broker-group add broker-a", code=1)
     assert problem in two.run("broker-group retire broker-a", *QUICKLY, code=1)
     assert "former" in two.run("consume chats --group rescue --from earliest --count 2")
+    two.run("topic delete chats --broker-group broker-b --yes", code=2)
+    two.run("topic delete chats --broker-group broker-a --yes")
+    two.run("broker-group retire broker-a", *QUICKLY)
+    wait_until(lambda: [*two.call(lambda admin: admin.topic("chats"))] == ["broker-b"])
+    assert bodies_in(two.cluster, "chats") == [b"new"]
 
 
 def test_new_exchanges_and_parents_are_created_where_they_get_sends(two):
