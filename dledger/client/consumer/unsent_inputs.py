@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
@@ -24,10 +23,12 @@ class _Call(NamedTuple):
 
 
 class _Calls:
-    """The latest call for each of the last `COUNT_MAX` pairs of a group and an input."""
+    """The latest call for each of the last `COUNT_MAX` pairs of a group and an input.
+
+    Threads need no lock, which a fork could inherit in the locked state: each key is independent.
+    """
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
         self._calls: OrderedDict[tuple[str, _Key], _Call] = OrderedDict()
 
     def __bool__(self) -> bool:
@@ -38,16 +39,14 @@ class _Calls:
         return max(found, key=lambda call: call.called_at, default=None)
 
     def put(self, group: str, keys: _Keys, call: _Call) -> None:
-        with self._lock:
-            for key in keys:
-                self._calls[group, key] = call
-            while len(self._calls) > len(keys) * COUNT_MAX:
-                self._calls.popitem(last=False)
+        for key in keys:
+            self._calls[group, key] = call
+        while len(self._calls) > len(keys) * COUNT_MAX:
+            self._calls.popitem(last=False)
 
     def remove(self, group: str, keys: _Keys) -> None:
-        with self._lock:
-            for key in keys:
-                self._calls.pop((group, key), None)
+        for key in keys:
+            self._calls.pop((group, key), None)
 
 
 # The calls of all consumers, also under the empty group name. Only a success removes one, because
