@@ -76,7 +76,7 @@ class _Turns(asyncio.Lock):
     """The order of one message's requests, which are numbered from 1."""
 
     started = 0
-    last_succeeded = 0
+    last_change = 0  # the latest that has set the end of the lease
 
 
 class Popper:
@@ -169,9 +169,7 @@ class Popper:
 
     async def ack(self, message: ReceivedMessage) -> None:
         """Acknowledge a message. See `AsyncSimpleConsumer.ack`."""
-        await self._in_turn(
-            message, lambda: self._acks.ack(*self._handle(message)), in_any_order=True
-        )
+        await self._in_turn(message, lambda: self._acks.ack(*self._handle(message)))
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], patience_s: float
@@ -191,8 +189,15 @@ class Popper:
 
     async def change(self, message: ReceivedMessage, invisible_ms: int) -> None:
         """Set the remaining lease duration of a message and update its receipt handle."""
-        code = RequestCode.CHANGE_MESSAGE_INVISIBLETIME
-        await self._in_turn(message, lambda: self._change(code, message, invisible_ms))
+        turns = self._turns(message)
+        number = turns.started + 1
+
+        async def request() -> None:
+            if turns.last_change < number:  # otherwise a later change has replaced this one
+                await self._change(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, message, invisible_ms)
+                turns.last_change = max(turns.last_change, number)
+
+        await self._in_turn(message, request)
 
     async def release(self, message: ReceivedMessage, delay_ms: int = 0) -> bool:
         """Return a message to its queue without counting the delivery.
@@ -200,7 +205,11 @@ class Popper:
         Returns:
             False, having done nothing, if the broker does not support this.
         """
-        return await self._in_turn(message, lambda: self._release(message, delay_ms))
+        turns = self._turns(message)
+        number = turns.started + 1
+        if is_released := await self._in_turn(message, lambda: self._release(message, delay_ms)):
+            turns.last_change = max(turns.last_change, number)
+        return is_released
 
     async def uncount(self, message: ReceivedMessage, state: DeliveryState, least_ms: int) -> None:
         """Undo the count of a delivery once, unless its broker group is down.
@@ -220,46 +229,37 @@ class Popper:
                 raise
             state.receipt_change = receipt, receipt_of(message)
 
-        await self._in_turn(message, request, in_any_order=True)
+        await self._in_turn(message, request)
 
-    async def _in_turn(
-        self,
-        message: ReceivedMessage,
-        request: Callable[[], Awaitable[_T]],
-        *,
-        in_any_order: bool = False,
-    ) -> _T:
+    async def _in_turn(self, message: ReceivedMessage, request: Callable[[], Awaitable[_T]]) -> _T:
         """Make a request after the message's earlier ones, which may change its receipt handle.
 
-        They may hang for long, so this waits only briefly. If they then turn out to have made the
-        handle stale, the request is repeated with the new one. A request that a later one has
-        overtaken is repeated only with `in_any_order`.
+        They may hang for long, so this waits only briefly. If another request then turns out to
+        have made the handle stale, this one is repeated with the new handle.
         """
-        fresh, is_held = _Turns(), False
-        lock = self._changing.setdefault(id(message.properties), fresh)
-        lock.started = number = lock.started + 1
-        if lock is fresh:
-            is_held = await lock.acquire()  # at once, and without the cost of a timer
+        turns, is_held = self._turns(message), False
+        turns.started = number = turns.started + 1
+        if number == 1:
+            is_held = await turns.acquire()  # at once, and without the cost of a timer
         else:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_TURN_S):
-                    is_held = await lock.acquire()
+                    is_held = await turns.acquire()
         try:
             while True:
                 receipt = receipt_of(message)
                 try:
-                    result = await request()
+                    return await request()
                 except ReceiptHandleError as error:
-                    is_held = is_held or (error.definite and await lock.acquire())
-                    is_overtaken = lock.last_succeeded > number and not in_any_order
-                    if not error.definite or is_overtaken or receipt_of(message) == receipt:
+                    is_held = is_held or (error.definite and await turns.acquire())
+                    if not error.definite or receipt_of(message) == receipt:
                         raise
-                else:
-                    lock.last_succeeded = max(lock.last_succeeded, number)
-                    return result
         finally:
             if is_held:
-                lock.release()
+                turns.release()
+
+    def _turns(self, message: ReceivedMessage) -> _Turns:
+        return self._changing.setdefault(id(message.properties), _Turns())
 
     def _may_have_changed(self, message: ReceivedMessage, handle: ReceiptHandle) -> bool:
         return id(message.properties) in self._changing or self._handle(message)[0] != handle

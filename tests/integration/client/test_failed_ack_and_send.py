@@ -409,8 +409,7 @@ async def test_an_extension_that_was_overtaken_does_not_undo_a_give_back(stage, 
         await is_delayed.wait()
         await consumer.change_invisible_duration(message, 0)
         is_given_back.set()
-        with pytest.raises(ReceiptHandleError):
-            await extension
+        await extension
         assert await consumer.receive()
 
 
