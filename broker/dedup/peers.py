@@ -15,6 +15,9 @@ that is down is never overlooked. Only `broker-group retire` and `forget` remove
 A restore cuts the logs at different points, so one of two peers may have forgotten the other. Each
 new leader therefore repeats steps 2 and 3: in the background until all have responded, and briefly
 before it stores its first id of the topic. A silent broker group stops sends only if it is a peer.
+
+A broker group that was forgotten does not announce itself until it is added again, because its ids
+may belong to a topic that has been deleted.
 """
 
 from __future__ import annotations
@@ -66,6 +69,7 @@ class TopicPeers:
         self._context = context
         self._others = others
         self._joined_terms: dict[int, int] = {}  # by topic ID: the term of the latest `join`
+        self._is_excluded = False  # as `OtherGroups.is_excluded` last said
         context.raft.add_listener(self)
 
     def is_alone(self, topics: Iterable[TopicConfig]) -> bool:
@@ -97,7 +101,7 @@ class TopicPeers:
         known, term = peers_of(self._context.store.rows, topic.topic_id), self._context.raft.term
         if known is None or not known.is_complete:
             await self._join(topic, is_recorded=known is not None)
-        elif self._joined_terms.get(topic.topic_id) != term:
+        elif self._joined_terms.get(topic.topic_id) != term and not self._is_excluded:
             names = await _attempt(self._others.names(), TIMEOUT_S)
             await self._rejoin(topic, names or (), REJOIN_TIMEOUT_S)
         self._joined_terms[topic.topic_id] = term
@@ -123,7 +127,7 @@ class TopicPeers:
             return False
         if request.broker_name not in known.names:
             await self._add(topic, Peers((request.broker_name,)))
-        return True
+        return not self._is_excluded
 
     async def find(self, names: Iterable[str], digests: list[bytes]) -> list[FoundIds]:
         """Look ids up in other broker groups.
@@ -166,6 +170,7 @@ class TopicPeers:
                 heard[topic.topic_id] = set()
             if number % TOPICS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
+        self._is_excluded &= bool(heard)  # otherwise no round would reset it
         while heard and raft.is_serving and raft.term == term:
             try:
                 if await self._rejoin_round(heard):
@@ -180,6 +185,9 @@ class TopicPeers:
         """Make the announcements that `heard` lacks, and return whether all got a response."""
         store, silent = self._context.store, set[str]()
         names = await self._others.names()
+        self._is_excluded = bool(names) and await self._others.is_excluded()
+        if self._is_excluded:
+            return False
         for topic_id, done in heard.items():
             topic, known = store.topic_by_id(topic_id), peers_of(store.rows, topic_id)
             if topic is not None and known is not None:

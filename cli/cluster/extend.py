@@ -54,6 +54,8 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
         if not topics:
             raise UsageError(f"{target} was forgotten, so it needs the topics: omit --no-topics")
         await _check_is_current(admin, target)
+        for name in sorted(await migration.forgotten() - {target}):
+            await migration.remove_dedup_peer(target, name)
     with _optional("settings were not copied", report):
         await _copy_settings(admin, target, report)
     created = await extend(admin, target, report=report) if topics else []
@@ -124,16 +126,16 @@ async def extend(
 
 
 async def copy_consumer_groups(
-    admin: AsyncAdmin, sources: Iterable[str], target: str, report: Report
+    admin: AsyncAdmin, sources: Iterable[str], target: str, report: Report, *, updates: bool = True
 ) -> None:
-    """Copy the consumer groups that `target` lacks or has only with default settings."""
+    """Copy the consumer groups that `target` lacks or, if `updates`, has with default settings."""
     topology = admin.topology()
     there = await topology.groups(target)
     wanted: dict[str, GroupConfig] = {}
     for source in sources:
         for name, config in (await topology.groups(source)).items():
             known = wanted.get(name) or there.get(name)
-            is_news = known is None or config != known == GroupConfig(name=name)
+            is_news = known is None or (updates and config != known == GroupConfig(name=name))
             if is_news and not is_system_group(name):
                 wanted[name] = config
     if wanted:

@@ -277,13 +277,15 @@ class Retirement:
     async def _hand_over(self, succession: Succession) -> None:
         """Copy the users, consumer groups and topics that the other broker groups lack.
 
-        A broker group that was forgotten may have deleted or outdated users and consumer groups.
+        A broker group that was forgotten may have deleted users and outdated consumer groups.
         """
-        has_returned = self._name in await self._migration.returned()
-        for name in () if has_returned else succession.staying:
-            if users := await self._migration.copy_users(self._name, name):
+        is_current = self._name not in await self._migration.returned()
+        for name in succession.staying:
+            if is_current and (users := await self._migration.copy_users(self._name, name)):
                 self._report(f"{name}: copied the users {_some(users)}")
-            await copy_consumer_groups(self._admin, [self._name], name, self._report)
+            await copy_consumer_groups(
+                self._admin, [self._name], name, self._report, updates=is_current
+            )
         await self._copy_sole_topics(succession)
         await self._copy_bindings(await self._succession())
 
@@ -299,7 +301,8 @@ class Retirement:
 
     async def _pass_on_ids(self, succession: Succession) -> None:
         """Copy the deduplication ids. Until all are copied, the others still find them here."""
-        await self._copy_ids(succession, marks_only=False)
+        # The ids of a broker group that was forgotten may belong to a deleted topic.
+        await self._copy_ids(succession, marks_only=self._name in await self._migration.returned())
         # Its own peers go first. While it has any, it rejoins the others after a leader change.
         for name in (self._name, *(await self._admin.cluster()).brokers.keys() - {self._name}):
             await self._migration.remove_dedup_peer(name, self._name)

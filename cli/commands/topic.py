@@ -14,7 +14,7 @@ from broker.system_topics import is_system_topic
 from cli import retention_options as options
 from cli.cluster.extend import extend_topics
 from cli.cluster.retire import move_delayed
-from cli.errors import UsageError
+from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, YesOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
@@ -320,6 +320,12 @@ def delete(
         if group is None:
             await admin.delete_topic(name)
         elif group in holders and group in await admin.migration().returned():
+            waiting = (await admin.waiting().timers(name, count_max=1)).found.get(group)
+            if waiting is None or waiting.timers:
+                raise CommandError(
+                    f"{name} may have delayed messages in {group}: recall them, or wait until they "
+                    "are due and save them"
+                )
             await admin.topology().delete(group, name)
         else:
             raise UsageError(f"{group} is no forgotten broker group that has returned with {name}")

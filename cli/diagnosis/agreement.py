@@ -92,8 +92,8 @@ def split_parents(groups: Mapping[str, Metadata], suspect: str = "") -> list[str
     parents = {name for each in groups.values() for name, it in each.topics.items() if it.is_lite}
     return [
         f"{name} is a parent of lite topics, but exists in {', '.join(holders)}; lite consumers "
-        "read only the one that gets sends; save the other's messages with `dledger consume --from "
-        f"earliest`, then run `{command_line('topic delete', name)} --broker-group` for it"
+        "read only the one that gets sends; to save and delete the other, see "
+        "'Manage broker groups' in the manual"
         for name in sorted(parents)
         if len(holders := [group for group, each in groups.items() if name in each.topics]) > 1
         and suspect in ("", *holders)

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable
 from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
     FORGOTTEN_GROUPS_NAMESPACE,
+    RETURNED,
+    WRITE_WIPED_NAMESPACE,
     RequestCode,
     ResponseCode,
 )
@@ -22,20 +24,26 @@ Request = Callable[[RequestCode, Ext], Awaitable[Command]]
 
 async def remembered_groups(request: Request) -> set[str]:
     """Return the broker groups that ever registered. Apache's nameservers report none."""
-    return await _keys(request, BROKER_GROUPS_NAMESPACE)
+    return set(await _table(request, BROKER_GROUPS_NAMESPACE))
 
 
 async def forgotten_groups(request: Request) -> set[str]:
     """Return the broker groups that an administrator has removed with `forget`."""
-    return await _keys(request, FORGOTTEN_GROUPS_NAMESPACE)
+    return set(await _table(request, FORGOTTEN_GROUPS_NAMESPACE))
 
 
-async def _keys(request: Request, namespace: str) -> set[str]:
+async def returned_groups(request: Request) -> set[str]:
+    """Return the broker groups that have registered after `forget`, and were not added again."""
+    marks = await _table(request, WRITE_WIPED_NAMESPACE)
+    return {name for name, value in marks.items() if value == RETURNED}
+
+
+async def _table(request: Request, namespace: str) -> dict[str, str]:
     header = to_ext(GetKvListHeader(namespace=namespace))
     try:
         response = await request(RequestCode.GET_KVLIST_BY_NAMESPACE, header)
     except BrokerResponseError as error:
         if error.code != ResponseCode.QUERY_NOT_FOUND:
             raise
-        return set()
-    return set(decode_kv_table(response.body))
+        return {}
+    return decode_kv_table(response.body)

@@ -6,12 +6,13 @@ from contextlib import contextmanager
 import pytest
 from kombu import Connection, Exchange, Queue
 
+from broker.replicated.dedup_table import peers_of
 from cli.diagnosis.agreement import compare_unrouted
-from dledger import GroupConfig, LiteConsumer, Message, Producer
+from dledger import GroupConfig, LiteConsumer, Message, MessageQueue, Producer
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.grpc import definitions_pb2 as pb
 from dledger.testing import LocalCluster
-from tests.integration.cli.test_broker_groups import QUICKLY, Operator
+from tests.integration.cli.test_broker_groups import QUICKLY, Operator, OtherGroups
 from tests.support.grpc_clients import connected
 from tests.support.stored import bodies_in
 from tests.support.waiting import wait_until
@@ -85,12 +86,51 @@ def test_its_attributes_are_not_copied(two, command):
 
 def test_its_retirement_does_not_restore_outdated_consumer_groups(two):
     two.call(lambda admin: admin.create_group(GroupConfig(name="billing", consume_enable=False)))
-    two.call(lambda admin: admin.create_group(GroupConfig(name="old")))
+    two.call(lambda admin: admin.create_group(GroupConfig(name="sole")))
     with forgotten(two):
         two.call(lambda admin: admin.create_group(GroupConfig(name="billing")))
-        two.run("consumer delete --group old --yes")
+        two.run("consumer delete --group sole --yes")
     two.run("broker-group retire broker-a", *QUICKLY)
-    assert two.metadata("broker-b").groups == {"billing": GroupConfig(name="billing")}
+    assert two.metadata("broker-b").groups == {
+        name: GroupConfig(name=name) for name in ("billing", "sole")
+    }
+
+
+@pytest.mark.parametrize("ending", ["stays", "retire", "add"])
+def test_its_deduplication_ids_count_only_once_it_is_added(two, monkeypatch, ending):
+    def is_duplicate(dedup_id, **options):
+        with Producer(**two.place) as producer:
+            return producer.send(Message("orders", b""), dedup_id=dedup_id, **options).deduplicated
+
+    async def recording(others):
+        answers.append(await is_excluded(others))
+        return answers[-1]
+
+    answers, is_excluded = [], OtherGroups.is_excluded
+    monkeypatch.setattr(OtherGroups, "is_excluded", recording)
+    two.run("topic create orders")
+    is_duplicate("order-0", queue=MessageQueue("orders", "broker-a", 0))
+    with forgotten(two):
+        is_duplicate("another")
+    wait_until(lambda: True in answers)
+    if ending == "add":
+        two.run("broker-group add broker-a")
+        store = two.cluster._hosts["broker-b-0"]._broker.store
+        wait_until(lambda: peers_of(store.rows, store.topic("orders").topic_id).names)
+        assert is_duplicate("order-0", queue=MessageQueue("orders", "broker-b", 0))
+    else:
+        if ending == "retire":
+            two.run("broker-group retire broker-a", *QUICKLY)
+        assert not is_duplicate("order-0")
+
+
+def test_its_former_parent_is_not_deleted_with_delayed_messages(two):
+    two.run("topic create chats --lite --broker-group broker-a")
+    with Producer(**two.place) as producer:
+        producer.send(Message("chats", b"").with_lite_topic("ann"), delay=3600)
+    with forgotten(two):
+        two.run("topic create chats --lite")
+    assert "delayed" in two.run("topic delete chats --broker-group broker-a --yes", code=1)
 
 
 def test_it_is_not_added_while_another_broker_group_is_down(two):

@@ -32,7 +32,7 @@ KEPT = {
     "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
     "ack_and_send/forwarder.py:OutputForwarder": (LEADER_ONLY, None),
     "dedup/admission.py:Admission": (LEADER_ONLY, None),
-    "dedup/peers.py:TopicPeers": (LEADER_ONLY, "_joined_terms"),
+    "dedup/peers.py:TopicPeers": (LEADER_ONLY, "_is_excluded _joined_terms"),
     "dedup/index.py:StateRowIndex": ("IdTable resets it", "_buckets _newest is_complete"),
     "dedup/table.py:IdTable": (SELF_INVALIDATING, "_cost _recent"),
     "monitoring/queue_progress.py:QueueProgress": ("one request", None),
