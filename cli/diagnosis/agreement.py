@@ -14,7 +14,7 @@ import msgspec
 from broker.messages.expiry import HAS_MESSAGE_TTL
 from cli.diagnosis.checks import Finding, Level
 from cli.shell_quoting import command_line
-from dledger.codes import EXCHANGE_AWAITS
+from dledger.codes import EXCHANGE_AWAITS, Permission
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.migration import Metadata
 
@@ -62,25 +62,29 @@ def compare_groups(groups: Mapping[str, Metadata]) -> list[Finding]:
 
 
 def outdated(name: str, own: Metadata, others: Mapping[str, Metadata]) -> list[str]:
-    """Describe the topics and run-time settings in which a broker group agrees with no other."""
+    """Describe the topics, consumer groups and run-time settings that agree with no other's."""
 
     def settings(metadata: Metadata) -> dict[str, Properties]:
         values = metadata.live_settings
         return {key: {"the value": values.get(key, "not set")} for key in own.live_settings}
 
+    def topics(metadata: Metadata) -> dict[str, Properties]:
+        can_read = {
+            key: bool(it.permission & Permission.READ) for key, it in metadata.topics.items()
+        }
+        return {
+            key: {**properties, "readable": str(can_read[key]).lower()}
+            for key, properties in _topics(metadata).items()
+        }
+
     texts = []
-    for noun, command, read in (
-        ("topic", "topic update", _topics),
-        ("setting", "config", settings),
-    ):
+    for noun, read in (("topic", topics), ("consumer group", _groups), ("setting", settings)):
         objects = {group: read(metadata) for group, metadata in others.items()}
         for key, properties in sorted(read(own).items()):
             theirs = {group: found[key] for group, found in objects.items() if key in found}
             if theirs and properties not in theirs.values():
                 difference = _unequal({name: properties, **theirs})
-                texts.append(
-                    f"{noun} {key} differs: {difference}; change it with `dledger {command}`"
-                )
+                texts.append(f"{noun} {key} differs: {difference}; repeat the change")
     return texts
 
 
@@ -170,6 +174,10 @@ def _group(config: GroupConfig) -> Properties:
     return {**fields.pop("attributes"), **{key: str(each).lower() for key, each in fields.items()}}
 
 
+def _groups(metadata: Metadata) -> dict[str, Properties]:
+    return {name: _group(config) for name, config in metadata.groups.items()}
+
+
 def _absent_group(metadata: Metadata, name: str) -> Properties | None:
     is_automatic = metadata.settings.get("auto_create_groups") == "true"
     return _group(GroupConfig(name=name)) if is_automatic else None
@@ -218,7 +226,7 @@ _KINDS: Final = (
         "consumer group",
         Level.WARNING,
         "repeat the change in all broker groups",
-        lambda metadata: {name: _group(config) for name, config in metadata.groups.items()},
+        _groups,
         _absent_group,
     ),
     _Kind(

@@ -65,6 +65,17 @@ def test_it_gets_no_sends_while_its_attributes_are_outdated(two):
     assert grpc_route(two, "orders") == {"broker-a": READ_WRITE, "broker-b": READ_WRITE}
 
 
+def test_it_gets_no_sends_while_consumption_is_still_paused_there(two):
+    two.run("topic create orders --permission w")
+    two.call(lambda admin: admin.create_group(GroupConfig(name="billing", consume_enable=False)))
+    with forgotten(two):
+        two.run("topic update orders --permission rw")
+        two.call(lambda admin: admin.create_group(GroupConfig(name="billing")))
+    refusal = two.run("broker-group add broker-a", code=1)
+    assert "readable is false in broker-a" in refusal
+    assert "consume_enable is false in broker-a" in refusal
+
+
 def test_it_gets_no_sends_while_a_setting_is_outdated(two):
     two.run("config set store.retention_hours=4d")
     with forgotten(two):
