@@ -324,6 +324,7 @@ TTL_PROPERTY = "DL_TTL_MS"
 DEDUP_ID_PROPERTY = "DL_DEDUP_ID"
 # The user property that marks a message as a task, so that its topic is kept until consumed.
 TASK_PROPERTY = "DL_TASK"
+TASK_FOR_QUEUE = "queue"  # its value if the task is for the consumer group with the topic's name
 # Namespaces in the nameserver's key-value table: order topics, every broker group that ever
 # registered, those that were then forgotten, and those whose queues are not in producers' routes.
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"

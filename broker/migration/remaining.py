@@ -86,9 +86,9 @@ class RemainingMessagesProcessor:
 
     def _without_consumers(self, topic: str) -> set[str]:
         """Return the groups that a topic may wait for in vain, so that its messages are moved."""
-        owner = group_of_retry_topic(topic)
-        is_deleted = owner is not None and self._context.store.group(owner) is None
-        return {REPLAY_GROUP, owner} if owner and is_deleted else {REPLAY_GROUP}
+        owner = group_of_retry_topic(topic) or topic  # a task queue awaits its first worker
+        is_absent = self._context.store.group(owner) is None
+        return {REPLAY_GROUP, owner} if is_absent else {REPLAY_GROUP}
 
     def _is_unread(self, topic: TopicConfig, consumers: Set[str]) -> bool:
         """Return whether a topic's messages are moved although it waits for no absent group."""

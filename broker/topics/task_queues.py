@@ -22,11 +22,13 @@ from typing import Any, Final
 import msgspec
 
 from broker.context import BrokerContext
+from broker.replicated import topic_groups
+from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
-from broker.topics.consumption import awaited_groups
+from broker.topics.consumption import awaited_groups, has_group_table
 from broker.topics.provisional_exchanges import is_provisional
-from dledger.codes import EXCHANGE_SUFFIX, TASK_PROPERTY
+from dledger.codes import EXCHANGE_SUFFIX, TASK_FOR_QUEUE, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 from dledger.model import TopicConfig
@@ -130,7 +132,7 @@ class TaskQueues:
             messages = self._read(queue, range(at, offsets.stop))
             for message in messages:
                 if TASK_PROPERTY in message.properties or _has_task_body(message):
-                    await keep_until_consumed(self._context, topic, "it is a task queue")
+                    await self._keep(topic, message)
                     return
                 if len(message.body) > _SMALL_BYTES:  # inflating takes long
                     message.body = b""
@@ -153,9 +155,21 @@ class TaskQueues:
             if low < high and (known is None or known[queue_id : queue_id + 1] != [high]):
                 [newest] = self._read((topic.topic_id, queue_id), range(high - 1, high))
                 if TASK_PROPERTY in newest.properties or (known is None and _has_task_body(newest)):
-                    await keep_until_consumed(self._context, topic, "it is a task queue")
+                    await self._keep(topic, newest)
                 self._ends[topic.topic_id] = [end for _, end in bounds]
                 return
+
+    async def _keep(self, topic: TopicConfig, task: ReceivedMessage) -> None:
+        """Mark a topic, and have it wait for its workers even if none has started yet.
+
+        Otherwise any group that looks at the tasks would be the only one that the topic waits for.
+        """
+        context, name = self._context, topic.name
+        is_bound = bool(topic_groups.topics_of(context.store.rows, name))
+        is_queue = is_bound or task.properties.get(TASK_PROPERTY) == TASK_FOR_QUEUE
+        if is_queue and has_group_table(context.store):
+            await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
+        await keep_until_consumed(context, topic, "it is a task queue")
 
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are, or may be, bound to it."""

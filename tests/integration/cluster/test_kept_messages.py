@@ -274,6 +274,18 @@ def test_the_adapters_state_that_a_message_is_a_task(scene):
     assert scene.admin.retention().get("opaque")["broker-a"].keep_until_consumed
 
 
+def test_a_look_at_a_task_queue_before_its_first_worker_releases_no_task(scene):
+    scene.create("reports")
+    with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
+        app.send_task("job", queue="reports")
+    scene.consume_all("onlooker", "reports")
+    scene.cluster.advance(days=4)
+    assert scene.left("reports") == [1]
+    scene.consume_all("reports", "reports")
+    scene.cluster.advance(days=4)
+    assert scene.left("reports") == [0]
+
+
 def test_an_unreadable_message_holds_only_its_own_topic(scene, monkeypatch):
     def decode(stored, **options):
         if b"unreadable" in bytes(stored):
