@@ -207,7 +207,13 @@ class Popper:
         """
         turns = self._turns(message)
         number = turns.started + 1
-        if is_released := await self._in_turn(message, lambda: self._release(message, delay_ms)):
+
+        async def request() -> bool:
+            is_replaced = turns.last_change > number  # keep the duration of the later change
+            duration_ms = self._handle(message)[0].invisible_ms if is_replaced else delay_ms
+            return await self._release(message, duration_ms)
+
+        if is_released := await self._in_turn(message, request):
             turns.last_change = max(turns.last_change, number)
         return is_released
 

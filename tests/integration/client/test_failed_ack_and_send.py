@@ -385,7 +385,8 @@ def test_a_call_for_an_acknowledged_delivery_counts_as_a_failure(stage):
         assert not is_transient(caught.value)
 
 
-async def test_an_extension_that_was_overtaken_does_not_undo_a_give_back(stage, monkeypatch):
+@pytest.mark.parametrize("kind", ["change", "release"])
+async def test_an_extension_that_was_overtaken_does_not_undo_a_give_back(stage, monkeypatch, kind):
     async def delay_first(*arguments):
         if not is_delayed.is_set():
             is_delayed.set()
@@ -403,9 +404,7 @@ async def test_an_extension_that_was_overtaken_does_not_undo_a_give_back(stage, 
     settings = {"subscriptions": {stage.name: "*"}, **stage.place}
     async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
         [message] = await consumer.receive()
-        extension = asyncio.create_task(
-            consumer.change_invisible_duration(message, 60, extend=True)
-        )
+        extension = asyncio.create_task(getattr(consumer._popper, kind)(message, 60_000))
         await is_delayed.wait()
         await consumer.change_invisible_duration(message, 0)
         is_given_back.set()
