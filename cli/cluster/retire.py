@@ -283,6 +283,12 @@ class Retirement:
         for name in succession.staying:
             if is_current and (users := await self._migration.copy_users(self._name, name)):
                 self._report(f"{name}: copied the users {_some(users)}")
+            missing = sorted(succession.own.users.keys() - succession.staying[name].users.keys())
+            if missing and not is_current:
+                self._report(
+                    f"warning: {name} lacks the users {_some(missing)}, which may have been "
+                    "deleted; create those that you still need"
+                )
             await copy_consumer_groups(
                 self._admin, [self._name], name, self._report, updates=is_current
             )
