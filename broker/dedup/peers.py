@@ -163,13 +163,8 @@ class TopicPeers:
         await self._add(topic, Peers(peers, is_complete=True))
 
     async def _rejoin_all(self, term: int) -> None:
-        raft, store = self._context.raft, self._context.store
-        heard: dict[int, set[str]] = {}  # the broker groups that have responded
-        for number, topic in enumerate(list(store.topics.values()), 1):
-            if peers_of(store.rows, topic.topic_id) is not None:
-                heard[topic.topic_id] = set()
-            if number % TOPICS_PER_ITERATION == 0:
-                await asyncio.sleep(0)
+        raft = self._context.raft
+        heard = await self._topics_to_announce()
         self._is_excluded &= bool(heard)  # otherwise no round would reset it
         while heard and raft.is_serving and raft.term == term:
             try:
@@ -181,13 +176,26 @@ class TopicPeers:
                 logger.debug("cannot announce the deduplication ids yet: reason=%s", error)
             await asyncio.sleep(REJOIN_AGAIN_S)
 
+    async def _topics_to_announce(self) -> dict[int, set[str]]:
+        """Return, for each topic with ids, an empty set of the broker groups that responded."""
+        store, heard = self._context.store, dict[int, set[str]]()
+        for number, topic in enumerate(list(store.topics.values()), 1):
+            if peers_of(store.rows, topic.topic_id) is not None:
+                heard[topic.topic_id] = set()
+            if number % TOPICS_PER_ITERATION == 0:
+                await asyncio.sleep(0)
+        return heard
+
     async def _rejoin_round(self, heard: dict[int, set[str]]) -> bool:
         """Make the announcements that `heard` lacks, and return whether all got a response."""
         store, silent = self._context.store, set[str]()
         names = await self._others.names()
+        was_excluded = self._is_excluded
         self._is_excluded = bool(names) and await self._others.is_excluded()
         if self._is_excluded:
             return False
+        if was_excluded:  # `admit` has denied being a peer of the topics that got ids meanwhile
+            heard.update(await self._topics_to_announce())
         for topic_id, done in heard.items():
             topic, known = store.topic_by_id(topic_id), peers_of(store.rows, topic_id)
             if topic is not None and known is not None:
