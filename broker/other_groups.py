@@ -60,16 +60,23 @@ class OtherGroups:
         return sorted(self._remembered.union(*known) - {config.broker_name})
 
     async def is_excluded(self) -> bool:
-        """Return whether a nameserver has forgotten this broker group, which is not added yet."""
+        """Return whether a nameserver has forgotten this broker group, which is not added yet.
 
-        async def is_excluded_at(nameserver: str) -> bool:
+        Raises:
+            TargetUnavailableError: No nameserver responds.
+        """
+
+        async def is_excluded_at(nameserver: str) -> bool | None:
             request, own = partial(self._request_nameserver, nameserver), config.broker_name
             with suppress(DLedgerError):  # a registration moves the name to the second list
                 return own in await forgotten_groups(request) | await returned_groups(request)
-            return False
+            return None
 
         config = self._context.config
-        return any(await asyncio.gather(*map(is_excluded_at, config.nameservers)))
+        answers = await asyncio.gather(*map(is_excluded_at, config.nameservers))
+        if set(answers) == {None}:
+            raise TargetUnavailableError("no nameserver lists the forgotten broker groups")
+        return any(answers)
 
     def check_target(self, command: Command) -> None:
         """Raise `RequestError` if another broker group's request is not meant for this one.

@@ -2,6 +2,8 @@
 
 import asyncio
 from contextlib import contextmanager
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from kombu import Connection, Exchange, Queue
@@ -10,6 +12,7 @@ from broker.replicated.dedup_table import peers_of
 from cli.diagnosis.agreement import compare_unrouted
 from dledger import GroupConfig, LiteConsumer, Message, MessageQueue, Producer
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.errors import DLedgerError, RequestTimeoutError
 from dledger.grpc import definitions_pb2 as pb
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator, OtherGroups
@@ -133,6 +136,13 @@ def test_its_deduplication_ids_count_only_once_it_is_added(two, monkeypatch, end
         if ending == "retire":
             two.run("broker-group retire broker-a", *QUICKLY)
         assert not is_duplicate("order-0")
+
+
+async def test_a_lost_request_does_not_end_the_exclusion_of_its_ids():
+    context = SimpleNamespace(config=SimpleNamespace(broker_name="a", nameservers=["first:1"]))
+    client = AsyncMock(request=AsyncMock(side_effect=RequestTimeoutError("no response")))
+    with pytest.raises(DLedgerError, match="no nameserver"):
+        await OtherGroups(context, client).is_excluded()
 
 
 def test_its_former_parent_is_not_deleted_with_delayed_messages(two):
