@@ -54,8 +54,8 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
         if not topics:
             raise UsageError(f"{target} was forgotten, so it needs the topics: omit --no-topics")
         await _check_is_current(admin, target)
-        for name in sorted(await migration.forgotten() - {target}):
-            await migration.remove_dedup_peer(target, name)
+        # Without peers, it announces itself to all broker groups before it stores another id.
+        await migration.remove_dedup_peer(target, target)
     with _optional("settings were not copied", report):
         await _copy_settings(admin, target, report)
     created = await extend(admin, target, report=report) if topics else []

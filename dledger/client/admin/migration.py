@@ -24,7 +24,7 @@ from dledger.remoting.bodies.migration import (
     encode_body,
 )
 from dledger.remoting.bodies.pop import RequestMode, encode_request_mode
-from dledger.remoting.broker_groups import forgotten_groups, remembered_groups
+from dledger.remoting.broker_groups import remembered_groups
 from dledger.remoting.headers import HoldCommitsHeader, to_ext
 from dledger.remoting.nameserver_headers import GetKvListHeader, WritePermissionHeader
 
@@ -131,10 +131,6 @@ class Migration:
     async def broker_groups(self) -> set[str]:
         """Return the broker groups that have registered and are not forgotten, even if down."""
         return await remembered_groups(self._session.request_nameserver)
-
-    async def forgotten(self) -> set[str]:
-        """Return the broker groups that were removed with `forget`, and have not returned."""
-        return await forgotten_groups(self._session.request_nameserver)
 
     async def hold_commits(self, broker_name: str, hold_ms: int) -> int:
         """Return a broker group's commit index, and keep it for a moment. 0 ends such a hold."""

@@ -8,7 +8,6 @@ from unittest.mock import AsyncMock
 import pytest
 from kombu import Connection, Exchange, Queue
 
-from broker.replicated.dedup_table import peers_of
 from cli.diagnosis.agreement import compare_unrouted
 from dledger import GroupConfig, LiteConsumer, Message, MessageQueue, Producer
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
@@ -129,9 +128,9 @@ def test_its_deduplication_ids_count_only_once_it_is_added(two, monkeypatch, end
     wait_until(lambda: True in answers)
     if ending == "add":
         two.run("broker-group add broker-a")
-        store = two.cluster._hosts["broker-b-0"]._broker.store
-        wait_until(lambda: peers_of(store.rows, store.topic("orders").topic_id).names)
-        assert is_duplicate("order-0", queue=MessageQueue("orders", "broker-b", 0))
+        assert not is_duplicate("order-1", queue=MessageQueue("orders", "broker-a", 0))
+        for dedup_id in ("order-0", "order-1"):
+            assert is_duplicate(dedup_id, queue=MessageQueue("orders", "broker-b", 0))
     else:
         if ending == "retire":
             two.run("broker-group retire broker-a", *QUICKLY)
