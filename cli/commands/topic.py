@@ -328,7 +328,7 @@ def delete(
                 )
             await admin.topology().delete(group, name)
         else:
-            raise UsageError(f"{group} is no forgotten broker group that has returned with {name}")
+            raise UsageError(f"--broker-group must name a forgotten broker group that has {name}")
 
     run_admin(nameserver, operation, changes=True)
     if json_output:

@@ -24,21 +24,22 @@ Request = Callable[[RequestCode, Ext], Awaitable[Command]]
 
 async def remembered_groups(request: Request) -> set[str]:
     """Return the broker groups that ever registered. Apache's nameservers report none."""
-    return set(await _table(request, BROKER_GROUPS_NAMESPACE))
+    return set(await key_values(request, BROKER_GROUPS_NAMESPACE))
 
 
 async def forgotten_groups(request: Request) -> set[str]:
     """Return the broker groups that an administrator has removed with `forget`."""
-    return set(await _table(request, FORGOTTEN_GROUPS_NAMESPACE))
+    return set(await key_values(request, FORGOTTEN_GROUPS_NAMESPACE))
 
 
 async def returned_groups(request: Request) -> set[str]:
     """Return the broker groups that have registered after `forget`, and were not added again."""
-    marks = await _table(request, WRITE_WIPED_NAMESPACE)
+    marks = await key_values(request, WRITE_WIPED_NAMESPACE)
     return {name for name, value in marks.items() if value == RETURNED}
 
 
-async def _table(request: Request, namespace: str) -> dict[str, str]:
+async def key_values(request: Request, namespace: str) -> dict[str, str]:
+    """Return one namespace of a nameserver's key-value table; empty if it does not exist."""
     header = to_ext(GetKvListHeader(namespace=namespace))
     try:
         response = await request(RequestCode.GET_KVLIST_BY_NAMESPACE, header)

@@ -216,8 +216,10 @@ class AsyncAdmin(AsyncLifetime):
         validate_topic(name)
         groups = await self._broker_groups(broker_names)
         known = await self._topic_configs(name, groups)
-        current = await self.migration().prefer_routed([*known]) if len(known) < len(groups) else []
-        model = known[[*current, *known][0]] if known else await self._model_topic(name, groups)
+        holders = [*known]
+        if len(holders) < len(groups):  # the others copy the topic, so avoid an outdated model
+            holders = await self.migration().prefer_routed(holders)
+        model = known[holders[0]] if holders else await self._model_topic(name, groups)
         if lite or model.is_lite:
             if broker_names is None:
                 groups = await self.migration().prefer_routed(groups)

@@ -11,7 +11,6 @@ from dledger.client.cluster.session import ClientSession
 from dledger.codes import ORDER_TOPIC_NAMESPACE, RETURNED, WRITE_WIPED_NAMESPACE, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import BrokerResponseError
-from dledger.remoting.bodies import decode_kv_table
 from dledger.remoting.bodies.bindings import BindingChange
 from dledger.remoting.bodies.dedup import BlockedOutputs, CopiedIds, CopyIds
 from dledger.remoting.bodies.migration import (
@@ -24,9 +23,9 @@ from dledger.remoting.bodies.migration import (
     encode_body,
 )
 from dledger.remoting.bodies.pop import RequestMode, encode_request_mode
-from dledger.remoting.broker_groups import remembered_groups
+from dledger.remoting.broker_groups import key_values, remembered_groups
 from dledger.remoting.headers import HoldCommitsHeader, to_ext
-from dledger.remoting.nameserver_headers import GetKvListHeader, WritePermissionHeader
+from dledger.remoting.nameserver_headers import WritePermissionHeader
 
 TIMEOUT_S: Final = 30.0  # of one step, across failovers in both broker groups
 
@@ -171,11 +170,4 @@ class Migration:
             return {}  # only an earlier release hides the table
 
     async def _key_values(self, namespace: str) -> dict[str, str]:
-        header = to_ext(GetKvListHeader(namespace=namespace))
-        try:
-            response = await self._session.request_nameserver(Code.GET_KVLIST_BY_NAMESPACE, header)
-        except BrokerResponseError as error:
-            if error.code != ResponseCode.QUERY_NOT_FOUND:
-                raise
-            return {}
-        return decode_kv_table(response.body)
+        return await key_values(self._session.request_nameserver, namespace)
