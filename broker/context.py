@@ -15,6 +15,7 @@ from broker.interfaces import LogView, RaftView
 from broker.replicated.group_clock import GroupClock
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.consumer_activity import Activity
+from broker.runtime.fence import Fence
 from broker.runtime.long_polls import LongPolls
 from broker.runtime.message_ages import MessageAges
 from broker.runtime.quotas import Quotas
@@ -63,6 +64,7 @@ class BrokerContext:
         state_repairs: Returns the number of replaced files of the state, by kind.
         message_ages: The ages of stored messages, for their time to live.
         timer_bodies: The messages of pending timers.
+        fence: Whether the broker group refuses sends, because it was forgotten.
     """
 
     config: BrokerConfig
@@ -92,10 +94,12 @@ class BrokerContext:
     state_repairs: Callable[[], dict[str, int]] = dict
     message_ages: MessageAges = field(init=False)
     timer_bodies: TimerBodies = field(init=False)
+    fence: Fence = field(init=False)
 
     def __post_init__(self) -> None:
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
+        self.fence = Fence(self.store.rows)
 
     def require(self, command: Command, *required: RequiredPermission, named: str = "") -> None:
         """Check permissions that the handler could determine only from the request's contents.

@@ -12,7 +12,7 @@ from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, InvalidParameterError, NotAdmittedError, RequestError
 from dledger.remoting.bodies import decode_cluster_info
 from dledger.remoting.bodies.migration import encode_body
-from dledger.remoting.broker_groups import forgotten_groups, remembered_groups, returned_groups
+from dledger.remoting.broker_groups import forgotten_groups, remembered_groups
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
@@ -58,25 +58,6 @@ class OtherGroups:
         if found and not known:
             raise TargetUnavailableError("no nameserver lists the broker groups")
         return sorted(self._remembered.union(*known) - {config.broker_name})
-
-    async def is_excluded(self) -> bool:
-        """Return whether a nameserver has forgotten this broker group, which is not added yet.
-
-        Raises:
-            TargetUnavailableError: No nameserver responds.
-        """
-
-        async def is_excluded_at(nameserver: str) -> bool | None:
-            request, own = partial(self._request_nameserver, nameserver), config.broker_name
-            with suppress(DLedgerError):  # a registration moves the name to the second list
-                return own in await forgotten_groups(request) | await returned_groups(request)
-            return None
-
-        config = self._context.config
-        answers = await asyncio.gather(*map(is_excluded_at, config.nameservers))
-        if set(answers) == {None}:
-            raise TargetUnavailableError("no nameserver lists the forgotten broker groups")
-        return any(answers)
 
     def check_target(self, command: Command) -> None:
         """Raise `RequestError` if another broker group's request is not meant for this one.

@@ -627,6 +627,9 @@ class Broker:
             services.context.group_clock.applied(effects.group_ms)
         if effects.settings:
             self._settings_changed(services)
+        if effects.fence:
+            services.context.fence.reload()
+            services.registrar.register_soon()
         if effects.resets or effects.topics or effects.groups:
             services.pulls.queues_reset(effects.resets)
         if effects.topics or effects.groups:

@@ -29,6 +29,7 @@ from broker.clients.heartbeats import ClientProcessor
 from broker.clients.queue_locks import LockProcessor
 from broker.clients.remote_producers import RemoteProducers
 from broker.clients.replica_fan_out import OtherReplicas
+from broker.cluster.fencing import FenceProcessor
 from broker.cluster.leader_address import SharedAddress
 from broker.cluster.registration import Registrar
 from broker.config import BrokerConfig
@@ -376,6 +377,7 @@ def make_services(
         SettingsProcessor(context, live),
         AccessProcessor(context),
         MetadataProcessor(context),
+        FenceProcessor(context),
         UserCopyProcessor(context, other_groups),
         RemainingMessagesProcessor(context),
         ExportProcessor(context, timers, other_groups),

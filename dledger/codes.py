@@ -162,6 +162,7 @@ class RequestCode(IntEnum):
     MOVE_MESSAGES = 30_154
     IMPORT_MESSAGES = 30_155
     GET_TIMER_CHECKSUMS = 30_156
+    UNFENCE = 30_157
     SEND_DEDUPLICATED = 30_166
     ACK_AND_SEND = 30_167
     JOIN_DEDUP_PEERS = 30_168
@@ -331,7 +332,7 @@ ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"
 BROKER_GROUPS_NAMESPACE = "DLEDGER_BROKER_GROUPS"
 FORGOTTEN_GROUPS_NAMESPACE = "DLEDGER_FORGOTTEN_BROKER_GROUPS"
 WRITE_WIPED_NAMESPACE = "DLEDGER_WRITE_WIPED"
-RETURNED = "returned"  # the value there of a broker group that was forgotten, and registered again
+FENCED = "fenced"  # the value there of a broker group that was forgotten, and registered again
 # RocketMQ's default table of delay levels 1 to 18.
 DELAY_LEVELS_MS = tuple(
     1000 * seconds for seconds in (1, 5, 10, 30, *range(60, 601, 60), 1200, 1800, 3600, 7200)

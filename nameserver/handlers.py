@@ -241,7 +241,7 @@ class NameserverProcessor:
             ),
             self._now_ms(),
         )
-        self._remember_group(header.broker_name, header.cluster_name)
+        must_fence = self._remember_group(header)
         if header.broker_id == LEADER_ID and header.incarnation:
             self._leaders[header.broker_name] = connection
         if outcome.is_new_member or outcome.is_new_leader:
@@ -252,7 +252,9 @@ class NameserverProcessor:
                 header.broker_address,
                 header.term,
             )
-        response = headers.RegisterBrokerResponse(takes_changes=True)
+        response = headers.RegisterBrokerResponse(
+            takes_changes=True, is_forgotten=must_fence or None
+        )
         if self._authorizer is not None:
             leads = header.broker_id == LEADER_ID
             response.knows_users = self._authorizer.registered(
@@ -263,16 +265,24 @@ class NameserverProcessor:
             response.ha_server_address = outcome.leader_ha_address
         return to_ext(response), self._key_values.order_topics()
 
-    def _remember_group(self, name: str, cluster: str) -> None:
-        if self._key_values.has_missed_changes(name):
-            # Its topics and bindings may be outdated, so it could skip new messages.
-            self._routes.set_write_wiped(name, True)
+    def _remember_group(self, header: headers.RegisterBrokerHeader) -> bool:
+        """Store a broker group's name and fence. Return whether it has yet to fence itself."""
+        name, key_values = header.broker_name, self._key_values
+        was_fenced = key_values.is_fenced(name)
+        must_fence = not header.is_fenced and key_values.must_fence(name)
+        is_fenced = must_fence or (was_fenced if header.is_fenced is None else header.is_fenced)
+        if is_fenced != was_fenced:
+            self._routes.set_write_wiped(name, is_fenced)
+        if is_fenced and not was_fenced:
             logger.warning(
                 "a forgotten broker group has registered; it gets no sends until "
                 "`dledger broker-group add`: broker_name=%s",
                 name,
             )
-        self._key_values.remember_group(name, cluster)
+        key_values.remember_group(
+            name, header.cluster_name, is_fenced=is_fenced, keeps_tombstone=must_fence
+        )
+        return must_fence
 
     def _unregister(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.UnregisterBrokerHeader)

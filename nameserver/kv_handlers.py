@@ -9,9 +9,9 @@ from typing import Final
 from dledger.access.policies import Kind
 from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
+    FENCED,
     FORGOTTEN_GROUPS_NAMESPACE,
     ORDER_TOPIC_NAMESPACE,
-    RETURNED,
     WRITE_WIPED_NAMESPACE,
 )
 from dledger.errors import DLedgerError, NotFoundError
@@ -72,7 +72,8 @@ class KeyValueHandlers:
     def delete(self, connection: Connection, command: Command) -> Reply:
         """Handle DELETE_KV_CONFIG.
 
-        A broker group leaves a tombstone, by which brokers tell `forget` from a lost table.
+        A broker group leaves a tombstone. By that, brokers tell `forget` from a lost table, and the
+        broker group learns that it must fence itself.
         """
         header = command.header(headers.DeleteKvConfigHeader)
         is_group = header.namespace == BROKER_GROUPS_NAMESPACE
@@ -141,34 +142,48 @@ class KeyValueHandlers:
             self._save()
 
     def save_write_wiped(self, broker_name: str, is_wiped: bool) -> None:
-        """Persist whether an administrator has made a broker group read-only."""
+        """Persist whether an administrator has made a broker group read-only.
+
+        Making it writable also deletes the tombstone of one that has returned.
+        """
         if is_wiped:
             value = self.write_wiped.get(broker_name, "true")
             self._table.put(WRITE_WIPED_NAMESPACE, broker_name, value)
         elif not self._table.delete(WRITE_WIPED_NAMESPACE, broker_name):
             return
+        elif self._table.find(BROKER_GROUPS_NAMESPACE, broker_name) is not None:
+            self._table.delete(FORGOTTEN_GROUPS_NAMESPACE, broker_name)
         self._save()
 
-    def has_missed_changes(self, broker_name: str) -> bool:
-        """Return whether a broker group was forgotten, and others have continued without it."""
+    def must_fence(self, broker_name: str) -> bool:
+        """Return whether a broker group has a tombstone, and others have continued without it."""
         if self._table.find(FORGOTTEN_GROUPS_NAMESPACE, broker_name) is None:
             return False
         return bool(self._table.tables().get(BROKER_GROUPS_NAMESPACE, {}).keys() - {broker_name})
 
-    def remember_group(self, broker_name: str, cluster: str) -> None:
+    def is_fenced(self, broker_name: str) -> bool:
+        """Return whether a broker group is stored as read-only because it was forgotten."""
+        return self._table.find(WRITE_WIPED_NAMESPACE, broker_name) == FENCED
+
+    def remember_group(
+        self, broker_name: str, cluster: str, *, is_fenced: bool, keeps_tombstone: bool
+    ) -> None:
         """Persist a broker group's name, so that tools can find it while the group is down.
 
-        One that `has_missed_changes` is stored as read-only. A failure is only logged, because it
-        must not fail the registration.
+        A failure is only logged, because it must not fail the registration.
         """
-        if self._table.find(BROKER_GROUPS_NAMESPACE, broker_name) == cluster:
-            return
+        table = self._table
         try:
-            if self.has_missed_changes(broker_name):
-                self._table.put(WRITE_WIPED_NAMESPACE, broker_name, RETURNED)
-            self._table.delete(FORGOTTEN_GROUPS_NAMESPACE, broker_name)
-            self._table.put(BROKER_GROUPS_NAMESPACE, broker_name, cluster)
-            self._save()
+            is_changed = is_fenced != self.is_fenced(broker_name)
+            if is_changed and is_fenced:
+                table.put(WRITE_WIPED_NAMESPACE, broker_name, FENCED)
+            elif is_changed:
+                table.delete(WRITE_WIPED_NAMESPACE, broker_name)
+            if not keeps_tombstone:
+                is_changed |= table.delete(FORGOTTEN_GROUPS_NAMESPACE, broker_name)
+            if is_changed or table.find(BROKER_GROUPS_NAMESPACE, broker_name) != cluster:
+                table.put(BROKER_GROUPS_NAMESPACE, broker_name, cluster)
+                self._save()
         except DLedgerError as error:
             logger.warning(
                 (

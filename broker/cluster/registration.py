@@ -24,8 +24,10 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 
 from broker.access.users import read_rules, read_users
+from broker.cluster.fencing import can_replicate_fence, replicate_fence
 from broker.cluster.leader_address import SharedAddress
 from broker.context import BrokerContext
+from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from dledger.access.user_sync import SharedUser, encode_users
 from dledger.codes import RequestCode, ResponseCode
@@ -181,12 +183,17 @@ class Registrar:
         else:
             self._changes.record(names)
         self._topics_changed_ms = self._context.clock.wall_ms()
-        self._register_soon()
+        self.register_soon()
 
     def users_changed(self) -> None:
         """Schedule sending the user list to the nameservers that authenticate clients."""
         self._users_version += 1
-        self._register_soon()
+        self.register_soon()
+
+    def register_soon(self) -> None:
+        """Schedule a registration with every nameserver."""
+        for target in self._targets:
+            target.wanted.set()
 
     def connection_lost(self, address: str) -> None:
         """Schedule a full registration with the nameserver whose connection was lost.
@@ -216,20 +223,16 @@ class Registrar:
     def _on_nameserver_request(self, connection: ClientConnection, command: Command) -> None:
         """Register again when a nameserver reports that it dropped the route of a topic."""
         if command.code == RequestCode.DELETE_TOPIC_IN_NAMESRV and command.is_oneway:
-            self._register_soon()
+            self.register_soon()
         else:
             remark = f" request type {command.code} not supported"
             connection.reply(command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, None, remark)
-
-    def _register_soon(self) -> None:
-        for target in self._targets:
-            target.wanted.set()
 
     def _role_changed(self) -> None:
         for target in self._targets:
             target.sent_users_version = None  # the previous leader may have sent another version
             target.role_changed.set()
-        self._register_soon()
+        self.register_soon()
 
     async def _keep_registered(self, target: _Target) -> None:
         pause_s = RETRY_MIN_S
@@ -240,6 +243,7 @@ class Registrar:
             is_whole = target.known is None
             body, version = self._body_for(target)
             reason = await self._register(target, body, version)
+            await self._replicate_fence()
             if reason and not is_whole:
                 continue  # the nameserver may have lost the base version: send all topics now
             self._record_result(target, reason)
@@ -255,6 +259,7 @@ class Registrar:
 
     async def _register(self, target: _Target, body: bytes, version: DataVersion) -> str:
         """Register once. Return the reason for a failure, or "" on success."""
+        fence = self._context.fence
         header = RegisterBrokerHeader(
             broker_name=self._context.config.broker_name,
             broker_address=self._context.address,
@@ -267,6 +272,7 @@ class Registrar:
             has_users=self._context.authorizer is not None,
             incarnation=self._context.boot_ms,
             number=next(self._numbers),
+            is_fenced=fence.stored.is_fenced if can_replicate_fence(self._context) else None,
         )
         target.known = None
         try:
@@ -280,6 +286,7 @@ class Registrar:
             if response.code != ResponseCode.SUCCESS:
                 return f"code {response.code}: {response.remark}"
             result = response.header(RegisterBrokerResponse)
+            fence.observe(target.address, is_forgotten=bool(result.is_forgotten))
             orders = decode_kv_table(response.body) if response.body else {}
             self._context.topic_orders.update(target.address, header.broker_name, orders)
             if result.knows_users is not None:
@@ -290,6 +297,14 @@ class Registrar:
         if header.broker_id == LEADER_ID and result.takes_changes:
             target.known = version
         return ""
+
+    async def _replicate_fence(self) -> None:
+        try:
+            await replicate_fence(self._context)
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            logger.debug("cannot replicate the fence yet: reason=%s", error)
 
     async def _send_users(self, target: _Target, *, is_needed: bool, leads: bool) -> None:
         """Send the user list if the nameserver has none, or if it changed on this leader.

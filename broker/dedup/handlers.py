@@ -12,7 +12,7 @@ from broker.access.permissions import SERVERS, UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission
 from broker.dedup.limit import id_limit, import_room
-from broker.dedup.log_rows import read_live_rows
+from broker.dedup.log_rows import is_live, read_live_rows
 from broker.dedup.peers import TopicPeers
 from broker.dedup.table import IdTable
 from broker.handler_registry import HandledBy, handles
@@ -125,12 +125,14 @@ class DedupProcessor:
     async def _rows_after(self, position: int) -> tuple[list[IdRow], int]:
         """Return some rows after a position, and the position of the last. It is 0 at the end."""
         context, rows, count = self._context, list[IdRow](), 0
-        for number, row in dedup_table.rows_after(context.store.rows, position, COPY_ROWS_MAX):
-            rows.append(row)
+        state_rows = dedup_table.rows_after(context.store.rows, position, COPY_ROWS_MAX)
+        for number, row in state_rows:
+            if is_live(context, row):
+                rows.append(row)
             position, count = number, count + row.count
             if count >= COPY_IDS_MAX:
                 break
-        if rows:
+        if state_rows:
             return rows, position
         start = position + 1 - _LOG_POSITION
         for each in id_ranges.ranges(context.store.rows):

@@ -96,11 +96,15 @@ def rows_at(context: BrokerContext, index: int) -> EntryRows:
     return EntryRows([each for entry in entries for each in rows_of(entry, context.store.rows)])
 
 
-def is_live(context: BrokerContext, row: IdRow) -> bool:
-    """Return whether a row is within its window, and its topic exists. Leader only."""
+def is_live(context: BrokerContext, row: IdRow, index: int = 0) -> bool:
+    """Return whether a row is within its window, has a topic, and is not void. Leader only.
+
+    `index` is the row's log entry, or 0 for a state row.
+    """
     return (
         row.expires_ms > context.group_clock.now_ms()
         and context.store.topic_by_id(row.topic_id) is not None
+        and not (row.unique_keys and context.fence.voids_sends_at(index))
     )
 
 
@@ -125,7 +129,8 @@ async def read_live_rows(
         if (first := max(first, context.log.first_index)) > last:
             break
         for entry in read_some(context.log, first, last):
-            live = [row for row, _ in rows_of(entry, context.store.rows) if is_live(context, row)]
+            logged = rows_of(entry, context.store.rows)
+            live = [row for row, _ in logged if is_live(context, row, entry.index)]
             rows += live
             first, size_bytes = entry.index + 1, size_bytes - sum(row.size_bytes for row in live)
             if size_bytes <= 0:

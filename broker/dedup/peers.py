@@ -16,8 +16,7 @@ A restore cuts the logs at different points, so one of two peers may have forgot
 new leader therefore repeats steps 2 and 3: in the background until all have responded, and briefly
 before it stores its first id of the topic. A silent broker group stops sends only if it is a peer.
 
-A broker group that was forgotten does not announce itself until it is added again, because its ids
-may belong to a topic that has been deleted.
+A broker group that is fenced leaves its peers, and its ids are void (`broker.replicated.fence`).
 """
 
 from __future__ import annotations
@@ -69,7 +68,6 @@ class TopicPeers:
         self._context = context
         self._others = others
         self._joined_terms: dict[int, int] = {}  # by topic ID: the term of the latest `join`
-        self._is_excluded = False  # as `OtherGroups.is_excluded` last said
         context.raft.add_listener(self)
 
     def is_alone(self, topics: Iterable[TopicConfig]) -> bool:
@@ -101,7 +99,7 @@ class TopicPeers:
         known, term = peers_of(self._context.store.rows, topic.topic_id), self._context.raft.term
         if known is None or not known.is_complete:
             await self._join(topic, is_recorded=known is not None)
-        elif self._joined_terms.get(topic.topic_id) != term and not self._is_excluded:
+        elif self._joined_terms.get(topic.topic_id) != term:
             names = await _attempt(self._others.names(), TIMEOUT_S)
             await self._rejoin(topic, names or (), REJOIN_TIMEOUT_S)
         self._joined_terms[topic.topic_id] = term
@@ -127,7 +125,7 @@ class TopicPeers:
             return False
         if request.broker_name not in known.names:
             await self._add(topic, Peers((request.broker_name,)))
-        return not self._is_excluded
+        return True
 
     async def find(self, names: Iterable[str], digests: list[bytes]) -> list[FoundIds]:
         """Look ids up in other broker groups.
@@ -165,7 +163,6 @@ class TopicPeers:
     async def _rejoin_all(self, term: int) -> None:
         raft = self._context.raft
         heard = await self._topics_to_announce()
-        self._is_excluded &= bool(heard)  # otherwise no round would reset it
         while heard and raft.is_serving and raft.term == term:
             try:
                 if await self._rejoin_round(heard):
@@ -190,12 +187,8 @@ class TopicPeers:
         """Make the announcements that `heard` lacks, and return whether all got a response."""
         store, silent = self._context.store, set[str]()
         names = await self._others.names()
-        was_excluded = self._is_excluded
-        self._is_excluded = bool(names) and await self._others.is_excluded()
-        if self._is_excluded:
-            return False
-        if was_excluded:  # `admit` has denied being a peer of the topics that got ids meanwhile
-            heard.update(await self._topics_to_announce())
+        if self._context.fence.is_fenced:
+            return True
         for topic_id, done in heard.items():
             topic, known = store.topic_by_id(topic_id), peers_of(store.rows, topic_id)
             if topic is not None and known is not None:

@@ -249,14 +249,13 @@ class IdTable:
             return found
         read = cache(self._rows_at)
         for digest, indexes in candidates.items():
-            rows = (
-                known[index, digest] if (index, digest) in known else read(index).get(digest)
-                for index in indexes
-                if index >= first
-            )
-            for row, is_copy in filter(None, rows):
-                newest = found.get(digest)
-                if is_live(context, row) and (newest is None or newest.expires_ms < row.expires_ms):
+            for index in (each for each in indexes if each >= first):
+                key = index, digest
+                if (logged := known[key] if key in known else read(index).get(digest)) is None:
+                    continue
+                (row, is_copy), newest = logged, found.get(digest)
+                is_newest = newest is None or newest.expires_ms < row.expires_ms
+                if is_newest and is_live(context, row, index):
                     found[digest] = row
                 if not is_copy:
                     break  # it supersedes all earlier rows

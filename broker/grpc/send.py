@@ -203,7 +203,7 @@ class SendHandlers:
             if (
                 checked.type_ in _ORDINARY
                 and topic is not None
-                and allows_fast_path(topic, context.config.broker_name)
+                and allows_fast_path(topic, context)
                 and TTL_PROPERTY not in checked.message.properties
                 and DEDUP_ID_PROPERTY not in checked.message.properties
                 and context.raft.is_serving

@@ -69,16 +69,10 @@ class TopicLocator:
         self._last_addresses: dict[str, Mapping[int, str]] = {}  # gRPC addresses by broker group
 
     async def own(self, topic: TopicConfig) -> TopicLocation:
-        """Return a topic's location in this replica's broker group.
-
-        It is writable only if it was so in the route that `others` last saw. Only nameservers know
-        whether the broker group gets sends.
-        """
+        """Return a topic's location in this replica's broker group."""
         raft, config = self._context.raft, self._context.config
-        route = self._routes.get(topic.name)
-        for queues in route.queue_datas if route else ():
-            if queues.broker_name == config.broker_name and not queues.permission & _WRITE:
-                topic = msgspec.structs.replace(topic, permission=topic.permission & ~_WRITE)
+        if self._context.fence.is_fenced:
+            topic = msgspec.structs.replace(topic, permission=topic.permission & ~_WRITE)
         addresses = {
             LEADER_ID if member.id == raft.leader_id else member.number + 1: member.address
             for member in raft.configuration.members

@@ -86,6 +86,7 @@ class MetadataProcessor:
             kept_room_bytes=room_bytes(self._context.gate.kept_and_owed),
             id_count=id_count(store.rows),
             id_room=expected_import_room(self._context),
+            is_fenced=self._context.fence.is_fenced,
         )
         connection.reply(command, body=encode_body(body))
 

@@ -35,6 +35,7 @@ class AppliedEffects:
             started.
         group_ms: The value to which this call set the group clock, if it did.
         settings: Whether replicated settings or users changed.
+        fence: Whether the broker group was fenced or unfenced.
         entry_index: The log index of the latest entry.
         ids_logged: The digests of the deduplication ids that stay in the log, by log index.
         ids_added: Whether state rows of deduplication ids were added.
@@ -55,6 +56,7 @@ class AppliedEffects:
     timers_due_ms: int | None = None
     resets: list[tuple[int, int]] = field(default_factory=list)
     settings: bool = False
+    fence: bool = False
     clock_ms: int | None = None
     group_ms: int | None = None
     entry_index: int = 0

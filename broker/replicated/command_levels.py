@@ -67,6 +67,7 @@ COMMAND_LEVELS: Final[dict[int, Level]] = {
     CommandType.MOVE_DEDUP_IDS: Level.FIFTH_RELEASE,
     CommandType.COMPLETE_INPUT: Level.FIFTH_RELEASE,
     CommandType.OUTPUTS_FORWARDED: Level.FIFTH_RELEASE,
+    CommandType.SET_FENCED: Level.FIFTH_RELEASE,
 }
 ATTACHED_LEVELS: Final[dict[int, Level]] = {
     AttachedKind.OPEN_HALF: Level.FIRST_RELEASE,

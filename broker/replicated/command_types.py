@@ -45,6 +45,7 @@ class CommandType(IntEnum):
     CHANGE_BINDINGS = 0x56
     PUT_SETTINGS = 0x60
     CHANGE_ACCESS = 0x61
+    SET_FENCED = 0x62
     PUT_DEDUP_IDS = 0x70
     EXPIRE_DEDUP_IDS = 0x71
     ADD_DEDUP_PEERS = 0x72

@@ -18,6 +18,7 @@ import msgspec
 from broker.replicated import (
     bindings,
     dedup_table,
+    fence,
     group_clock,
     lite_commands,
     live_settings,
@@ -63,6 +64,7 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     offset_resets.ResetsFollowed: CommandType.RESETS_FOLLOWED,
     live_settings.PutSettings: CommandType.PUT_SETTINGS,
     users.ChangeAccess: CommandType.CHANGE_ACCESS,
+    fence.SetFenced: CommandType.SET_FENCED,
     pop_commands.PopMessages: CommandType.POP_MESSAGES,
     pop_commands.AckMessages: CommandType.ACK_MESSAGES,
     pop_commands.ChangeVisibility: CommandType.CHANGE_VISIBILITY,

@@ -7,7 +7,7 @@ From `Level.FIFTH_RELEASE` on, rows stay in the log, and the state only counts t
 At `Level.FOURTH_RELEASE`, they are copied into the state, where they remain until they expire. Each
 replica indexes those *state rows* in memory (`broker.dedup.index`).
 
-Rows in `dedup_ids`:
+Rows in `dedup_ids`, beside those of `id_ranges` and `fence`:
 
     "c"                            -> the newest state row's number u64, the number of their ids u64
     "e", expiry u64, row number    -> empty: index by expiry, on the group clock

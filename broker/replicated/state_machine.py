@@ -19,6 +19,7 @@ from broker.replicated import (
     attached_offsets,
     bindings,
     dedup_table,
+    fence,
     group_clock,
     lite_commands,
     live_settings,
@@ -117,6 +118,7 @@ _WITH_EFFECTS: Final[
     dedup_table.PutIds: dedup_table.apply_put,
     dedup_table.MoveIds: dedup_table.apply_move,
     dedup_table.ExpireIds: dedup_table.apply_expire,
+    fence.SetFenced: fence.apply,
     lite_commands.PopLite: lite_commands.apply_pop,
     lite_commands.ChangeSubscriptions: lite_commands.apply_subscriptions,
     lite_commands.SweepLite: lite_commands.apply_sweep,
@@ -287,6 +289,7 @@ class BrokerStateMachine:
             or effects.checkpoint
             or effects.resets
             or effects.settings
+            or effects.fence
             or effects.ids_added
             or effects.ids_deleted
             or effects.lite_runs

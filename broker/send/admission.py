@@ -7,6 +7,7 @@ handler.
 
 from __future__ import annotations
 
+from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission
@@ -18,7 +19,7 @@ _CONSUMER_GROUP_PREFIXES = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
 
 def topic_rejection(
-    name: str, topic: TopicConfig | None, broker_name: str
+    name: str, topic: TopicConfig | None, context: BrokerContext
 ) -> PermissionDeniedError | None:
     """Return the error that rejects a send to a topic, or None if the topic accepts sends.
 
@@ -28,12 +29,22 @@ def topic_rejection(
         return PermissionDeniedError(f"sending to topic {name} is forbidden")
     if topic is not None and not topic.permission & _WRITE:
         return PermissionDeniedError(
-            f"the broker[{broker_name}] sending message to topic {name} is forbidden"
+            f"the broker[{context.config.broker_name}] sending message to topic {name} is forbidden"
         )
+    if context.fence.is_fenced and not name.startswith(_CONSUMER_GROUP_PREFIXES):
+        return fenced_error(context.config.broker_name)
     return None
 
 
-def allows_fast_path(topic: TopicConfig, broker_name: str) -> bool:
+def fenced_error(broker_name: str) -> PermissionDeniedError:
+    """Return the error with which a fenced broker group rejects new messages."""
+    return PermissionDeniedError(
+        f"broker group {broker_name} was forgotten, so it stores no new messages: send to another "
+        f"broker group, or run `dledger broker-group add {broker_name}`"
+    )
+
+
+def allows_fast_path(topic: TopicConfig, context: BrokerContext) -> bool:
     """Return whether a topic accepts sends and needs no routing by the general handler.
 
     The general handler may divert a message from a retry topic to the dead-letter topic. It also
@@ -41,7 +52,7 @@ def allows_fast_path(topic: TopicConfig, broker_name: str) -> bool:
     """
     name = topic.name
     return (
-        topic_rejection(name, topic, broker_name) is None
+        topic_rejection(name, topic, context) is None
         and not name.startswith(_CONSUMER_GROUP_PREFIXES)
         and not (
             topic.attributes and (topic.has_priorities or topic.is_lite or _guards_backlog(topic))

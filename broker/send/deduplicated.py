@@ -293,7 +293,7 @@ class DeduplicatedSends:
         topic = self._context.store.topic_by_id(send.topic.topic_id)
         if topic is None:
             raise TopicNotFoundError(f"topic {send.topic.name} was deleted meanwhile")
-        if rejection := topic_rejection(topic.name, topic, self._context.config.broker_name):
+        if rejection := topic_rejection(topic.name, topic, self._context):
             raise rejection
         send.topic = topic
         header, parking = send.header, None

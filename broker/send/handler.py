@@ -239,7 +239,7 @@ class SendProcessor:
             DLedgerError: The topic may not be created.
         """
         name = header.topic
-        if rejection := topic_rejection(name, None, self._context.config.broker_name):
+        if rejection := topic_rejection(name, None, self._context):
             raise rejection
 
         def created(made: TopicConfig | None, error: DLedgerError | None) -> None:
@@ -271,7 +271,7 @@ class SendProcessor:
     def _append(
         self, connection: Connection, command: Command, header: _Header, topic: TopicConfig
     ) -> None:
-        if rejection := topic_rejection(topic.name, topic, self._context.config.broker_name):
+        if rejection := topic_rejection(topic.name, topic, self._context):
             raise rejection
         if command.code == RequestCode.SEND_DEDUPLICATED:
             self._append_with_ids(connection, command, header, topic, *split_ids(command.body))

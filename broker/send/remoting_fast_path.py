@@ -101,7 +101,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
         Returns:
             Whether at least one send was taken.
         """
-        if not may_be_send(frames[0]):
+        if not may_be_send(frames[0]) or self._context.fence.is_fenced:
             return False
         try:
             self._context.gate.check_new_data()
@@ -183,7 +183,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
         topic = self._context.store.topic(name)
         if (
             topic is None
-            or not allows_fast_path(topic, self._context.config.broker_name)
+            or not allows_fast_path(topic, self._context)
             or sys_flag & TRANSACTION_BITS
             or not topic.attributes.keys().isdisjoint(quotas.NAMES)  # charged per request
         ):

@@ -50,7 +50,7 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
         UsageError: It was forgotten, and `topics` is false.
     """
     migration = admin.migration()
-    if target in await migration.returned():
+    if is_fenced := await _is_fenced(admin, target):
         if not topics:
             raise UsageError(f"{target} was forgotten, so it needs the topics: omit --no-topics")
         await _check_is_current(admin, target)
@@ -59,9 +59,9 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
     with _optional("settings were not copied", report):
         await _copy_settings(admin, target, report)
     created = await extend(admin, target, report=report) if topics else []
-    if target in await migration.unrouted():
+    if is_fenced or target in await migration.unrouted():
         await _reopen_topics(admin, target)
-        await migration.set_routed(target, True)
+        await (migration.unfence(target) if is_fenced else migration.set_routed(target, True))
         report(f"{target}: accepts sends again")
     await _report_differences(admin, report)
     return created
@@ -180,12 +180,21 @@ def is_writable(topic: TopicConfig) -> bool:
 # --- private ------------------------------------------------------------------------------------
 
 
+async def _is_fenced(admin: AsyncAdmin, name: str) -> bool:
+    """Ask the broker group too: an interrupted `join` may have deleted the nameserver's mark."""
+    if name in await admin.migration().fenced():
+        return True
+    with _optional("", lambda _text: None, ResponseCode.NO_PERMISSION):
+        return (await admin.migration().metadata(name)).is_fenced
+    return False
+
+
 async def _other_groups(admin: AsyncAdmin, name: str) -> list[str]:
     """Return the broker groups to copy from. One that was forgotten may be outdated."""
     brokers = (await admin.cluster()).brokers
     if name not in brokers:
         raise UsageError(f"there is no broker group {name}; known: {sorted(brokers)}")
-    return sorted(brokers.keys() - {name} - await admin.migration().returned())
+    return sorted(brokers.keys() - {name} - await admin.migration().fenced())
 
 
 async def _user_topics(admin: AsyncAdmin, group: str) -> dict[str, TopicConfig]:

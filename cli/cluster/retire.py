@@ -279,7 +279,7 @@ class Retirement:
 
         A broker group that was forgotten may have deleted users and outdated consumer groups.
         """
-        is_current = self._name not in await self._migration.returned()
+        is_current = self._name not in await self._migration.fenced()
         for name in succession.staying:
             if is_current and (users := await self._migration.copy_users(self._name, name)):
                 self._report(f"{name}: copied the users {_some(users)}")
@@ -307,8 +307,8 @@ class Retirement:
 
     async def _pass_on_ids(self, succession: Succession) -> None:
         """Copy the deduplication ids. Until all are copied, the others still find them here."""
-        # The ids of a broker group that was forgotten may belong to a deleted topic.
-        await self._copy_ids(succession, marks_only=self._name in await self._migration.returned())
+        # An earlier release does not void the ids of a broker group that was forgotten.
+        await self._copy_ids(succession, marks_only=self._name in await self._migration.fenced())
         # Its own peers go first. While it has any, it rejoins the others after a leader change.
         for name in (self._name, *(await self._admin.cluster()).brokers.keys() - {self._name}):
             await self._migration.remove_dedup_peer(name, self._name)
@@ -399,9 +399,10 @@ async def move_delayed(
     Consumer lag does not include them, so a read-only broker group would look drained too early.
     """
     migration = admin.migration()
-    target = next((name for name, config in configs.items() if is_writable(config)), None)
-    if target is None:
+    writable = [name for name, config in configs.items() if is_writable(config)]
+    if not writable:
         return
+    target = (await migration.prefer_routed(writable))[0]
     for source in sources:
         request, total = MoveMessages(target=target, topic=topic), 0
         try:

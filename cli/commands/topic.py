@@ -319,7 +319,7 @@ def delete(
         holders = await admin.topic(name)
         if group is None:
             await admin.delete_topic(name)
-        elif group in holders and group in await admin.migration().returned():
+        elif group in holders and group in await admin.migration().fenced():
             waiting = (await admin.waiting().timers(name, count_max=1)).found.get(group)
             if waiting is None or waiting.timers:
                 raise CommandError(

@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable
 from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
     FORGOTTEN_GROUPS_NAMESPACE,
-    RETURNED,
-    WRITE_WIPED_NAMESPACE,
     RequestCode,
     ResponseCode,
 )
@@ -30,12 +28,6 @@ async def remembered_groups(request: Request) -> set[str]:
 async def forgotten_groups(request: Request) -> set[str]:
     """Return the broker groups that an administrator has removed with `forget`."""
     return set(await key_values(request, FORGOTTEN_GROUPS_NAMESPACE))
-
-
-async def returned_groups(request: Request) -> set[str]:
-    """Return the broker groups that have registered after `forget`, and were not added again."""
-    marks = await key_values(request, WRITE_WIPED_NAMESPACE)
-    return {name for name, value in marks.items() if value == RETURNED}
 
 
 async def key_values(request: Request, namespace: str) -> dict[str, str]:

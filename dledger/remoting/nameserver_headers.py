@@ -17,6 +17,8 @@ class RegisterBrokerHeader(Struct, kw_only=True):
         incarnation: Id of the replica's process, which changes at every start.
         number: Sequence number of the registration since the process started. A registration
             that arrives after a newer one is rejected.
+        is_fenced: Whether the broker group has stored that it was forgotten. Only a leader that can
+            store this reports it.
     """
 
     broker_name: str = field(name="brokerName")
@@ -33,6 +35,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
     has_users: bool | None = field(name="dlHasUsers", default=None)
     incarnation: Int64 = field(name="dlLife", default=0)
     number: Int64 = field(name="dlNumber", default=0)
+    is_fenced: bool | None = field(name="dlFenced", default=None)
 
 
 class RegisterBrokerResponse(Struct, kw_only=True):
@@ -43,12 +46,14 @@ class RegisterBrokerResponse(Struct, kw_only=True):
             registration (dledger extension).
         knows_users: Whether the nameserver has the broker group's users, or None if it does not
             need them (dledger extension).
+        is_forgotten: Whether the broker group must fence itself (dledger extension).
     """
 
     ha_server_address: str = field(name="haServerAddr", default="")
     master_address: str = field(name="masterAddr", default="")
     takes_changes: bool = field(name="dlTakesChanges", default=False)
     knows_users: bool | None = field(name="dlKnowsUsers", default=None)
+    is_forgotten: bool | None = field(name="dlForgotten", default=None)
 
 
 class PutUsersHeader(Struct, kw_only=True):

@@ -139,6 +139,7 @@ class Side:
             config=SimpleNamespace(broker_name="b", cluster_name="c"),
             appender=self.appender,
             quotas=Quotas(),
+            fence=SimpleNamespace(is_fenced=False),
             topic_orders=TopicOrders(),
             statistics=self.statistics,
             counters=SimpleNamespace(deduplicated=0),

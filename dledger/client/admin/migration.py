@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import ORDER_TOPIC_NAMESPACE, RETURNED, WRITE_WIPED_NAMESPACE, ResponseCode
+from dledger.codes import FENCED, ORDER_TOPIC_NAMESPACE, WRITE_WIPED_NAMESPACE, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import BrokerResponseError
 from dledger.remoting.bodies.bindings import BindingChange
@@ -92,13 +92,7 @@ class Migration:
 
     async def remove_dedup_peer(self, broker_name: str, peer: str) -> None:
         """Make a broker group stop looking up deduplication ids in `peer`, which may be itself."""
-        try:
-            await self._session.call_leader(
-                broker_name, Code.REMOVE_DEDUP_PEER, None, encode_body(peer)
-            )
-        except BrokerResponseError as error:
-            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                raise
+        await self._call_if_supported(broker_name, Code.REMOVE_DEDUP_PEER, peer)
 
     async def copy_bindings(self, source: str, target: str, topic: str, queue: str) -> bool:
         """Make `target` route from an exchange's topic to a task queue, if `source` does.
@@ -141,9 +135,15 @@ class Migration:
         """Return the broker groups that are left out of producers' routes."""
         return set(await self._key_values(WRITE_WIPED_NAMESPACE))
 
-    async def returned(self) -> set[str]:
+    async def fenced(self) -> set[str]:
         """Return the broker groups that are left out because they had been forgotten."""
-        return {name for name, value in (await self._marks()).items() if value == RETURNED}
+        return {name for name, value in (await self._marks()).items() if value == FENCED}
+
+    async def unfence(self, broker_name: str) -> None:
+        """Make a broker group that had been forgotten accept sends, and route them to it."""
+        await self.set_routed(broker_name, True)  # a tombstone would fence it again
+        await self._call_if_supported(broker_name, Code.UNFENCE, None)
+        await self.set_routed(broker_name, True)  # it may have registered as fenced meanwhile
 
     async def prefer_routed(self, broker_names: Sequence[str]) -> list[str]:
         """Return those of the broker groups that get sends, or all if none is known to."""
@@ -160,6 +160,13 @@ class Migration:
             broker_name, code, None, encode_body(body), timeout_s=TIMEOUT_S
         )
         return decode_body(response.body, result)
+
+    async def _call_if_supported(self, broker_name: str, code: Code, body: object) -> None:
+        try:
+            await self._session.call_leader(broker_name, code, None, encode_body(body))
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
 
     async def _marks(self) -> dict[str, str]:
         try:

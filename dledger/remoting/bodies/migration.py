@@ -28,6 +28,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
             fingerprint.
         kept_room_bytes: What is left of the disks' kept share. Older versions do not report it.
         id_count, id_room: The stored deduplication ids, and how many more may be copied here.
+        is_fenced: Whether the broker group was forgotten, and has not been added again.
     """
 
     topics: dict[str, TopicConfig] = {}
@@ -40,6 +41,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
     kept_room_bytes: int | None = None
     id_count: int = 0
     id_room: int | None = None
+    is_fenced: bool = False
 
     def possible_bindings(self) -> list[tuple[str, str]]:
         """Return the pairs of a topic and a task queue between which the broker group may route.

@@ -2,19 +2,28 @@
 
 import asyncio
 from contextlib import contextmanager
-from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 from kombu import Connection, Exchange, Queue
 
 from cli.diagnosis.agreement import compare_unrouted
-from dledger import GroupConfig, LiteConsumer, Message, MessageQueue, Producer
+from dledger import (
+    ConsumeFrom,
+    GroupConfig,
+    LiteConsumer,
+    Message,
+    MessageQueue,
+    Producer,
+    PushConsumer,
+)
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
-from dledger.errors import DLedgerError, RequestTimeoutError
+from dledger.codes import BROKER_GROUPS_NAMESPACE, RequestCode
+from dledger.codes import FORGOTTEN_GROUPS_NAMESPACE as TOMBSTONES
+from dledger.errors import DLedgerError
 from dledger.grpc import definitions_pb2 as pb
+from dledger.remoting.nameserver_headers import DeleteKvConfigHeader
 from dledger.testing import LocalCluster
-from tests.integration.cli.test_broker_groups import QUICKLY, Operator, OtherGroups
+from tests.integration.cli.test_broker_groups import QUICKLY, Operator
 from tests.support.grpc_clients import connected
 from tests.support.stored import bodies_in
 from tests.support.waiting import wait_until
@@ -109,39 +118,118 @@ def test_its_retirement_does_not_restore_outdated_consumer_groups(two):
     }
 
 
+def is_duplicate(operator, dedup_id, broker_name):
+    with Producer(**operator.place) as producer:
+        queue = MessageQueue("orders", broker_name, 0)
+        return producer.send(Message("orders", b""), dedup_id=dedup_id, queue=queue).deduplicated
+
+
+def delete_at_nameserver(operator, namespace):
+    header = DeleteKvConfigHeader(namespace=namespace, key="broker-a")
+    operator.call(
+        lambda admin: admin._session.request_all_nameservers(RequestCode.DELETE_KV_CONFIG, header)
+    )
+
+
+def register(operator):
+    """Make broker-a register now, and wait until the nameserver lists it as fenced."""
+    host = operator.cluster._hosts["broker-a-0"]
+
+    async def request():
+        host._broker._services.registrar.register_soon()
+
+    host._loop.run(request())
+    wait_until(lambda: operator.call(lambda admin: admin.migration().fenced()) == {"broker-a"})
+
+
+def wait_until_replicated(operator):
+    wait_until(lambda: not operator.call(lambda admin: admin.migration()._key_values(TOMBSTONES)))
+
+
+@contextmanager
+def forgotten_while_running(operator):
+    """Like `forgotten`, for a broker group that was only unreachable and has no election."""
+    yield
+    operator.call(lambda admin: admin.migration().remove_dedup_peer("broker-b", "broker-a"))
+    delete_at_nameserver(operator, BROKER_GROUPS_NAMESPACE)
+    register(operator)
+
+
+@pytest.mark.parametrize("absence", [forgotten, forgotten_while_running])
 @pytest.mark.parametrize("ending", ["stays", "retire", "add"])
-def test_its_deduplication_ids_count_only_once_it_is_added(two, monkeypatch, ending):
-    def is_duplicate(dedup_id, **options):
-        with Producer(**two.place) as producer:
-            return producer.send(Message("orders", b""), dedup_id=dedup_id, **options).deduplicated
-
-    async def recording(others):
-        answers.append(await is_excluded(others))
-        return answers[-1]
-
-    answers, is_excluded = [], OtherGroups.is_excluded
-    monkeypatch.setattr(OtherGroups, "is_excluded", recording)
+def test_its_earlier_deduplication_ids_are_void(two, absence, ending):
     two.run("topic create orders")
-    is_duplicate("order-0", queue=MessageQueue("orders", "broker-a", 0))
-    with forgotten(two):
-        is_duplicate("another")
-    wait_until(lambda: True in answers)
+    is_duplicate(two, "order-0", "broker-a")
+    with absence(two):
+        pass
     if ending == "add":
         two.run("broker-group add broker-a")
-        assert not is_duplicate("order-1", queue=MessageQueue("orders", "broker-a", 0))
-        for dedup_id in ("order-0", "order-1"):
-            assert is_duplicate(dedup_id, queue=MessageQueue("orders", "broker-b", 0))
-    else:
-        if ending == "retire":
-            two.run("broker-group retire broker-a", *QUICKLY)
-        assert not is_duplicate("order-0")
+        assert not is_duplicate(two, "order-1", "broker-a")
+        assert is_duplicate(two, "order-1", "broker-b")
+    elif ending == "retire":
+        two.run("broker-group retire broker-a", *QUICKLY)
+    assert not is_duplicate(two, "order-0", "broker-b")
 
 
-async def test_a_lost_request_does_not_end_the_exclusion_of_its_ids():
-    context = SimpleNamespace(config=SimpleNamespace(broker_name="a", nameservers=["first:1"]))
-    client = AsyncMock(request=AsyncMock(side_effect=RequestTimeoutError("no response")))
-    with pytest.raises(DLedgerError, match="no nameserver"):
-        await OtherGroups(context, client).is_excluded()
+def test_an_input_that_it_has_completed_stays_completed(two):
+    def decide(topic):
+        options = {"consume_from": ConsumeFrom.EARLIEST, **two.place}
+        with PushConsumer("g", subscriptions={"orders": "*"}, **options) as consumer:
+            consumer.ack_and_send(consumer.poll(30), Message(topic, b"order"))
+
+    two.run("topic create orders --broker-group broker-a")
+    for topic in ("approved", "declined"):
+        two.run("topic create", topic)
+    with Producer(**two.place) as producer:
+        producer.send(Message("orders", b""), queue=MessageQueue("orders", "broker-a", 0))
+    decide("approved")
+    with forgotten(two):
+        pass
+    rewind = {"consumerGroup": "g", "topic": "orders", "queueId": "0", "commitOffset": "0"}
+    two.call(
+        lambda admin: admin._session.call_leader(
+            "broker-a", RequestCode.UPDATE_CONSUMER_OFFSET, rewind
+        )
+    )
+    decide("declined")
+    assert bodies_in(two.cluster, "approved") == [b"order"]
+    assert bodies_in(two.cluster, "declined") == []
+
+
+@pytest.mark.parametrize("dedup_id", [None, "order-0"])
+def test_it_refuses_a_producer_that_still_has_its_queue(two, dedup_id):
+    two.run("topic create orders")
+    with Producer(**two.place) as producer:
+        options = {"dedup_id": dedup_id, "queue": MessageQueue("orders", "broker-a", 0)}
+        with forgotten_while_running(two):
+            producer.send(Message("orders", b"before"), queue=options["queue"])
+        wait_until_replicated(two)
+        with pytest.raises(DLedgerError, match="broker-a was forgotten"):
+            producer.send(Message("orders", b"refused"), **options)
+        two.run("broker-group add broker-a")
+        producer.send(Message("orders", b"after"), **options)
+    assert bodies_in(two.cluster, "orders") == [b"before", b"after"]
+
+
+def test_a_nameserver_without_its_mark_learns_the_fence_after_a_restart(two):
+    with forgotten(two):
+        pass
+    wait_until_replicated(two)
+    stop(two, "broker-a")
+    two.call(lambda admin: admin.migration().set_routed("broker-a", True))
+    two.cluster.restart()
+    wait_until(lambda: two.call(lambda admin: admin.migration().fenced()) == {"broker-a"})
+
+
+def test_an_interrupted_add_is_resumed(two):
+    two.run("topic create orders")
+    with forgotten(two):
+        pass
+    wait_until_replicated(two)
+    two.call(lambda admin: admin.migration().set_routed("broker-a", True))
+    two.run("broker-group add broker-a")
+    assert not two.metadata("broker-a").is_fenced
+    assert not is_duplicate(two, "order-0", "broker-a")
 
 
 def test_its_former_parent_is_not_deleted_with_delayed_messages(two):
@@ -158,7 +246,7 @@ def test_it_is_not_added_while_another_broker_group_is_down(two):
         pass
     stop(two, "broker-b")
     assert "broker-b" in two.run("broker-group add broker-a", code=1)
-    assert two.call(lambda admin: admin.migration().returned()) == {"broker-a"}
+    assert two.call(lambda admin: admin.migration().fenced()) == {"broker-a"}
 
 
 def test_its_former_parent_does_not_hide_the_new_one(two):
@@ -221,6 +309,6 @@ def test_the_only_broker_group_gets_sends(capfd):
 
 
 def test_doctor_reports_a_nameserver_that_offers_it():
-    unrouted = {"first:1": {"broker-a": "returned", "gone": "true"}, "second:1": {}}
+    unrouted = {"first:1": {"broker-a": "fenced", "gone": "true"}, "second:1": {}}
     [finding] = compare_unrouted(unrouted, ["broker-a", "broker-b"])
     assert finding.text.startswith("broker-a should get no sends, but nameserver second:1")

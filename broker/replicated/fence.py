@@ -1,0 +1,54 @@
+"""The record that this broker group was forgotten, and has not been added again. No I/O.
+
+The cluster has continued without such a broker group, so its topics, bindings and deduplication ids
+may be outdated. It is *fenced*: it serves consumers, but stores no sends.
+
+The ids of its earlier sends never count again, because they may belong to a topic that was deleted
+meanwhile. The marks of ack-and-send do, because their inputs are still here.
+
+Row in `dedup_ids`: "f" -> msgpack `FenceState`. Requires `Level.FIFTH_RELEASE`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker.replicated import dedup_table
+from broker.replicated.applied_effects import AppliedEffects
+from store.state.feature_tables import DEDUP_IDS, RowChanges, RowReader
+from store.state.write_batch import WriteBatch
+
+_KEY: Final = b"f"
+
+
+class SetFenced(msgspec.Struct, frozen=True, array_like=True):
+    """Command that fences or unfences this broker group. Result: None."""
+
+    is_fenced: bool
+
+
+class FenceState(msgspec.Struct, frozen=True, array_like=True):
+    """Whether the broker group is fenced, and the log entry that last changed this."""
+
+    is_fenced: bool = False
+    index: int = 0
+
+
+_decode = msgspec.msgpack.Decoder(FenceState).decode
+
+
+def state_of(rows: RowReader | RowChanges) -> FenceState:
+    """Return the stored state."""
+    raw = rows.get(DEDUP_IDS, _KEY)
+    return FenceState() if raw is None else _decode(raw)
+
+
+def apply(batch: WriteBatch, command: SetFenced, effects: AppliedEffects) -> None:
+    """Change the state. The broker group leaves its peers, and joins them before its next id."""
+    if state_of(batch.rows).is_fenced != command.is_fenced:
+        state = FenceState(command.is_fenced, effects.entry_index)
+        batch.rows.put(DEDUP_IDS, _KEY, msgspec.msgpack.encode(state))
+        dedup_table.apply_remove_peer(batch, dedup_table.RemovePeer(""))
+        effects.fence = True
