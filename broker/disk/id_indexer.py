@@ -41,6 +41,7 @@ ROLL_S: Final = 10.0  # a restart reads the log of at most about this long
 TRANSFER_AFTER_S: Final = 3.0
 FILE_IDS_MAX: Final = 1 << 26  # 1 GB
 SMALL_FILE_IDS: Final = 1 << 15  # cheaper to merge than to search separately
+SIZE_RATIO: Final = 3  # a lookup in one more file costs as much as ten merges of an id
 BUFFERED_IDS_MAX: Final = 1 << 18  # filling a gap waits while this many are not written
 
 
@@ -57,7 +58,7 @@ def next_merge(
 ) -> list[Part]:
     """Return the newest parts that should become one file, oldest first, or none. No I/O.
 
-    A part joins the newer ones once they have as many ids as it has, so its size doubles.
+    A part joins the newer ones once it has at most `SIZE_RATIO` times as many ids as they have.
     """
     group: list[Part] = []
     for part in reversed(parts):
@@ -66,7 +67,7 @@ def next_merge(
             group
             and not is_busy(part)
             and may_join(part, group[0])
-            and part.id_count <= max(SMALL_FILE_IDS, total + total // 2)
+            and part.id_count <= max(SMALL_FILE_IDS, SIZE_RATIO * total)
             and total + part.id_count <= count_max
         ):
             group.insert(0, part)

@@ -132,5 +132,5 @@ def test_the_number_of_files_and_the_work_of_merging_stay_logarithmic():
             parts[at : at + len(group)] = [File(sum(part.id_count for part in group))]
             work += parts[at].id_count
         most = max(most, len(parts))
-    assert most <= 14
-    assert work <= 8 * 4000 * unit
+    assert most <= 8
+    assert work <= 9 * 4000 * unit
