@@ -55,8 +55,7 @@ def to_message(
         keys=(encode_key(task_id),) if task_id else (),
     )
     if is_task(payload):
-        exchange = (payload["properties"].get("delivery_info") or {}).get("exchange")
-        message.properties[TASK_PROPERTY] = "1" if exchange else TASK_FOR_QUEUE
+        message.properties[TASK_PROPERTY] = "1" if destination.is_shared else TASK_FOR_QUEUE
     priority = payload["properties"].get("priority")
     # Brokers read the priority of a message for an exchange from its envelope.
     if isinstance(priority, int) and priority > 0 and not destination.is_shared:

@@ -274,10 +274,11 @@ def test_the_adapters_state_that_a_message_is_a_task(scene):
     assert scene.admin.retention().get("opaque")["broker-a"].keep_until_consumed
 
 
-def test_a_look_at_a_task_queue_before_its_first_worker_releases_no_task(scene):
+@pytest.mark.parametrize("route", [{}, {"exchange": "reports", "routing_key": "reports"}])
+def test_a_look_at_a_task_queue_before_its_first_worker_releases_no_task(scene, route):
     scene.create("reports")
     with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
-        app.send_task("job", queue="reports")
+        app.send_task("job", queue="reports", **route)
     scene.consume_all("onlooker", "reports")
     scene.cluster.advance(days=4)
     assert scene.left("reports") == [1]
