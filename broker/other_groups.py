@@ -12,7 +12,7 @@ from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, InvalidParameterError, NotAdmittedError, RequestError
 from dledger.remoting.bodies import decode_cluster_info
 from dledger.remoting.bodies.migration import encode_body
-from dledger.remoting.broker_groups import forgotten_groups, remembered_groups
+from dledger.remoting.broker_groups import remembered_groups, tombstones
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
@@ -117,9 +117,12 @@ class OtherGroups:
             running = decode_cluster_info((await request(RequestCode.GET_BROKER_CLUSTER_INFO)).body)
             remembered = await remembered_groups(request)
             self._remembered |= remembered
-            if unlisted := self._remembered - remembered:
-                forgotten = await forgotten_groups(request)
-                self._remembered -= unlisted & forgotten
+            own = self._context.config.broker_name
+            if self._remembered - {own}:
+                forgotten = await tombstones(request)
+                self._remembered -= forgotten.keys() - remembered
+                if own in forgotten and remembered - {own}:  # the next registration may be later
+                    self._context.fence.observe(nameserver, forgotten[own])
             return {*running.brokers, *remembered}
         return None
 

@@ -23,6 +23,7 @@ from dledger.errors import (
 from dledger.model import TopicConfig
 from dledger.remoting import bodies
 from dledger.remoting import nameserver_headers as headers
+from dledger.remoting.broker_groups import is_outdated
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
@@ -241,7 +242,7 @@ class NameserverProcessor:
             ),
             self._now_ms(),
         )
-        must_fence = self._remember_group(header)
+        tombstone = self._remember_group(header)
         if header.broker_id == LEADER_ID and header.incarnation:
             self._leaders[header.broker_name] = connection
         if outcome.is_new_member or outcome.is_new_leader:
@@ -252,9 +253,7 @@ class NameserverProcessor:
                 header.broker_address,
                 header.term,
             )
-        response = headers.RegisterBrokerResponse(
-            takes_changes=True, is_forgotten=must_fence or None
-        )
+        response = headers.RegisterBrokerResponse(takes_changes=True, tombstone=tombstone)
         if self._authorizer is not None:
             leads = header.broker_id == LEADER_ID
             response.knows_users = self._authorizer.registered(
@@ -265,12 +264,13 @@ class NameserverProcessor:
             response.ha_server_address = outcome.leader_ha_address
         return to_ext(response), self._key_values.order_topics()
 
-    def _remember_group(self, header: headers.RegisterBrokerHeader) -> bool:
-        """Store a broker group's name and fence. Return whether it has yet to fence itself."""
-        name, key_values = header.broker_name, self._key_values
-        was_fenced = key_values.is_fenced(name)
-        must_fence = not header.is_fenced and key_values.must_fence(name)
-        is_fenced = must_fence or (was_fenced if header.is_fenced is None else header.is_fenced)
+    def _remember_group(self, header: headers.RegisterBrokerHeader) -> str | None:
+        """Store a broker group's name and fence, and return its tombstone."""
+        name, key_values, index = header.broker_name, self._key_values, header.fence_index or 0
+        tombstone = str(index) if header.is_fenced else key_values.tombstone(name)
+        if header.is_fenced is False and tombstone and is_outdated(tombstone, index):
+            tombstone = None
+        is_fenced, was_fenced = tombstone is not None, key_values.is_fenced(name)
         if is_fenced != was_fenced:
             self._routes.set_write_wiped(name, is_fenced)
         if is_fenced and not was_fenced:
@@ -279,10 +279,8 @@ class NameserverProcessor:
                 "`dledger broker-group add`: broker_name=%s",
                 name,
             )
-        key_values.remember_group(
-            name, header.cluster_name, is_fenced=is_fenced, keeps_tombstone=must_fence
-        )
-        return must_fence
+        key_values.remember_group(name, header.cluster_name, tombstone)
+        return tombstone
 
     def _unregister(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.UnregisterBrokerHeader)

@@ -144,46 +144,48 @@ class KeyValueHandlers:
     def save_write_wiped(self, broker_name: str, is_wiped: bool) -> None:
         """Persist whether an administrator has made a broker group read-only.
 
-        Making it writable also deletes the tombstone of one that has returned.
+        Making it writable also deletes its tombstone.
         """
         if is_wiped:
             value = self.write_wiped.get(broker_name, "true")
             self._table.put(WRITE_WIPED_NAMESPACE, broker_name, value)
-        elif not self._table.delete(WRITE_WIPED_NAMESPACE, broker_name):
-            return
-        elif self._table.find(BROKER_GROUPS_NAMESPACE, broker_name) is not None:
-            self._table.delete(FORGOTTEN_GROUPS_NAMESPACE, broker_name)
+        else:
+            namespaces = WRITE_WIPED_NAMESPACE, FORGOTTEN_GROUPS_NAMESPACE
+            if not sum(self._table.delete(each, broker_name) for each in namespaces):
+                return
         self._save()
 
-    def must_fence(self, broker_name: str) -> bool:
-        """Return whether a broker group has a tombstone, and others have continued without it."""
-        if self._table.find(FORGOTTEN_GROUPS_NAMESPACE, broker_name) is None:
-            return False
-        return bool(self._table.tables().get(BROKER_GROUPS_NAMESPACE, {}).keys() - {broker_name})
+    def tombstone(self, broker_name: str) -> str | None:
+        """Return the tombstone of a forgotten broker group, unless no other has continued."""
+        tombstone = self._table.find(FORGOTTEN_GROUPS_NAMESPACE, broker_name)
+        if tombstone is None or self.is_fenced(broker_name):
+            return tombstone
+        others = self._table.tables().get(BROKER_GROUPS_NAMESPACE, {}).keys() - {broker_name}
+        return tombstone if others else None
 
     def is_fenced(self, broker_name: str) -> bool:
         """Return whether a broker group is stored as read-only because it was forgotten."""
         return self._table.find(WRITE_WIPED_NAMESPACE, broker_name) == FENCED
 
-    def remember_group(
-        self, broker_name: str, cluster: str, *, is_fenced: bool, keeps_tombstone: bool
-    ) -> None:
+    def remember_group(self, broker_name: str, cluster: str, tombstone: str | None) -> None:
         """Persist a broker group's name, so that tools can find it while the group is down.
 
-        A failure is only logged, because it must not fail the registration.
+        With a tombstone, it is stored as fenced. A failure is only logged, because it must not fail
+        the registration.
         """
         table = self._table
+        wanted = {BROKER_GROUPS_NAMESPACE: cluster, FORGOTTEN_GROUPS_NAMESPACE: tombstone}
+        if tombstone is not None or self.is_fenced(broker_name):
+            wanted[WRITE_WIPED_NAMESPACE] = None if tombstone is None else FENCED
+        if all(table.find(namespace, broker_name) == value for namespace, value in wanted.items()):
+            return
         try:
-            is_changed = is_fenced != self.is_fenced(broker_name)
-            if is_changed and is_fenced:
-                table.put(WRITE_WIPED_NAMESPACE, broker_name, FENCED)
-            elif is_changed:
-                table.delete(WRITE_WIPED_NAMESPACE, broker_name)
-            if not keeps_tombstone:
-                is_changed |= table.delete(FORGOTTEN_GROUPS_NAMESPACE, broker_name)
-            if is_changed or table.find(BROKER_GROUPS_NAMESPACE, broker_name) != cluster:
-                table.put(BROKER_GROUPS_NAMESPACE, broker_name, cluster)
-                self._save()
+            for namespace, value in wanted.items():
+                if value is None:
+                    table.delete(namespace, broker_name)
+                else:
+                    table.put(namespace, broker_name, value)
+            self._save()
         except DLedgerError as error:
             logger.warning(
                 (

@@ -1,12 +1,14 @@
 """The start and the end of a forgotten broker group's fence. See `broker.replicated.fence`.
 
-`forget` leaves a tombstone in each nameserver. A nameserver that has one says so in response to
-each registration, until the leader reports that the fence is replicated. From then on, every
-nameserver takes the fence from the leader's registration, even one that has missed `forget`.
+`forget` leaves a tombstone in each nameserver, which returns it in response to each registration.
+The leader replicates the fence and reports its log index. Every nameserver, even one that has
+missed `forget`, then keeps that index as the tombstone until the leader reports a later change. A
+broker group that is restored to an earlier state is thus fenced again.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 
 from broker.access.permissions import UPDATE, on_cluster
@@ -15,7 +17,10 @@ from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.fence import SetFenced
+from broker.topics.initial_offsets import encode_initial_offsets
 from dledger.codes import RequestCode as Code
+from dledger.message import validate_group
+from dledger.remoting.bodies.migration import decode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
@@ -53,11 +58,18 @@ class FenceProcessor:
     async def unfence(self, connection: Connection, command: Command) -> None:
         """Accept sends again. The caller has deleted the nameservers' tombstones.
 
+        The request names each topic's consumer groups elsewhere. One that has never been here
+        starts at the oldest message, or it would skip those sent before its next member starts.
+
         Durability: committed on a majority before the response.
         """
-        context = self._context
+        context, consumers = self._context, decode_body(command.body, dict[str, list[str]])
+        for group in set().union(*consumers.values()):
+            validate_group(group)
         await context.raft.read_barrier()
         if context.fence.is_fenced:
+            for name, groups in consumers.items():
+                await self._start_groups(name, groups)
             if context.store.level >= Level.FIFTH_RELEASE:
                 await replicate_fence(context)
                 await context.raft.submit(encode_entry(SetFenced(False)))
@@ -65,3 +77,12 @@ class FenceProcessor:
                 context.fence.reload()
             logger.info("broker group unfenced: broker_name=%s", context.config.broker_name)
         connection.reply(command)
+
+    async def _start_groups(self, name: str, groups: list[str]) -> None:
+        store = self._context.store
+        if (topic := store.topic(name)) is not None and not topic.is_lite:
+            queues = range(topic.read_queue_count)
+            starts = {at: store.queue_bounds(topic.topic_id, at)[0] for at in queues}
+            for command in encode_initial_offsets(store, name, starts, groups):
+                await self._context.raft.submit(command)
+        await asyncio.sleep(0)

@@ -273,6 +273,7 @@ class Registrar:
             incarnation=self._context.boot_ms,
             number=next(self._numbers),
             is_fenced=fence.stored.is_fenced if can_replicate_fence(self._context) else None,
+            fence_index=fence.stored.index or None,
         )
         target.known = None
         try:
@@ -286,7 +287,7 @@ class Registrar:
             if response.code != ResponseCode.SUCCESS:
                 return f"code {response.code}: {response.remark}"
             result = response.header(RegisterBrokerResponse)
-            fence.observe(target.address, is_forgotten=bool(result.is_forgotten))
+            fence.observe(target.address, result.tombstone)
             orders = decode_kv_table(response.body) if response.body else {}
             self._context.topic_orders.update(target.address, header.broker_name, orders)
             if result.knows_users is not None:

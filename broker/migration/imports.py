@@ -17,7 +17,7 @@ from broker.migration.kept_room import delayed_room_bytes, grown, room_bytes
 from broker.migration.remaining import holds_user_messages
 from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.message_reader import real_topic
-from broker.send.admission import fenced_error
+from broker.send.admission import FencedError
 from broker.send.message_ttl import TtlTopics
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from broker.topics.catalog import Catalog, definite_failure
@@ -71,7 +71,7 @@ class ImportProcessor:
         request = decode_body(command.body, ImportMessages)
         async with self._lock:
             if self._context.fence.is_fenced:
-                raise fenced_error(self._context.config.broker_name)
+                raise FencedError(self._context.config.broker_name)
             for topic in request.topics:
                 await self._ensure_topic(topic)
             self._context.gate.check_new_data()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from broker.replicated.fence import state_of
+from dledger.remoting.broker_groups import is_outdated
 from store.state.feature_tables import RowReader
 
 
@@ -28,9 +29,9 @@ class Fence:
         self.stored = state_of(self._rows)
         self.is_fenced = self.stored.is_fenced
 
-    def observe(self, nameserver: str, *, is_forgotten: bool) -> None:
-        """Record a nameserver's latest response."""
-        if is_forgotten:
+    def observe(self, nameserver: str, tombstone: str | None) -> None:
+        """Record the broker group's tombstone at a nameserver, or that it has none."""
+        if tombstone is not None and not is_outdated(tombstone, self.stored.index):
             self._notices.add(nameserver)
         else:
             self._notices.discard(nameserver)

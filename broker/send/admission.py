@@ -10,17 +10,31 @@ from __future__ import annotations
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission
-from dledger.errors import PermissionDeniedError
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
+from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.model import TopicConfig
 
 _WRITE = int(Permission.WRITE)
 _CONSUMER_GROUP_PREFIXES = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
 
+class FencedError(DLedgerError):
+    """A fenced broker group rejects new messages. Clients treat it like one that is down."""
+
+    definite = True
+    retryable = True
+    response_code = ResponseCode.SERVICE_NOT_AVAILABLE
+
+    def __init__(self, broker_name: str) -> None:
+        super().__init__(
+            f"broker group {broker_name} was forgotten, so it stores no new messages: send to "
+            f"another broker group, or run `dledger broker-group add {broker_name}`"
+        )
+
+
 def topic_rejection(
     name: str, topic: TopicConfig | None, context: BrokerContext
-) -> PermissionDeniedError | None:
+) -> DLedgerError | None:
     """Return the error that rejects a send to a topic, or None if the topic accepts sends.
 
     `topic` is None if the topic does not exist yet; then only the name is checked.
@@ -32,16 +46,8 @@ def topic_rejection(
             f"the broker[{context.config.broker_name}] sending message to topic {name} is forbidden"
         )
     if context.fence.is_fenced and not name.startswith(_CONSUMER_GROUP_PREFIXES):
-        return fenced_error(context.config.broker_name)
+        return FencedError(context.config.broker_name)
     return None
-
-
-def fenced_error(broker_name: str) -> PermissionDeniedError:
-    """Return the error with which a fenced broker group rejects new messages."""
-    return PermissionDeniedError(
-        f"broker group {broker_name} was forgotten, so it stores no new messages: send to another "
-        f"broker group, or run `dledger broker-group add {broker_name}`"
-    )
 
 
 def allows_fast_path(topic: TopicConfig, context: BrokerContext) -> bool:

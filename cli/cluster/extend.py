@@ -6,6 +6,7 @@ exist with different values.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
@@ -61,7 +62,11 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
     created = await extend(admin, target, report=report) if topics else []
     if is_fenced or target in await migration.unrouted():
         await _reopen_topics(admin, target)
-        await (migration.unfence(target) if is_fenced else migration.set_routed(target, True))
+        if is_fenced:
+            others = [await migration.metadata(each) for each in await _other_groups(admin, target)]
+            await migration.unfence(target, consumers_of(others))
+        else:
+            await migration.set_routed(target, True)
         report(f"{target}: accepts sends again")
     await _report_differences(admin, report)
     return created
@@ -170,6 +175,15 @@ async def copy_topics(
                     known.add((mode.group, mode.topic))
     await _copy_bindings(admin, sources, target, report)
     return sorted(created)
+
+
+def consumers_of(broker_groups: Iterable[Metadata]) -> dict[str, list[str]]:
+    """Return each topic's consumer groups in any of the broker groups."""
+    found: dict[str, set[str]] = defaultdict(set)
+    for metadata in broker_groups:
+        for topic, groups in metadata.consumers.items():
+            found[topic].update(groups)
+    return {topic: sorted(groups) for topic, groups in found.items()}
 
 
 def is_writable(topic: TopicConfig) -> bool:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from cli.cluster.extend import (
     MADE_BY_BROKERS,
     Report,
+    consumers_of,
     copy_consumer_groups,
     copy_topics,
     is_writable,
@@ -105,11 +106,7 @@ class Succession:
 
     def consumers(self) -> dict[str, list[str]]:
         """Return each topic's consumer groups in the broker groups that stay."""
-        found: dict[str, set[str]] = defaultdict(set)
-        for metadata in self.staying.values():
-            for topic, groups in metadata.consumers.items():
-                found[topic].update(groups)
-        return {topic: sorted(groups) for topic, groups in found.items()}
+        return consumers_of(self.staying.values())
 
     def move_request(self) -> MoveMessages:
         """Return the request that moves each topic's messages to a broker group with the topic."""
@@ -138,8 +135,11 @@ class Succession:
     def id_shortage(self) -> tuple[str, int] | None:
         """Return a target that lacks room for the deduplication ids, with the number that fit.
 
-        The topics of the ids are unknown, so each target must have room for all.
+        The topics of the ids are unknown, so each target must have room for all. The count of a
+        fenced broker group includes void ids, which are not copied.
         """
+        if self.own.is_fenced:
+            return None
         moves = self.move_request()
         for name in sorted({moves.target, *moves.topic_targets.values()}):
             room = self.staying[name].id_room

@@ -326,6 +326,12 @@ def delete(
                     f"{name} may have delayed messages in {group}: recall them, or wait until they "
                     "are due and save them"
                 )
+            halves = (await admin.waiting().halves()).found.get(group)
+            if halves is None or not halves.is_whole or name in {h.topic for h in halves.halves}:
+                raise CommandError(
+                    f"{name} may have open transactions in {group}: start their producers, wait "
+                    "until they have ended, and save the messages"
+                )
             await admin.topology().delete(group, name)
         else:
             raise UsageError(f"--broker-group must name a forgotten broker group that has {name}")

@@ -25,9 +25,17 @@ async def remembered_groups(request: Request) -> set[str]:
     return set(await key_values(request, BROKER_GROUPS_NAMESPACE))
 
 
-async def forgotten_groups(request: Request) -> set[str]:
-    """Return the broker groups that an administrator has removed with `forget`."""
-    return set(await key_values(request, FORGOTTEN_GROUPS_NAMESPACE))
+async def tombstones(request: Request) -> dict[str, str]:
+    """Return the tombstones of the broker groups that were forgotten, and not added since."""
+    return await key_values(request, FORGOTTEN_GROUPS_NAMESPACE)
+
+
+def is_outdated(tombstone: str, fence_index: int) -> bool:
+    """Return whether a broker group's fence has changed since a tombstone was written.
+
+    Once the broker group is fenced, its tombstone is the log index of that change.
+    """
+    return tombstone.isdecimal() and fence_index > int(tombstone)
 
 
 async def key_values(request: Request, namespace: str) -> dict[str, str]:

@@ -19,6 +19,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
             that arrives after a newer one is rejected.
         is_fenced: Whether the broker group has stored that it was forgotten. Only a leader that can
             store this reports it.
+        fence_index: The log entry that last changed this, if any.
     """
 
     broker_name: str = field(name="brokerName")
@@ -36,6 +37,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
     incarnation: Int64 = field(name="dlLife", default=0)
     number: Int64 = field(name="dlNumber", default=0)
     is_fenced: bool | None = field(name="dlFenced", default=None)
+    fence_index: Int64 | None = field(name="dlFenceIndex", default=None)
 
 
 class RegisterBrokerResponse(Struct, kw_only=True):
@@ -46,14 +48,14 @@ class RegisterBrokerResponse(Struct, kw_only=True):
             registration (dledger extension).
         knows_users: Whether the nameserver has the broker group's users, or None if it does not
             need them (dledger extension).
-        is_forgotten: Whether the broker group must fence itself (dledger extension).
+        tombstone: The broker group's tombstone, if it was forgotten (dledger extension).
     """
 
     ha_server_address: str = field(name="haServerAddr", default="")
     master_address: str = field(name="masterAddr", default="")
     takes_changes: bool = field(name="dlTakesChanges", default=False)
     knows_users: bool | None = field(name="dlKnowsUsers", default=None)
-    is_forgotten: bool | None = field(name="dlForgotten", default=None)
+    tombstone: str | None = field(name="dlTombstone", default=None)
 
 
 class PutUsersHeader(Struct, kw_only=True):

@@ -139,10 +139,13 @@ class Migration:
         """Return the broker groups that are left out because they had been forgotten."""
         return {name for name, value in (await self._marks()).items() if value == FENCED}
 
-    async def unfence(self, broker_name: str) -> None:
-        """Make a broker group that had been forgotten accept sends, and route them to it."""
+    async def unfence(self, broker_name: str, consumers: dict[str, list[str]]) -> None:
+        """Make a broker group that had been forgotten accept sends, and route them to it.
+
+        `consumers` is as for `remaining`.
+        """
         await self.set_routed(broker_name, True)  # a tombstone would fence it again
-        await self._call_if_supported(broker_name, Code.UNFENCE, None)
+        await self._call_if_supported(broker_name, Code.UNFENCE, consumers)
         await self.set_routed(broker_name, True)  # it may have registered as fenced meanwhile
 
     async def prefer_routed(self, broker_names: Sequence[str]) -> list[str]:

@@ -118,6 +118,7 @@ class TopicRoute:
         guessed: The topic does not exist yet, and these are the queues that its first send will
             create.
         has_priorities: Whether the topic has priorities in all its broker groups; None if unknown.
+        read_only: The broker groups that accept no sends, although keys may be pinned to them.
     """
 
     topic: str
@@ -126,6 +127,7 @@ class TopicRoute:
     groups: dict[str, dict[int, str]]
     guessed: bool = False
     has_priorities: bool | None = None
+    read_only: frozenset[str] = frozenset()
 
 
 def topic_route(
@@ -163,8 +165,11 @@ def topic_route(
     chosen = ordered or sorted(publish)
     flags = {entry.has_priorities for entry in data.queue_datas}
     has_priorities = None if guessed or not flags or None in flags else all(flags)
+    read_only = frozenset(
+        entry.broker_name for entry in data.queue_datas if not entry.permission & Permission.WRITE
+    )
     return TopicRoute(
-        topic, tuple(chosen), tuple(sorted(readable)), groups, guessed, has_priorities
+        topic, tuple(chosen), tuple(sorted(readable)), groups, guessed, has_priorities, read_only
     )
 
 

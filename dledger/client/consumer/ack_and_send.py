@@ -405,7 +405,8 @@ class OutputSender:
         if route.guessed and priority is None and shard_key is None:
             priority = Priority(0)  # another output may create the topic with priorities
         nearby = [queue for queue in route.publish_queues if queue.broker_name == preferred]
-        if nearby and priority is None and shard_key is None and not route.has_priorities:
+        is_free = priority is None and shard_key is None and not route.has_priorities
+        if nearby and is_free and preferred not in route.read_only:
             return nearby[turn % len(nearby)]
         is_preferred = functools.partial(str.__eq__, preferred)
         chooser = TopicAccumulator(topic, turn, (is_preferred,), self._ignored)

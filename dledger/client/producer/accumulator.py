@@ -684,6 +684,8 @@ class TopicAccumulator:
 
     def _preferred_groups(self) -> tuple[str, ...]:
         names = self._publish.broker_names
+        if self.route is not None and (read_only := self.route.read_only):
+            names = tuple([name for name in names if name not in read_only]) or names
         for condition in self._conditions if len(names) > 1 else ():
             if fit := tuple([name for name in names if condition(name)]):
                 return fit

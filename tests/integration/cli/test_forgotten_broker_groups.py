@@ -1,6 +1,7 @@
 """Tests of a broker group that is started again after it was forgotten."""
 
 import asyncio
+import shutil
 from contextlib import contextmanager
 
 import pytest
@@ -14,9 +15,13 @@ from dledger import (
     Message,
     MessageQueue,
     Producer,
+    ProducerConfig,
     PushConsumer,
+    TransactionProducer,
+    TransactionState,
 )
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.client.consumer.ack_and_send import is_transient
 from dledger.codes import BROKER_GROUPS_NAMESPACE, RequestCode
 from dledger.codes import FORGOTTEN_GROUPS_NAMESPACE as TOMBSTONES
 from dledger.errors import DLedgerError
@@ -143,7 +148,10 @@ def register(operator):
 
 
 def wait_until_replicated(operator):
-    wait_until(lambda: not operator.call(lambda admin: admin.migration()._key_values(TOMBSTONES)))
+    def tombstone():
+        return operator.call(lambda admin: admin.migration()._key_values(TOMBSTONES))["broker-a"]
+
+    wait_until(lambda: tombstone().isdecimal())
 
 
 @contextmanager
@@ -199,13 +207,14 @@ def test_an_input_that_it_has_completed_stays_completed(two):
 @pytest.mark.parametrize("dedup_id", [None, "order-0"])
 def test_it_refuses_a_producer_that_still_has_its_queue(two, dedup_id):
     two.run("topic create orders")
-    with Producer(**two.place) as producer:
+    with Producer(config=ProducerConfig(send_timeout_s=2), **two.place) as producer:
         options = {"dedup_id": dedup_id, "queue": MessageQueue("orders", "broker-a", 0)}
         with forgotten_while_running(two):
             producer.send(Message("orders", b"before"), queue=options["queue"])
         wait_until_replicated(two)
-        with pytest.raises(DLedgerError, match="broker-a was forgotten"):
+        with pytest.raises(DLedgerError, match="broker-a was forgotten") as refusal:
             producer.send(Message("orders", b"refused"), **options)
+        assert is_transient(refusal.value.__cause__)  # an input of ack-and-send keeps its retries
         two.run("broker-group add broker-a")
         producer.send(Message("orders", b"after"), **options)
     assert bodies_in(two.cluster, "orders") == [b"before", b"after"]
@@ -219,6 +228,68 @@ def test_a_nameserver_without_its_mark_learns_the_fence_after_a_restart(two):
     two.call(lambda admin: admin.migration().set_routed("broker-a", True))
     two.cluster.restart()
     wait_until(lambda: two.call(lambda admin: admin.migration().fenced()) == {"broker-a"})
+
+
+def test_it_is_fenced_again_after_a_restore_to_an_earlier_state(capfd, tmp_path):
+    with LocalCluster(replicas=1, groups=2, directory=tmp_path) as cluster:
+        two, [home] = Operator(cluster, capfd), tmp_path.rglob("broker-a-0")
+        with forgotten(two):
+            shutil.copytree(home, tmp_path / "backup")
+        wait_until_replicated(two)
+        stop(two, "broker-a")
+        shutil.rmtree(home)
+        shutil.copytree(tmp_path / "backup", home)
+        cluster.restart()
+        cluster.wait_until_serving()
+        wait_until(lambda: two.metadata("broker-a").is_fenced)
+        two.run("broker-group add broker-a")
+        assert not two.metadata("broker-a").is_fenced
+
+
+def test_it_is_fenced_before_it_lists_its_peers(two):
+    host = two.cluster._hosts["broker-a-0"]
+    services = host._broker._services
+    host._loop.run(services.registrar.stop(5))
+    delete_at_nameserver(two, BROKER_GROUPS_NAMESPACE)
+    host._loop.run(services.peer_groups.ask())
+    assert services.context.fence.is_fenced
+
+
+def test_a_consumer_group_that_started_meanwhile_gets_what_is_sent_after_add(two):
+    two.run("topic create orders")
+    with forgotten(two), PushConsumer("audit", subscriptions={"orders": "*"}, **two.place):
+        pass
+    two.run("broker-group add broker-a")
+    with Producer(**two.place) as producer:
+        producer.send(Message("orders", b"new"), queue=MessageQueue("orders", "broker-a", 0))
+    with PushConsumer("audit", subscriptions={"orders": "*"}, **two.place) as consumer:
+        assert consumer.poll(30).body == b"new"
+
+
+def test_messages_without_a_key_avoid_its_pinned_queues(two):
+    two.run("topic create orders")
+    two.run("topic order orders --queues broker-a:4;broker-b:4")
+    two.run("topic create carts --broker-group broker-a")
+    with Producer(**two.place) as producer:
+        producer.send(Message("carts", b""))
+    with forgotten(two):
+        pass
+    options = {"consume_from": ConsumeFrom.EARLIEST, **two.place}
+    with PushConsumer("g", subscriptions={"carts": "*"}, **options) as consumer:
+        results = consumer.ack_and_send(consumer.poll(30), [Message("orders", b"")] * 8)
+    assert {result.queue.broker_name for result in results} == {"broker-b"}
+
+
+def test_its_former_parent_is_not_deleted_with_open_transactions(two):
+    def undecided(*_):
+        return TransactionState.UNKNOWN
+
+    two.run("topic create chats --lite --broker-group broker-a")
+    with TransactionProducer("p", checker=undecided, **two.place) as producer:
+        producer.send(Message("chats", b"").with_lite_topic("ann"), undecided)
+    with forgotten(two):
+        two.run("topic create chats --lite")
+    assert "transactions" in two.run("topic delete chats --broker-group broker-a --yes", code=1)
 
 
 def test_an_interrupted_add_is_resumed(two):
