@@ -28,7 +28,7 @@ from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
 from broker.topics.consumption import awaited_groups, has_group_table
 from broker.topics.provisional_exchanges import is_provisional
-from dledger.codes import EXCHANGE_SUFFIX, TASK_FOR_QUEUE, TASK_PROPERTY
+from dledger.codes import EXCHANGE_SUFFIX, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 from dledger.model import TopicConfig
@@ -165,11 +165,17 @@ class TaskQueues:
         Otherwise any group that looks at the tasks would be the only one that the topic waits for.
         """
         context, name = self._context, topic.name
-        is_bound = bool(topic_groups.topics_of(context.store.rows, name))
-        is_queue = is_bound or task.properties.get(TASK_PROPERTY) == TASK_FOR_QUEUE
-        if is_queue and has_group_table(context.store):
+        if has_group_table(context.store) and self._is_queue(name, task):
             await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
         await keep_until_consumed(context, topic, "it is a task queue")
+
+    def _is_queue(self, name: str, task: ReceivedMessage) -> bool:
+        """Tell a queue from an exchange, and from a topic to which an application copies tasks."""
+        if topic_groups.topics_of(self._context.store.rows, name):
+            return True  # it is bound to an exchange
+        if TASK_PROPERTY in task.properties:
+            return task.properties[TASK_PROPERTY] == name
+        return not (name.endswith(EXCHANGE_SUFFIX) or awaited_groups(self._context, name))
 
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are, or may be, bound to it."""

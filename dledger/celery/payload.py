@@ -17,7 +17,7 @@ from kombu.utils.json import JSONEncoder, loads
 
 from dledger.celery.routing import Destination, encode
 from dledger.client.workqueue.client import PRIORITY_MAX
-from dledger.codes import TASK_FOR_QUEUE, TASK_PROPERTY
+from dledger.codes import TASK_PROPERTY
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
 from dledger.message.binding_rules import restore_address
@@ -55,7 +55,7 @@ def to_message(
         keys=(encode_key(task_id),) if task_id else (),
     )
     if is_task(payload):
-        message.properties[TASK_PROPERTY] = "1" if destination.is_shared else TASK_FOR_QUEUE
+        message.properties[TASK_PROPERTY] = "1" if destination.is_shared else destination.topic
     priority = payload["properties"].get("priority")
     # Brokers read the priority of a message for an exchange from its envelope.
     if isinstance(priority, int) and priority > 0 and not destination.is_shared:

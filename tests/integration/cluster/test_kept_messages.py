@@ -259,6 +259,24 @@ def test_tasks_of_earlier_releases_are_found_among_other_messages(scene):
     assert (scene.left("mixed"), scene.left("plain")) == ([1001], [0])
 
 
+def test_a_look_at_a_queue_of_an_earlier_release_releases_no_task(scene):
+    scene.create("former")
+    scene.producer.send(Message("former", OLD_TASK))
+    scene.cluster.advance(seconds=1)
+    scene.consume_all("onlooker", "former")
+    scene.cluster.advance(days=4)
+    assert scene.left("former") == [1]
+
+
+def test_a_topic_with_copies_of_tasks_waits_for_no_worker(scene):
+    scene.create("copies")
+    scene.producer.send(Message("copies", OLD_TASK, properties={TASK_PROPERTY: "reports"}))
+    scene.cluster.advance(seconds=1)
+    scene.consume_all("archive", "copies")
+    scene.cluster.advance(days=4)
+    assert scene.left("copies") == [0]
+
+
 def test_the_adapters_state_that_a_message_is_a_task(scene):
     scene.create("stated")
     with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
@@ -274,17 +292,20 @@ def test_the_adapters_state_that_a_message_is_a_task(scene):
     assert scene.admin.retention().get("opaque")["broker-a"].keep_until_consumed
 
 
-@pytest.mark.parametrize("route", [{}, {"exchange": "reports", "routing_key": "reports"}])
-def test_a_look_at_a_task_queue_before_its_first_worker_releases_no_task(scene, route):
-    scene.create("reports")
+@pytest.mark.parametrize(
+    ("name", "route"), [("reports", {}), ("bills", {"exchange": "bills", "routing_key": "bills"})]
+)
+def test_a_look_at_a_task_queue_before_its_first_worker_releases_no_task(scene, name, route):
+    scene.create(name)
     with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
-        app.send_task("job", queue="reports", **route)
-    scene.consume_all("onlooker", "reports")
+        app.conf.task_routes = {"job": {"queue": name, **route}}
+        app.send_task("job")
+    scene.consume_all("onlooker", name)
     scene.cluster.advance(days=4)
-    assert scene.left("reports") == [1]
-    scene.consume_all("reports", "reports")
+    assert scene.left(name) == [1]
+    scene.consume_all(name, name)
     scene.cluster.advance(days=4)
-    assert scene.left("reports") == [0]
+    assert scene.left(name) == [0]
 
 
 def test_an_unreadable_message_holds_only_its_own_topic(scene, monkeypatch):
