@@ -324,8 +324,8 @@ TTL_PROPERTY = "DL_TTL_MS"
 # A message's deduplication id. The broker removes the property before it stores the message.
 DEDUP_ID_PROPERTY = "DL_DEDUP_ID"
 # The user property that marks a message as a task, so that its topic is kept until consumed.
-# Its value is the topic of the task's queue, or "1" if an exchange selects the queues.
 TASK_PROPERTY = "DL_TASK"
+TASK_FOR_QUEUE = "queue"  # its value if the task names its queue, and no exchange
 # Namespaces in the nameserver's key-value table: order topics, every broker group that ever
 # registered, those that were then forgotten, and those whose queues are not in producers' routes.
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"

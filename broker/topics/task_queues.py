@@ -22,13 +22,13 @@ from typing import Any, Final
 import msgspec
 
 from broker.context import BrokerContext
-from broker.replicated import topic_groups
+from broker.replicated import bindings, topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
 from broker.topics.consumption import awaited_groups, has_group_table
 from broker.topics.provisional_exchanges import is_provisional
-from dledger.codes import EXCHANGE_SUFFIX, TASK_PROPERTY
+from dledger.codes import EXCHANGE_SUFFIX, TASK_FOR_QUEUE, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 from dledger.model import TopicConfig
@@ -61,13 +61,25 @@ def is_task(message: ReceivedMessage) -> bool:
     body = message.body
     if b"delivery_info" not in body and b"task_name" not in body:
         return False
-    try:
-        envelope = msgspec.json.decode(body.partition(b"\n")[0], type=_KombuEnvelope)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    if (envelope := _envelope(body)) is None:
         # A Taskiq task has its ID as its only key.
         keys = [key.encode() for key in message.keys]
         return len(keys) == 1 and all(part in body for part in (*_TASKIQ_FIELDS, *keys))
     return "task" in (envelope.headers or {})
+
+
+def _envelope(body: bytes) -> _KombuEnvelope | None:
+    try:
+        return msgspec.json.decode(body.partition(b"\n")[0], type=_KombuEnvelope)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return None
+
+
+def _names_exchange(task: ReceivedMessage) -> bool:
+    if TASK_PROPERTY in task.properties:
+        return task.properties[TASK_PROPERTY] != TASK_FOR_QUEUE
+    envelope = _envelope(task.body)
+    return envelope is not None and bool(envelope.properties.delivery_info.get("exchange"))
 
 
 def _has_task_body(message: ReceivedMessage) -> bool:
@@ -165,17 +177,20 @@ class TaskQueues:
         Otherwise any group that looks at the tasks would be the only one that the topic waits for.
         """
         context, name = self._context, topic.name
-        if has_group_table(context.store) and self._is_queue(name, task):
+        if has_group_table(context.store) and self._may_be_queue(topic, task):
             await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
         await keep_until_consumed(context, topic, "it is a task queue")
 
-    def _is_queue(self, name: str, task: ReceivedMessage) -> bool:
-        """Tell a queue from an exchange, and from a topic to which an application copies tasks."""
-        if topic_groups.topics_of(self._context.store.rows, name):
-            return True  # it is bound to an exchange
-        if TASK_PROPERTY in task.properties:
-            return task.properties[TASK_PROPERTY] == name
-        return not (name.endswith(EXCHANGE_SUFFIX) or awaited_groups(self._context, name))
+    def _may_be_queue(self, topic: TopicConfig, task: ReceivedMessage) -> bool:
+        """A direct exchange shares the topic of the queue with its name, which need not exist."""
+        rows = self._context.store.rows
+        if topic.name.endswith(EXCHANGE_SUFFIX):
+            return False
+        return (
+            not bindings.queues_of(rows, topic.topic_id)
+            or not _names_exchange(task)
+            or bool(topic_groups.topics_of(rows, topic.name))
+        )
 
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are, or may be, bound to it."""

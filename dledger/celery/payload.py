@@ -17,7 +17,7 @@ from kombu.utils.json import JSONEncoder, loads
 
 from dledger.celery.routing import Destination, encode
 from dledger.client.workqueue.client import PRIORITY_MAX
-from dledger.codes import TASK_PROPERTY
+from dledger.codes import TASK_FOR_QUEUE, TASK_PROPERTY
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
 from dledger.message.binding_rules import restore_address
@@ -54,8 +54,9 @@ def to_message(
         tags=destination.tag or encode(_text(headers.get("task")))[:_TAG_MAX],
         keys=(encode_key(task_id),) if task_id else (),
     )
-    if is_task(payload):
-        message.properties[TASK_PROPERTY] = "1" if destination.is_shared else destination.topic
+    if is_task(payload) or _may_be_task_of_protocol_1(payload, destination):
+        exchange = (payload["properties"].get("delivery_info") or {}).get("exchange")
+        message.properties[TASK_PROPERTY] = "1" if exchange else TASK_FOR_QUEUE
     priority = payload["properties"].get("priority")
     # Brokers read the priority of a message for an exchange from its envelope.
     if isinstance(priority, int) and priority > 0 and not destination.is_shared:
@@ -121,6 +122,12 @@ def has_expired(payload: Mapping[str, Any], message: ReceivedMessage) -> bool:
 def is_task(payload: Mapping[str, Any]) -> bool:
     """Return whether a payload is a Celery task."""
     return "task" in (payload.get("headers") or {})
+
+
+def _may_be_task_of_protocol_1(payload: Mapping[str, Any], destination: Destination) -> bool:
+    """Such a task has no headers. Results, events and commands have no `reply_to`."""
+    is_request = {"correlation_id", "reply_to"} <= payload["properties"].keys()
+    return is_request and not destination.topic.endswith("%replies")
 
 
 def task_id_of(payload: Mapping[str, Any]) -> str | None:

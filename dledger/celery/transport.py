@@ -116,6 +116,12 @@ class Transport(virtual.Transport):
         )
         if not is_for_one and not is_for_replies(queue):
             return self.mailbox(queue) is not None
+        if not is_for_one and declared.get("durable") and not declared.get("auto_delete"):
+            logger.warning(
+                "a queue that is named by a UUID alone is a reply queue, and loses the messages "
+                "that are sent while nobody consumes it; add a prefix such as 'worker-': queue=%s",
+                queue,
+            )
         expires_ms = (declared.get("arguments") or {}).get("x-expires")
         idle_max_s = None if expires_ms is None else expires_ms / 1000
         mailbox = open_mailbox(self.cluster_client, self.names, queue, idle_max_s)

@@ -11,6 +11,7 @@ from importlib import import_module
 
 import pytest
 from celery import Celery
+from kombu import Exchange, Queue
 from msgspec.structs import replace
 
 from broker.admin import deletion_guard
@@ -268,13 +269,33 @@ def test_a_look_at_a_queue_of_an_earlier_release_releases_no_task(scene):
     assert scene.left("former") == [1]
 
 
-def test_a_topic_with_copies_of_tasks_waits_for_no_worker(scene):
-    scene.create("copies")
-    scene.producer.send(Message("copies", OLD_TASK, properties={TASK_PROPERTY: "reports"}))
-    scene.cluster.advance(seconds=1)
-    scene.consume_all("archive", "copies")
+def test_a_direct_exchange_waits_only_for_its_bound_queue(scene):
+    with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
+        app.conf.task_queues = [Queue("billing", Exchange("sales"), routing_key="sales")]
+        route = {"queue": "billing", "exchange": "sales", "routing_key": "sales"}
+        app.conf.task_routes = {"job": route}
+        app.send_task("job")
+    wait_until(lambda: sum(scene.left("billing")) == 1)
     scene.cluster.advance(days=4)
-    assert scene.left("copies") == [0]
+    assert sum(scene.left("sales")) == 0
+
+
+def test_a_task_queue_with_the_name_of_the_cluster_is_kept():
+    with LocalCluster(replicas=1, settings={"cluster_name": "shop"}) as cluster:
+        with Celery(broker=f"dledger://{cluster.nameserver}", set_as_current=False) as app:
+            app.send_task("job", queue="shop")
+        cluster.advance(days=4)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            assert sum(each.offset_max - each.offset_min for each in admin.bounds("shop")) == 1
+
+
+def test_tasks_of_protocol_1_are_kept(scene):
+    scene.create("legacy")
+    with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
+        app.conf.task_protocol = 1
+        app.send_task("job", queue="legacy")
+    scene.cluster.advance(days=4)
+    assert scene.left("legacy") == [1]
 
 
 def test_the_adapters_state_that_a_message_is_a_task(scene):
