@@ -23,7 +23,6 @@ from dledger.errors import (
 from dledger.model import TopicConfig
 from dledger.remoting import bodies
 from dledger.remoting import nameserver_headers as headers
-from dledger.remoting.broker_groups import is_outdated
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
@@ -266,9 +265,9 @@ class NameserverProcessor:
 
     def _remember_group(self, header: headers.RegisterBrokerHeader) -> str | None:
         """Store a broker group's name and fence, and return its tombstone."""
-        name, key_values, index = header.broker_name, self._key_values, header.fence_index or 0
-        tombstone = str(index) if header.is_fenced else key_values.tombstone(name)
-        if header.is_fenced is False and tombstone and is_outdated(tombstone, index):
+        name, key_values, fence_id = header.broker_name, self._key_values, str(header.fence_id)
+        tombstone = fence_id if header.is_fenced else key_values.tombstone(name)
+        if header.is_fenced is False and tombstone == fence_id:
             tombstone = None
         is_fenced, was_fenced = tombstone is not None, key_values.is_fenced(name)
         if is_fenced != was_fenced:

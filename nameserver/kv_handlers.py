@@ -142,17 +142,12 @@ class KeyValueHandlers:
             self._save()
 
     def save_write_wiped(self, broker_name: str, is_wiped: bool) -> None:
-        """Persist whether an administrator has made a broker group read-only.
-
-        Making it writable also deletes its tombstone.
-        """
+        """Persist whether an administrator has made a broker group read-only."""
         if is_wiped:
             value = self.write_wiped.get(broker_name, "true")
             self._table.put(WRITE_WIPED_NAMESPACE, broker_name, value)
-        else:
-            namespaces = WRITE_WIPED_NAMESPACE, FORGOTTEN_GROUPS_NAMESPACE
-            if not sum(self._table.delete(each, broker_name) for each in namespaces):
-                return
+        elif not self._table.delete(WRITE_WIPED_NAMESPACE, broker_name):
+            return
         self._save()
 
     def tombstone(self, broker_name: str) -> str | None:

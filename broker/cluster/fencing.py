@@ -1,9 +1,9 @@
 """The start and the end of a forgotten broker group's fence. See `broker.replicated.fence`.
 
 `forget` leaves a tombstone in each nameserver, which returns it in response to each registration.
-The leader replicates the fence and reports its log index. Every nameserver, even one that has
-missed `forget`, then keeps that index as the tombstone until the leader reports a later change. A
-broker group that is restored to an earlier state is thus fenced again.
+The leader replicates the fence and reports its ID. Every nameserver, even one that has missed
+`forget`, then keeps that ID as the tombstone until the leader reports the end of that fence. A
+broker group that is restored to another state is thus fenced again.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ async def replicate_fence(context: BrokerContext) -> None:
     """
     fence = context.fence
     if fence.is_fenced and not fence.stored.is_fenced and can_replicate_fence(context):
-        await context.raft.submit(encode_entry(SetFenced(True)))
+        await context.raft.submit(encode_entry(SetFenced(True, context.clock.wall_ms())))
         logger.warning(
             "this broker group was forgotten; it refuses sends until `dledger broker-group add`: "
             "broker_name=%s",
@@ -72,7 +72,9 @@ class FenceProcessor:
                 await self._start_groups(name, groups)
             if context.store.level >= Level.FIFTH_RELEASE:
                 await replicate_fence(context)
-                await context.raft.submit(encode_entry(SetFenced(False)))
+                await context.raft.submit(
+                    encode_entry(SetFenced(False, context.fence.stored.fence_id))
+                )
             else:
                 context.fence.reload()
             logger.info("broker group unfenced: broker_name=%s", context.config.broker_name)

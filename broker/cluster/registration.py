@@ -273,7 +273,7 @@ class Registrar:
             incarnation=self._context.boot_ms,
             number=next(self._numbers),
             is_fenced=fence.stored.is_fenced if can_replicate_fence(self._context) else None,
-            fence_index=fence.stored.index or None,
+            fence_id=fence.stored.fence_id or None,
         )
         target.known = None
         try:

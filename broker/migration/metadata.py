@@ -12,6 +12,7 @@ from broker.context import BrokerContext
 from broker.dedup.limit import expected_import_room
 from broker.handler_registry import HandledBy, handles
 from broker.migration.kept_room import room_bytes
+from broker.replicated.bindings import unbound_queues
 from broker.replicated.dedup_table import id_count
 from broker.replicated.live_settings import stored_settings
 from broker.replicated.request_modes import request_modes
@@ -110,11 +111,12 @@ class MetadataProcessor:
 
 
 async def _consumers_by_topic(context: BrokerContext) -> dict[str, Set[str]]:
-    """Return the consumer groups that have used each topic here, without the built-in ones."""
+    """Return each topic's consumer groups here, without the built-in ones and unbound queues."""
     consumption, found = await Consumption.load(context), {}
-    for number, topic in enumerate(context.store.topics, 1):
-        if groups := consumption.own_groups_of(topic):
-            found[topic] = groups
+    for number, topic in enumerate(list(context.store.topics.values()), 1):
+        unbound = unbound_queues(context.store.rows, topic.topic_id)
+        if groups := consumption.own_groups_of(topic.name) - unbound:
+            found[topic.name] = groups
         if number % STEP == 0:
             await asyncio.sleep(0)
     return found

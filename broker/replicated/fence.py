@@ -24,15 +24,21 @@ _KEY: Final = b"f"
 
 
 class SetFenced(msgspec.Struct, frozen=True, array_like=True):
-    """Command that fences or unfences this broker group. Result: None."""
+    """Command that fences or unfences this broker group. Result: None.
+
+    Attributes:
+        fence_id: Tells this fence from those of other copies of the broker group's data.
+    """
 
     is_fenced: bool
+    fence_id: int
 
 
 class FenceState(msgspec.Struct, frozen=True, array_like=True):
-    """Whether the broker group is fenced, and the log entry that last changed this."""
+    """The latest `SetFenced` that had an effect, and its log index."""
 
     is_fenced: bool = False
+    fence_id: int = 0
     index: int = 0
 
 
@@ -48,7 +54,7 @@ def state_of(rows: RowReader | RowChanges) -> FenceState:
 def apply(batch: WriteBatch, command: SetFenced, effects: AppliedEffects) -> None:
     """Change the state. The broker group leaves its peers, and joins them before its next id."""
     if state_of(batch.rows).is_fenced != command.is_fenced:
-        state = FenceState(command.is_fenced, effects.entry_index)
+        state = FenceState(command.is_fenced, command.fence_id, effects.entry_index)
         batch.rows.put(DEDUP_IDS, _KEY, msgspec.msgpack.encode(state))
         dedup_table.apply_remove_peer(batch, dedup_table.RemovePeer(""))
         effects.fence = True

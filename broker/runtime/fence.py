@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from broker.replicated.fence import state_of
-from dledger.remoting.broker_groups import is_outdated
 from store.state.feature_tables import RowReader
 
 
@@ -31,7 +30,7 @@ class Fence:
 
     def observe(self, nameserver: str, tombstone: str | None) -> None:
         """Record the broker group's tombstone at a nameserver, or that it has none."""
-        if tombstone is not None and not is_outdated(tombstone, self.stored.index):
+        if tombstone not in (None, str(self.stored.fence_id)):
             self._notices.add(nameserver)
         else:
             self._notices.discard(nameserver)

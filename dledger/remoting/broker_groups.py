@@ -30,14 +30,6 @@ async def tombstones(request: Request) -> dict[str, str]:
     return await key_values(request, FORGOTTEN_GROUPS_NAMESPACE)
 
 
-def is_outdated(tombstone: str, fence_index: int) -> bool:
-    """Return whether a broker group's fence has changed since a tombstone was written.
-
-    Once the broker group is fenced, its tombstone is the log index of that change.
-    """
-    return tombstone.isdecimal() and fence_index > int(tombstone)
-
-
 async def key_values(request: Request, namespace: str) -> dict[str, str]:
     """Return one namespace of a nameserver's key-value table; empty if it does not exist."""
     header = to_ext(GetKvListHeader(namespace=namespace))

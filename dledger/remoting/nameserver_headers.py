@@ -19,7 +19,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
             that arrives after a newer one is rejected.
         is_fenced: Whether the broker group has stored that it was forgotten. Only a leader that can
             store this reports it.
-        fence_index: The log entry that last changed this, if any.
+        fence_id: The ID of its current or latest fence, if any.
     """
 
     broker_name: str = field(name="brokerName")
@@ -37,7 +37,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
     incarnation: Int64 = field(name="dlLife", default=0)
     number: Int64 = field(name="dlNumber", default=0)
     is_fenced: bool | None = field(name="dlFenced", default=None)
-    fence_index: Int64 | None = field(name="dlFenceIndex", default=None)
+    fence_id: Int64 | None = field(name="dlFenceId", default=None)
 
 
 class RegisterBrokerResponse(Struct, kw_only=True):

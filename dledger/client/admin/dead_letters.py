@@ -8,7 +8,6 @@ Dead letters below that offset are left to retention, and the others stay until 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from contextlib import suppress
 from enum import Enum
 from typing import Final
 
@@ -207,10 +206,8 @@ class DeadLetters:
         kept = {name: value for name, value in message.properties.items() if name not in dropped}
         drop_dead_letter_id(kept, message.topic)
         broker_name = message.broker_name
-        if message.lite_topic:  # the parent may be in another broker group by now
-            with suppress(RouteNotFoundError):
-                route = await self._session.route(letter.original_topic)
-                broker_name = next((q.broker_name for q in route.subscribe_queues), broker_name)
+        if message.lite_topic or target is ReplayTarget.TOPIC:
+            broker_name = await self._broker_group_for(letter.original_topic, broker_name)
         await self._send(broker_name, message, topic, {**kept, **extra}, reconsume_times=0)
 
     async def note_replayed(self, queue: DeadLetterQueue, offset: int) -> None:
@@ -245,6 +242,16 @@ class DeadLetters:
         _, broker_name, queue_id = queue.queue
         header = DeleteDeadLettersHeader(group=queue.group, queue_id=queue_id, offset=offset)
         await self._session.call_leader(broker_name, RequestCode.DELETE_DEAD_LETTERS, header)
+
+    async def _broker_group_for(self, topic: str, preferred: str) -> str:
+        """Return a broker group that accepts sends to a topic, which may have moved."""
+        try:
+            route = await self._session.route(topic)
+        except RouteNotFoundError:
+            return preferred
+        names = {queue.broker_name for queue in route.publish_queues} - route.read_only
+        names = names or {queue.broker_name for queue in route.subscribe_queues}
+        return preferred if preferred in names else min(names, default=preferred)
 
     async def _send(
         self,

@@ -8,7 +8,13 @@ from typing import Final, TypeVar
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import FENCED, ORDER_TOPIC_NAMESPACE, WRITE_WIPED_NAMESPACE, ResponseCode
+from dledger.codes import (
+    FENCED,
+    FORGOTTEN_GROUPS_NAMESPACE,
+    ORDER_TOPIC_NAMESPACE,
+    WRITE_WIPED_NAMESPACE,
+    ResponseCode,
+)
 from dledger.codes import RequestCode as Code
 from dledger.errors import BrokerResponseError
 from dledger.remoting.bodies.bindings import BindingChange
@@ -25,7 +31,7 @@ from dledger.remoting.bodies.migration import (
 from dledger.remoting.bodies.pop import RequestMode, encode_request_mode
 from dledger.remoting.broker_groups import key_values, remembered_groups
 from dledger.remoting.headers import HoldCommitsHeader, to_ext
-from dledger.remoting.nameserver_headers import WritePermissionHeader
+from dledger.remoting.nameserver_headers import DeleteKvConfigHeader, WritePermissionHeader
 
 TIMEOUT_S: Final = 30.0  # of one step, across failovers in both broker groups
 
@@ -144,9 +150,10 @@ class Migration:
 
         `consumers` is as for `remaining`.
         """
-        await self.set_routed(broker_name, True)  # a tombstone would fence it again
+        tombstone = DeleteKvConfigHeader(namespace=FORGOTTEN_GROUPS_NAMESPACE, key=broker_name)
+        await self._session.request_all_nameservers(Code.DELETE_KV_CONFIG, tombstone)
         await self._call_if_supported(broker_name, Code.UNFENCE, consumers)
-        await self.set_routed(broker_name, True)  # it may have registered as fenced meanwhile
+        await self.set_routed(broker_name, True)
 
     async def prefer_routed(self, broker_names: Sequence[str]) -> list[str]:
         """Return those of the broker groups that get sends, or all if none is known to."""

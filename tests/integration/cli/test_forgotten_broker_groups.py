@@ -292,6 +292,24 @@ def test_its_former_parent_is_not_deleted_with_open_transactions(two):
     assert "transactions" in two.run("topic delete chats --broker-group broker-a --yes", code=1)
 
 
+def test_adding_its_write_permission_does_not_end_the_fence(two):
+    with forgotten(two):
+        two.call(lambda admin: admin.migration().set_routed("broker-a", True))
+    wait_until(lambda: two.metadata("broker-a").is_fenced)
+
+
+def test_its_dead_letters_are_replayed_in_another_broker_group(two):
+    two.run("topic create orders")
+    with PushConsumer("g", subscriptions={"orders": "*"}, **two.place) as consumer:
+        with Producer(**two.place) as producer:
+            producer.send(Message("orders", b"order"), queue=MessageQueue("orders", "broker-a", 0))
+        consumer.poll(30).nack(dead_letter=True)
+    with forgotten(two):
+        pass
+    two.run("dlq replay g --to topic")
+    assert bodies_in(two.cluster, "orders") == [b"order"] * 2
+
+
 def test_an_interrupted_add_is_resumed(two):
     two.run("topic create orders")
     with forgotten(two):
