@@ -8,7 +8,8 @@ import uuid
 from importlib import import_module
 from types import SimpleNamespace
 
-import kombu
+import kombufrom uuid import uuid4
+
 import pytest
 from kombu import Exchange, Queue, binding
 
@@ -158,6 +159,13 @@ def test_a_private_queue_has_a_length_and_can_be_unbound(site, name):
         queue.unbind_from(exchange, "a")
         connection.Producer().publish("after", "a", exchange=exchange)
         assert (length(queue), queue.purge(), length(queue)) == (1, 1, 0)
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+def test_a_durable_queue_with_the_name_of_a_reply_queue_is_reported(site, caplog, is_durable):
+    with site.connection() as connection:
+        declare(connection, Queue(str(uuid4()), durable=is_durable, auto_delete=not is_durable))
+    assert ("is a reply queue" in caplog.text) == is_durable
 
 
 def test_messages_without_a_priority_have_the_lowest(replicated, name):
