@@ -8,8 +8,7 @@ import uuid
 from importlib import import_module
 from types import SimpleNamespace
 
-import kombufrom uuid import uuid4
-
+import kombu
 import pytest
 from kombu import Exchange, Queue, binding
 
@@ -164,7 +163,9 @@ def test_a_private_queue_has_a_length_and_can_be_unbound(site, name):
 @pytest.mark.parametrize("is_durable", [False, True])
 def test_a_durable_queue_with_the_name_of_a_reply_queue_is_reported(site, caplog, is_durable):
     with site.connection() as connection:
-        declare(connection, Queue(str(uuid4()), durable=is_durable, auto_delete=not is_durable))
+        declare(
+            connection, Queue(str(uuid.uuid4()), durable=is_durable, auto_delete=not is_durable)
+        )
     assert ("is a reply queue" in caplog.text) == is_durable
 
 

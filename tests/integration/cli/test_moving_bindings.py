@@ -119,4 +119,4 @@ def test_a_new_copy_of_an_exchange_does_not_wait_for_an_unbound_queue(three, is_
     host = three.cluster._hosts["broker-b-0" if is_deleted else "broker-c-0"]
     host._loop.run(host._broker._services.peer_groups.ask())
     assert [*topic_groups.groups_of(host._broker.store.rows, TOPIC)] == ["mail"]
-    assert is_deleted or three.metadata("broker-a").consumers[TOPIC] == ["mail"]  # for `retire`
+    assert is_deleted or three.metadata("broker-b").consumers[TOPIC] == ["mail"]  # for `retire`
