@@ -27,20 +27,34 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 
-def can_replicate_fence(context: BrokerContext) -> bool:
-    """Return whether this replica is the leader of a broker group that can store a fence."""
+def reported_fence(context: BrokerContext) -> bool | None:
+    """Return whether the broker group is fenced, or None if this replica must not report that."""
+    if not _can_replicate(context) or _is_renewal_due(context):
+        return None
+    return context.fence.stored.is_fenced
+
+
+def _can_replicate(context: BrokerContext) -> bool:
     return context.raft.is_serving and context.store.level >= Level.FIFTH_RELEASE
 
 
+def _is_renewal_due(context: BrokerContext) -> bool:
+    """A fence from before this process may be from a backup, and have ended in another copy."""
+    stored = context.fence.stored
+    return stored.is_fenced and stored.fence_id < context.boot_ms
+
+
 async def replicate_fence(context: BrokerContext) -> None:
-    """Store a fence that only a nameserver has stated so far, if that is possible.
+    """Store a fence that only a nameserver has stated so far, or renew its ID, if that is possible.
 
     Raises:
         DLedgerError: As for `RaftNode.submit`. The call can be repeated.
     """
     fence = context.fence
-    if fence.is_fenced and not fence.stored.is_fenced and can_replicate_fence(context):
-        await context.raft.submit(encode_entry(SetFenced(True, context.clock.wall_ms())))
+    is_new = fence.is_fenced and not fence.stored.is_fenced
+    if (is_new or _is_renewal_due(context)) and _can_replicate(context):
+        fence_id = max(context.clock.wall_ms(), context.boot_ms)
+        await context.raft.submit(encode_entry(SetFenced(True, fence_id)))
         logger.warning(
             "this broker group was forgotten; it refuses sends until `dledger broker-group add`: "
             "broker_name=%s",
@@ -72,9 +86,7 @@ class FenceProcessor:
                 await self._start_groups(name, groups)
             if context.store.level >= Level.FIFTH_RELEASE:
                 await replicate_fence(context)
-                await context.raft.submit(
-                    encode_entry(SetFenced(False, context.fence.stored.fence_id))
-                )
+                await context.raft.submit(encode_entry(SetFenced(False)))
             else:
                 context.fence.reload()
             logger.info("broker group unfenced: broker_name=%s", context.config.broker_name)

@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 
 from broker.access.users import read_rules, read_users
-from broker.cluster.fencing import can_replicate_fence, replicate_fence
+from broker.cluster.fencing import replicate_fence, reported_fence
 from broker.cluster.leader_address import SharedAddress
 from broker.context import BrokerContext
 from broker.task_health import FATAL_ERRORS
@@ -272,7 +272,7 @@ class Registrar:
             has_users=self._context.authorizer is not None,
             incarnation=self._context.boot_ms,
             number=next(self._numbers),
-            is_fenced=fence.stored.is_fenced if can_replicate_fence(self._context) else None,
+            is_fenced=reported_fence(self._context),
             fence_id=fence.stored.fence_id or None,
         )
         target.known = None

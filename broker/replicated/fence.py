@@ -27,11 +27,11 @@ class SetFenced(msgspec.Struct, frozen=True, array_like=True):
     """Command that fences or unfences this broker group. Result: None.
 
     Attributes:
-        fence_id: Tells this fence from those of other copies of the broker group's data.
+        fence_id: Tells a new fence from those of other copies of the broker group's data.
     """
 
     is_fenced: bool
-    fence_id: int
+    fence_id: int = 0
 
 
 class FenceState(msgspec.Struct, frozen=True, array_like=True):
@@ -53,8 +53,10 @@ def state_of(rows: RowReader | RowChanges) -> FenceState:
 
 def apply(batch: WriteBatch, command: SetFenced, effects: AppliedEffects) -> None:
     """Change the state. The broker group leaves its peers, and joins them before its next id."""
-    if state_of(batch.rows).is_fenced != command.is_fenced:
-        state = FenceState(command.is_fenced, command.fence_id, effects.entry_index)
+    before = state_of(batch.rows)
+    if command.is_fenced or before.is_fenced:
+        fence_id = command.fence_id or before.fence_id
+        state = FenceState(command.is_fenced, fence_id, effects.entry_index)
         batch.rows.put(DEDUP_IDS, _KEY, msgspec.msgpack.encode(state))
         dedup_table.apply_remove_peer(batch, dedup_table.RemovePeer(""))
         effects.fence = True

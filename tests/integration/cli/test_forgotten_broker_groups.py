@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 from contextlib import contextmanager
+from uuid import uuid4
 
 import pytest
 from kombu import Connection, Exchange, Queue
@@ -22,10 +23,11 @@ from dledger import (
 )
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.client.consumer.ack_and_send import is_transient
-from dledger.codes import BROKER_GROUPS_NAMESPACE, RequestCode
+from dledger.codes import BROKER_GROUPS_NAMESPACE, RequestCode, ResponseCode
 from dledger.codes import FORGOTTEN_GROUPS_NAMESPACE as TOMBSTONES
 from dledger.errors import DLedgerError
 from dledger.grpc import definitions_pb2 as pb
+from dledger.remoting.client import RemotingClient
 from dledger.remoting.nameserver_headers import DeleteKvConfigHeader
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator
@@ -152,6 +154,7 @@ def wait_until_replicated(operator):
         return operator.call(lambda admin: admin.migration()._key_values(TOMBSTONES))["broker-a"]
 
     wait_until(lambda: tombstone().isdecimal())
+    return tombstone()
 
 
 @contextmanager
@@ -220,6 +223,27 @@ def test_it_refuses_a_producer_that_still_has_its_queue(two, dedup_id):
     assert bodies_in(two.cluster, "orders") == [b"before", b"after"]
 
 
+def test_it_refuses_a_rocketmq_client_that_has_sent_before(two):
+    def send():
+        header = {"a": "p", "b": "orders", "c": "TBW102", "d": "4", "e": "0", "f": "0", "g": "1"}
+        header |= {"h": "0", "i": f"UNIQ_KEY\x01{uuid4().hex}\x02"}  # for the fast path
+
+        async def request():
+            client, address = RemotingClient(), two.cluster.address("broker-a-0")
+            try:
+                return await client.request(address, RequestCode.SEND_MESSAGE_V2, header, b"x")
+            finally:
+                await client.close()
+
+        return asyncio.run(request()).code
+
+    two.run("topic create orders")
+    with forgotten_while_running(two):
+        assert send() == ResponseCode.SUCCESS
+    wait_until_replicated(two)
+    assert send() == ResponseCode.SERVICE_NOT_AVAILABLE
+
+
 def test_a_nameserver_without_its_mark_learns_the_fence_after_a_restart(two):
     with forgotten(two):
         pass
@@ -244,6 +268,16 @@ def test_it_is_fenced_again_after_a_restore_to_an_earlier_state(capfd, tmp_path)
         wait_until(lambda: two.metadata("broker-a").is_fenced)
         two.run("broker-group add broker-a")
         assert not two.metadata("broker-a").is_fenced
+
+
+def test_a_restarted_copy_reports_a_new_fence(two):
+    """Otherwise a later copy, in which the old fence has ended, would delete the tombstone."""
+    seen = set()
+    for _ in range(2):
+        with forgotten(two):
+            pass
+        seen.add(wait_until_replicated(two))
+    assert len(seen) == 2
 
 
 def test_it_is_fenced_before_it_lists_its_peers(two):
