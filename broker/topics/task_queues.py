@@ -28,7 +28,7 @@ from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
 from broker.topics.consumption import awaited_groups, has_group_table
 from broker.topics.provisional_exchanges import is_provisional
-from dledger.codes import EXCHANGE_SUFFIX, TASK_FOR_QUEUE, TASK_PROPERTY
+from dledger.codes import EXCHANGE_SUFFIX, PROTOCOL_1_FIELD, TASK_FOR_QUEUE, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 from dledger.model import TopicConfig
@@ -47,6 +47,7 @@ _TASKIQ_FIELDS: Final = (b"task_id", b"task_name", b"labels", b"kwargs")
 
 class _KombuProperties(msgspec.Struct):
     delivery_info: dict[str, Any]
+    reply_to: Any = None
 
 
 class _KombuEnvelope(msgspec.Struct):
@@ -65,7 +66,8 @@ def is_task(message: ReceivedMessage) -> bool:
         # A Taskiq task has its ID as its only key.
         keys = [key.encode() for key in message.keys]
         return len(keys) == 1 and all(part in body for part in (*_TASKIQ_FIELDS, *keys))
-    return "task" in (envelope.headers or {})
+    is_request = envelope.properties.reply_to is not None
+    return "task" in (envelope.headers or {}) or (is_request and PROTOCOL_1_FIELD in body)
 
 
 def _envelope(body: bytes) -> _KombuEnvelope | None:

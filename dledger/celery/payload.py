@@ -17,7 +17,7 @@ from kombu.utils.json import JSONEncoder, loads
 
 from dledger.celery.routing import Destination, encode
 from dledger.client.workqueue.client import PRIORITY_MAX
-from dledger.codes import TASK_FOR_QUEUE, TASK_PROPERTY
+from dledger.codes import PROTOCOL_1_FIELD, TASK_FOR_QUEUE, TASK_PROPERTY
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
 from dledger.message.binding_rules import restore_address
@@ -54,9 +54,11 @@ def to_message(
         tags=destination.tag or encode(_text(headers.get("task")))[:_TAG_MAX],
         keys=(encode_key(task_id),) if task_id else (),
     )
-    if is_task(payload) or _may_be_task_of_protocol_1(payload, destination):
+    if is_task(payload) or _is_task_of_protocol_1(payload, message.body):
         exchange = (payload["properties"].get("delivery_info") or {}).get("exchange")
-        message.properties[TASK_PROPERTY] = "1" if exchange else TASK_FOR_QUEUE
+        message.properties[TASK_PROPERTY] = (
+            TASK_FOR_QUEUE if destination.is_queue or not exchange else "1"
+        )
     priority = payload["properties"].get("priority")
     # Brokers read the priority of a message for an exchange from its envelope.
     if isinstance(priority, int) and priority > 0 and not destination.is_shared:
@@ -124,10 +126,11 @@ def is_task(payload: Mapping[str, Any]) -> bool:
     return "task" in (payload.get("headers") or {})
 
 
-def _may_be_task_of_protocol_1(payload: Mapping[str, Any], destination: Destination) -> bool:
-    """Such a task has no headers. Results, events and commands have no `reply_to`."""
-    is_request = {"correlation_id", "reply_to"} <= payload["properties"].keys()
-    return is_request and not destination.topic.endswith("%replies")
+def _is_task_of_protocol_1(payload: Mapping[str, Any], body: bytes) -> bool:
+    """Such a task has its fields in its body. Any compressed request may be one."""
+    return "reply_to" in payload["properties"] and (
+        PROTOCOL_1_FIELD in body or "compression" in (payload.get("headers") or {})
+    )
 
 
 def task_id_of(payload: Mapping[str, Any]) -> str | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from kombu import Queue
@@ -33,7 +34,11 @@ class RoutingChannel(virtual.Channel):
         # Only in this case does the type decide the topic. kombu assumes "direct" if it is unsure.
         if exchange and exchange == routing_key and exchange not in self.state.exchanges:
             kind = _configured_type(self._configured_queues(), exchange)
-        return self._names.sent_to(exchange, kind, routing_key or "")
+        destination = self._names.sent_to(exchange, kind, routing_key or "")
+        if not exchange or destination.is_shared:
+            return destination
+        is_queue = any(queue.name == exchange for queue in self._configured_queues())
+        return replace(destination, is_queue=is_queue)
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
         """Return the queue arguments under their RabbitMQ names."""
