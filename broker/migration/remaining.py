@@ -105,9 +105,7 @@ class RemainingMessagesProcessor:
 def holds_user_messages(context: BrokerContext, topic: str) -> bool:
     """Return whether a topic's messages must outlive the broker group."""
     config = context.config
-    if topic == config.cluster_name and (stored := context.store.topic(topic)) is not None:
-        return policy_of(stored).keep_until_consumed  # it is a task queue then
-    return topic == GIVEN_UP_TOPIC or not is_system_topic(
+    return topic in (GIVEN_UP_TOPIC, config.cluster_name) or not is_system_topic(
         topic, cluster_name=config.cluster_name, broker_name=config.broker_name
     )
 

@@ -186,8 +186,9 @@ class Retirement:
         succession = await self._check()
         try:
             await self._hand_over(succession)
+            is_routed = self._name not in await self._migration.unrouted()
             await self._migration.set_routed(self._name, False)
-            if succession.open_topics():
+            if is_routed or succession.open_topics():  # the cluster's own topic is not listed
                 self._report(f"{self._name}: waiting {grace_s:g} s for producers to stop sending")
                 await asyncio.sleep(grace_s)
             await self._copy_ids(succession, marks_only=True)  # ahead of the retries

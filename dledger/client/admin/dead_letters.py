@@ -206,7 +206,7 @@ class DeadLetters:
         kept = {name: value for name, value in message.properties.items() if name not in dropped}
         drop_dead_letter_id(kept, message.topic)
         broker_name = message.broker_name
-        if message.lite_topic or target is ReplayTarget.TOPIC:
+        if letter.original_topic and (message.lite_topic or target is ReplayTarget.TOPIC):
             broker_name = await self._broker_group_for(letter.original_topic, broker_name)
         await self._send(broker_name, message, topic, {**kept, **extra}, reconsume_times=0)
 
@@ -249,8 +249,7 @@ class DeadLetters:
             route = await self._session.route(topic)
         except RouteNotFoundError:
             return preferred
-        names = {queue.broker_name for queue in route.publish_queues} - route.read_only
-        names = names or {queue.broker_name for queue in route.subscribe_queues}
+        names = (route.groups.keys() - route.read_only) or route.groups.keys()
         return preferred if preferred in names else min(names, default=preferred)
 
     async def _send(

@@ -23,6 +23,7 @@ from dledger import (
     ConsumeFrom,
     LiteConsumer,
     Message,
+    MessageQueue,
     Producer,
     ProducerConfig,
     SimpleConsumer,
@@ -278,6 +279,29 @@ def test_a_direct_exchange_waits_only_for_its_bound_queue(scene):
     wait_until(lambda: sum(scene.left("billing")) == 1)
     scene.cluster.advance(days=4)
     assert sum(scene.left("sales")) == 0
+
+
+def test_a_queue_that_shares_its_direct_exchange_waits_for_its_first_worker(scene):
+    queues = [Queue(name, Exchange("carts"), routing_key="carts") for name in ("carts", "stock")]
+    with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
+        app.conf.task_queues = queues
+        route = {"queue": "stock", "exchange": "carts", "routing_key": "carts"}
+        app.conf.task_routes = {"job": route}
+        app.send_task("job")
+    wait_until(lambda: sum(scene.left("stock")) == 1)
+    scene.cluster.advance(days=4)
+    assert sum(scene.left("carts")) == 1
+
+
+def test_retire_moves_the_messages_of_the_topic_with_the_name_of_the_cluster():
+    with LocalCluster(replicas=1, groups=2, settings={"cluster_name": "shop"}) as cluster:
+        place = {"nameserver": cluster.nameserver}
+        with Producer(**place) as producer:
+            producer.send(Message("shop", b"x"), queue=MessageQueue("shop", "broker-a", 0))
+        retire = ["broker-group", "retire", "broker-a", "--grace", "0"]
+        assert run([*retire, "--nameserver", cluster.nameserver]) == 0
+        with Admin(**place) as admin:
+            assert admin.offset_max(MessageQueue("shop", "broker-b", 0)) == 1
 
 
 def test_a_task_queue_with_the_name_of_the_cluster_is_kept():
