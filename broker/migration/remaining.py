@@ -32,6 +32,7 @@ from store.state.state_store import StateStore
 
 TRANSACTIONS_COUNTED_MAX: Final = 1000
 QUEUES_PER_ITERATION: Final = 100
+OWN_TOPIC_READER: Final = "DEFAULT_CONSUMER"  # stands in until the topic has a consumer group
 _ALL: Final = 1 << 62
 
 
@@ -70,6 +71,10 @@ class RemainingMessagesProcessor:
                         queue = topic_id, queue_id
                         first, stop = offsets.start, offsets.stop
                         kept_bytes[name] += store.index.message_bytes(queue, first, stop)
+            elif topic is not None and topic.name == context.config.broker_name:
+                # No other broker group has this topic, so its messages cannot be moved.
+                for group in consumption.groups_of(topic.name) or [OWN_TOPIC_READER]:
+                    unconsumed[group, topic.name] += len(pending(store, group, topic, queue_id))
             if number % QUEUES_PER_ITERATION == 0:
                 await asyncio.sleep(0)
         body = Remaining(

@@ -235,10 +235,10 @@ async def _copy_bindings(
 ) -> None:
     migration = admin.migration()
     with _optional("bindings were not copied", report, ResponseCode.NO_PERMISSION):
-        topics = (await migration.metadata(target)).topics
+        there = await migration.metadata(target)
         for source in sources:
             for topic, queue in (await migration.metadata(source)).possible_bindings():
-                if topic in topics and queue in topics:
+                if topic in there.topics and there.has_queue_topic(queue):
                     await migration.copy_bindings(source, target, topic, queue)
 
 

@@ -53,8 +53,12 @@ class Metadata(Struct, frozen=True, kw_only=True):
             for topic, groups in self.consumers.items()
             if topic in self.topics and not topic.startswith(RETRY_PREFIX)
             for group in groups
-            if group != topic and group in self.topics
+            if group != topic and self.has_queue_topic(group)
         ]
+
+    def has_queue_topic(self, name: str) -> bool:
+        """Return whether a task queue's topic exists. It may be the cluster's built-in one."""
+        return name in self.topics or name == self.settings.get("cluster_name")
 
 
 class CopyUsers(Struct, frozen=True):

@@ -4,7 +4,9 @@ import pytest
 
 from dledger import ConsumeFrom, Message, MessageQueue, Producer, PushConsumer
 from dledger.errors import BrokerResponseError
+from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import CopyIds
+from dledger.remoting.bodies.migration import Metadata
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator
 from tests.support.waiting import wait_until
@@ -93,3 +95,19 @@ def test_forget_reports_a_broker_group_that_misses_it(capfd):
         cluster.restart("broker-c-0")
         wait_until(lambda: "broker-c" in three.call(lambda admin: admin.cluster()).brokers)
         three.run("broker-group forget broker-b")
+
+
+def test_retire_waits_for_the_topic_with_the_name_of_the_broker_group(two):
+    with Producer(**two.place) as producer:
+        producer.send(Message("broker-b", b"x"))
+    assert "1 message of broker-b" in two.run("broker-group retire broker-b", *QUICKLY, code=3)
+    two.run("consumer reset --group DEFAULT_CONSUMER --topic broker-b --to latest")
+    two.run("broker-group retire broker-b", *QUICKLY)
+
+
+def test_a_queue_with_the_name_of_the_cluster_may_be_bound():
+    topics = {"shop%exchange": TopicConfig(name="shop%exchange")}
+    metadata = Metadata(
+        topics=topics, consumers={"shop%exchange": ["main"]}, settings={"cluster_name": "main"}
+    )
+    assert metadata.possible_bindings() == [("shop%exchange", "main")]
