@@ -127,10 +127,10 @@ def is_task(payload: Mapping[str, Any]) -> bool:
 
 
 def _is_task_of_protocol_1(payload: Mapping[str, Any], body: bytes) -> bool:
-    """Such a task has its fields in its body. Any compressed request may be one."""
-    return "reply_to" in payload["properties"] and (
-        PROTOCOL_1_FIELD in body or "compression" in (payload.get("headers") or {})
-    )
+    """Such a task has its fields in its body. Any request that is not plain JSON may be one."""
+    is_json = payload.get("content-type") == "application/json"
+    is_opaque = not is_json or "compression" in (payload.get("headers") or {})
+    return "reply_to" in payload["properties"] and (is_opaque or PROTOCOL_1_FIELD in body)
 
 
 def task_id_of(payload: Mapping[str, Any]) -> str | None:

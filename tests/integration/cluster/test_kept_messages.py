@@ -11,7 +11,7 @@ from importlib import import_module
 
 import pytest
 from celery import Celery
-from kombu import Exchange, Queue
+from kombu import Exchange, Queue, serialization
 from msgspec.structs import replace
 
 from broker.admin import deletion_guard
@@ -313,13 +313,15 @@ def test_a_task_queue_with_the_name_of_the_cluster_is_kept():
             assert sum(each.offset_max - each.offset_min for each in admin.bounds("shop")) == 1
 
 
-def test_tasks_of_protocol_1_are_kept(scene):
-    scene.create("legacy")
+@pytest.mark.parametrize("serializer", ["json", "sealed"])
+def test_tasks_of_protocol_1_are_kept(scene, serializer):
+    serialization.register("sealed", lambda _: b"sealed", None, "application/x-sealed", "binary")
+    scene.create(serializer)
     with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
         app.conf.task_protocol = 1
-        app.send_task("job", queue="legacy")
+        app.send_task("job", queue=serializer, serializer=serializer)
     scene.cluster.advance(days=4)
-    assert scene.left("legacy") == [1]
+    assert scene.left(serializer) == [1]
 
 
 def test_the_adapters_state_that_a_message_is_a_task(scene):
