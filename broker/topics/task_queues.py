@@ -9,6 +9,10 @@ the newest message of a topic, and in unconsumed messages when retention is abou
 That last inspection is what makes deletion safe, however a task entered its topic and at no cost
 to sends: an unconsumed message of an unmarked topic is deleted only after it has been inspected.
 
+A direct exchange shares the topic of the queue with its name, which need not exist. A topic with
+bindings therefore waits for that queue's workers only once it has a task for the queue. The router,
+which reads every message after the first binding, reports such tasks with `wait_for_workers`.
+
 A topic whose `keep.until.consumed` attribute is set, to either value, is never inspected.
 """
 
@@ -88,6 +92,19 @@ def _has_task_body(message: ReceivedMessage) -> bool:
     return inflate(message) and is_task(message)
 
 
+async def wait_for_workers(context: BrokerContext, topic: str) -> None:
+    """Make a task queue wait for the consumer group of its name, even if no worker has started.
+
+    Raises:
+        DLedgerError: As for `RaftNode.submit`.
+    """
+    store = context.store
+    if not has_group_table(store) or topic.endswith(EXCHANGE_SUFFIX):
+        return
+    if topic_groups.HERE not in topic_groups.sources_of(store.rows, topic, topic):
+        await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(topic, topic)])))
+
+
 @contextmanager
 def skip_topic_on_error(context: BrokerContext, task: str, topic: str) -> Iterator[None]:
     """Report and suppress the failure to read or mark one topic."""
@@ -126,6 +143,16 @@ class TaskQueues:
                     with skip_topic_on_error(context, TASK, name):
                         await self._inspect_newest(topic)
                 await self._pace()
+
+    async def mark_before_binding(self, topic: TopicConfig) -> None:
+        """Inspect the newest message of an unmarked topic that has no bindings yet.
+
+        Raises:
+            DLedgerError: The message is unreadable, or the topic could not be marked.
+        """
+        is_routed = bindings.queues_of(self._context.store.rows, topic.topic_id)
+        if not is_routed and self._may_hold_tasks(topic):
+            await self._inspect_newest(topic)
 
     async def inspect(
         self, topic: TopicConfig, queue_id: int, offsets: range, deadline_s: float
@@ -178,16 +205,12 @@ class TaskQueues:
 
         Otherwise any group that looks at the tasks would be the only one that the topic waits for.
         """
-        context, name = self._context, topic.name
-        if has_group_table(context.store) and self._may_be_queue(topic, task):
-            await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
-        await keep_until_consumed(context, topic, "it is a task queue")
+        if self._may_be_queue(topic, task):
+            await wait_for_workers(self._context, topic.name)
+        await keep_until_consumed(self._context, topic, "it is a task queue")
 
     def _may_be_queue(self, topic: TopicConfig, task: ReceivedMessage) -> bool:
-        """A direct exchange shares the topic of the queue with its name, which need not exist."""
         rows = self._context.store.rows
-        if topic.name.endswith(EXCHANGE_SUFFIX):
-            return False
         return (
             not bindings.queues_of(rows, topic.topic_id)
             or not _names_exchange(task)

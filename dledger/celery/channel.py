@@ -232,6 +232,7 @@ class Channel(RoutingChannel):
         connection = self.connection
         if connection.declare_mailbox(queue, kwargs):
             return
+        self._declared_queues.add(queue)
         name = self._names.queue(queue)
         arguments = kwargs.get("arguments") or {}
         limit = int(arguments.get("x-delivery-limit") or connection.options.delivery_limit or 0)
@@ -274,6 +275,7 @@ class Channel(RoutingChannel):
         if if_empty and self._size(queue):
             return
         self.connection.bindings.get(queue, {}).clear()
+        self._declared_queues.discard(queue)
         name = self._names.queue(queue)
         mailbox = self.cluster_client.mailboxes.pop(name, None)
         if mailbox is not None:

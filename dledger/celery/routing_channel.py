@@ -24,6 +24,7 @@ class RoutingChannel(virtual.Channel):
     def __init__(self, connection: virtual.Transport, names: Names, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self._names = names
+        self._declared_queues: set[str] = set()
 
     def route(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
@@ -37,8 +38,8 @@ class RoutingChannel(virtual.Channel):
         destination = self._names.sent_to(exchange, kind, routing_key or "")
         if not exchange or destination.is_shared:
             return destination
-        is_queue = any(queue.name == exchange for queue in self._configured_queues())
-        return replace(destination, is_queue=is_queue)
+        is_configured = any(queue.name == exchange for queue in self._configured_queues())
+        return replace(destination, is_queue=is_configured or exchange in self._declared_queues)
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
         """Return the queue arguments under their RabbitMQ names."""
