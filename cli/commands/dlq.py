@@ -169,9 +169,9 @@ def replay(
 ) -> None:
     """Replay dead letters, oldest first.
 
-    Replayed dead letters remain visible until retention deletes them. After an interruption, up to
-    20 may be sent twice. A dead letter that the broker refuses waits for the next replay, and the
-    exit code is 1.
+    Replayed dead letters remain visible until retention deletes them. After an interruption or a
+    failover, up to 20 may be sent twice. A dead letter that the broker refuses waits for the next
+    replay, and the exit code is 1.
     """
     if to not in ("group", "topic"):
         raise UsageError(f"--to must be group or topic, not {to}")
