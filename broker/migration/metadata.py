@@ -88,6 +88,11 @@ class MetadataProcessor:
             id_count=id_count(store.rows),
             id_room=expected_import_room(self._context),
             is_fenced=self._context.fence.is_fenced,
+            named_topics=[
+                topic
+                for name in sorted({config.cluster_name, config.broker_name})
+                if (topic := store.topic(name)) is not None
+            ],
         )
         connection.reply(command, body=encode_body(body))
 

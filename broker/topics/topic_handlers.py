@@ -41,7 +41,7 @@ from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
-from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_SUFFIX, EXT_NO_FORWARD
+from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_SUFFIX, EXT_NO_FORWARD, Permission
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     InvalidParameterError,
@@ -342,10 +342,23 @@ class TopicProcessor:
             await asyncio.sleep(_LEVEL_POLL_S)
         return [self._checked(header) for header in headers]
 
+    def _opened_or_closed(self, header: CreateTopicHeader) -> TopicConfig:
+        """Return a system topic after the only permitted change, which a retirement needs.
+
+        That is the write permission of the topics named after the cluster and the broker group.
+        """
+        config, topic = self._context.config, self._context.store.topic(header.topic)
+        if topic is not None and topic.name in (config.cluster_name, config.broker_name):
+            changed = replace(topic, permission=header.permission)
+            others = (header.permission ^ topic.permission) & ~Permission.WRITE.value
+            if not others and header == topic_header(changed, ""):
+                return changed
+        raise InvalidParameterError(f"the topic[{header.topic}] is a system topic")
+
     def _checked(self, header: CreateTopicHeader) -> TopicConfig:
         validate_topic(header.topic)
         if self._is_system(header.topic):
-            raise InvalidParameterError(f"the topic[{header.topic}] is a system topic")
+            return self._opened_or_closed(header)
         limit = self._context.config.limits.queue_count_max
         for field, count in (
             ("readQueueNums", header.read_queue_count),

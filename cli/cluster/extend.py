@@ -281,10 +281,12 @@ async def _copy_settings(admin: AsyncAdmin, target: str, report: Report) -> None
 
 
 async def _reopen_topics(admin: AsyncAdmin, target: str) -> None:
-    """Make the topics writable again that are writable in another broker group."""
+    """Make the built-in topics writable again, and those that are so in another broker group."""
     models = await _model_topics(admin, await _other_groups(admin, target))
-    for name, config in (await _user_topics(admin, target)).items():
-        if name in models and is_writable(models[name]) and not is_writable(config):
+    own = await _user_topics(admin, target)
+    shared = [own[name] for name, model in models.items() if name in own and is_writable(model)]
+    for config in (*shared, *(await admin.migration().metadata(target)).named_topics):
+        if not is_writable(config):
             permission = config.permission | Permission.WRITE.value
             await admin.topology().change(target, replace(config, permission=permission), {})
 

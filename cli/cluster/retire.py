@@ -82,7 +82,7 @@ class Succession:
 
     def open_topics(self) -> list[TopicConfig]:
         """Return the retiring broker group's topics that still accept producers' sends."""
-        return [topic for topic in self._topics() if is_writable(topic)]
+        return [each for each in (*self._topics(), *self.own.named_topics) if is_writable(each)]
 
     def sole_topics(self) -> list[TopicConfig]:
         """Return the topics that no other broker group has."""
@@ -188,7 +188,7 @@ class Retirement:
             await self._hand_over(succession)
             is_routed = self._name not in await self._migration.unrouted()
             await self._migration.set_routed(self._name, False)
-            if is_routed or succession.open_topics():  # the cluster's own topic is not listed
+            if is_routed or succession.open_topics():  # older versions omit `named_topics`
                 self._report(f"{self._name}: waiting {grace_s:g} s for producers to stop sending")
                 await asyncio.sleep(grace_s)
             await self._copy_ids(succession, marks_only=True)  # ahead of the retries

@@ -20,6 +20,8 @@ class Metadata(Struct, frozen=True, kw_only=True):
 
     Attributes:
         topics, groups: The topics and consumer groups by name, without the built-in ones.
+        named_topics: The built-in topics with the names of the cluster and of the broker group,
+            which accept users' messages. Older versions do not report them.
         consumers: The consumer groups that each topic waits for.
         request_modes: The request modes that an operator has set.
         settings: The effective settings that should be equal in all broker groups.
@@ -42,6 +44,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
     id_count: int = 0
     id_room: int | None = None
     is_fenced: bool = False
+    named_topics: list[TopicConfig] = []
 
     def possible_bindings(self) -> list[tuple[str, str]]:
         """Return the pairs of a topic and a task queue between which the broker group may route.

@@ -15,7 +15,7 @@ from kombu import Exchange, Queue, serialization
 from msgspec.structs import replace
 
 from broker.admin import deletion_guard
-from cli.cluster.extend import copy_topics
+from cli.cluster.extend import copy_topics, is_writable
 from cli.main import run
 from dledger import (
     Admin,
@@ -291,6 +291,56 @@ def test_a_queue_that_shares_its_direct_exchange_waits_for_its_first_worker(scen
     wait_until(lambda: sum(scene.left("stock")) == 1)
     scene.cluster.advance(days=4)
     assert sum(scene.left("carts")) == 1
+
+
+@pytest.mark.parametrize("case", ["later", "declared", "earlier"])
+def test_any_task_for_a_queue_makes_its_shared_exchange_wait_for_the_first_worker(scene, case):
+    name = f"shared-{case}"
+    own, other = (Queue(each, Exchange(name), routing_key=name) for each in (name, f"{name}-2"))
+    route = {"exchange": name, "routing_key": name}
+    with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
+        app.conf.task_queues = [other]
+        with app.connection_for_write() as connection:
+            send_by_name = partial(
+                connection.Producer().publish, [], routing_key=name, headers={"task": "job"}
+            )
+            if case == "earlier":
+                send_by_name()
+            app.send_task("job", queue=other.name, **route)
+            scene.cluster.advance(minutes=1)
+            if case == "later":
+                send_by_name()
+            elif case == "declared":
+                app.send_task("job", queue=own, **route)
+    scene.cluster.advance(minutes=1)
+    scene.cluster.advance(days=4)
+    assert sum(scene.left(name)) == 2
+
+
+def test_retire_closes_the_built_in_topics_that_accept_messages_and_add_opens_them():
+    with LocalCluster(replicas=1, groups=2, settings={"cluster_name": "shop"}) as cluster:
+        place = ["--nameserver", cluster.nameserver]
+
+        async def writable():
+            async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+                topics = await admin.topology().topics("broker-a")
+            return [is_writable(topics[name]) for name in ("shop", "broker-a")]
+
+        assert run(["broker-group", "retire", "broker-a", "--grace", "0", *place]) == 0
+        assert asyncio.run(writable()) == [False, False]
+        assert run(["broker-group", "add", "broker-a", *place]) == 0
+        assert asyncio.run(writable()) == [True, True]
+
+
+@pytest.mark.parametrize("change", [{"permission": 2}, {"write_queue_count": 3}])
+def test_a_built_in_topic_refuses_other_changes(scene, change):
+    async def attempt():
+        async with AsyncAdmin(nameserver=scene.cluster.nameserver) as admin:
+            topic = (await admin.topology().topics("broker-a"))["broker-a"]
+            await admin.topology().change("broker-a", replace(topic, **change), {})
+
+    with pytest.raises(DLedgerError, match="is a system topic"):
+        asyncio.run(attempt())
 
 
 def test_retire_moves_the_messages_of_the_topic_with_the_name_of_the_cluster():
