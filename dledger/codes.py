@@ -325,8 +325,6 @@ TTL_PROPERTY = "DL_TTL_MS"
 DEDUP_ID_PROPERTY = "DL_DEDUP_ID"
 # The user property that marks a message as a task, so that its topic is kept until consumed.
 TASK_PROPERTY = "DL_TASK"
-TASK_FOR_QUEUE = "queue"  # its value if the task is for the queue with the topic's name
-PROTOCOL_1_FIELD = b"taskset"  # in the body of each task of Celery's protocol 1
 # Namespaces in the nameserver's key-value table: order topics, every broker group that ever
 # registered, those that were then forgotten, and those whose queues are not in producers' routes.
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"

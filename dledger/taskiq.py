@@ -33,7 +33,7 @@ from dledger.client.workqueue.client import PRIORITY_MAX, WorkQueueClient
 from dledger.client.workqueue.fetcher import Fetcher, FetchScheduler
 from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
 from dledger.client.workqueue.receiver import QueueReceiver
-from dledger.codes import TASK_FOR_QUEUE, TASK_PROPERTY
+from dledger.codes import TASK_PROPERTY
 from dledger.errors import ConfigError, DLedgerError, InvalidParameterError, PermissionDeniedError
 from dledger.message import Message
 from dledger.tls.config import TlsConfig
@@ -172,9 +172,7 @@ class DLedgerBroker(AsyncBroker):
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
         with client.producer.sending_output(queue) if is_output else contextlib.nullcontext():
             await client.producer.send(
-                Message(
-                    queue, message.message, keys=keys, properties={TASK_PROPERTY: TASK_FOR_QUEUE}
-                ),
+                Message(queue, message.message, keys=keys, properties={TASK_PROPERTY: "1"}),
                 delay=delay_s or None,
                 priority=min(int(level), PRIORITY_MAX) if has_priority else None,
             )

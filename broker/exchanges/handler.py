@@ -20,7 +20,6 @@ from broker.replicated.pop_table import queue_key, queue_row
 from broker.replicated.topic_generations import generation_of
 from broker.topics.initial_offsets import encode_initial_offsets
 from broker.topics.provisional_exchanges import is_provisional
-from broker.topics.task_queues import TaskQueues
 from dledger.codes import RequestCode as Code
 from dledger.errors import FlowControlError, InvalidParameterError
 from dledger.message import validate_group, validate_topic
@@ -202,8 +201,6 @@ class BindingProcessor:
             )
         context.gate.check()
         is_new = not (change.from_start or is_late or known is not None)
-        if is_new:
-            await TaskQueues(context).mark_before_binding(source)
         first_offsets = [high if is_new else low for low, high in self._bounds(source)]
         entry = bindings.ChangeBindings(
             source.name, queue, change.add, change.remove, first_offsets

@@ -30,7 +30,6 @@ from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ac
 from broker.replicated.pop_table import RunKey, pack_bits
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.task_health import FATAL_ERRORS
-from broker.topics.task_queues import wait_for_workers
 from dledger.errors import DLedgerError, TopicNotFoundError
 from dledger.message import stored_properties
 from dledger.message.binding_rules import BindingRule
@@ -170,8 +169,7 @@ class ExchangeRouter:
             backlog = self._limits.backlog_for(target, BATCH_MESSAGES_MAX, BATCH_BYTES_MAX)
         if min(room := backlog.room(policy)) <= 0:
             return _FULL_S
-        examined: set[Routing | None] = set()
-        criteria = PopCriteria(queue, test=functools.partial(self._matches, rules, examined))
+        criteria = PopCriteria(queue, test=functools.partial(self._matches, rules))
         choices = self._choose(source, criteria, *room)
         if all(choice.part is None for choice in choices):
             # Messages in flight, of a former leader or of a worker, return if they are not acked.
@@ -184,8 +182,6 @@ class ExchangeRouter:
         backlog.begin_send(len(sizes), sum(sizes))  # before any other send can take the room
         is_stored = None
         try:
-            if any(routing and routing.is_for_queue for routing in examined):
-                await wait_for_workers(context, source.name)  # before the pop passes their task
             await self._pop_and_copy(source, choices, target, rules)
             is_stored = True
         finally:
@@ -235,15 +231,8 @@ class ExchangeRouter:
     def _read_routing(self, physical_offset: int, size_bytes: int) -> Routing | None:
         return routing_of(bytes(self._context.log.read(physical_offset, size_bytes)))
 
-    def _matches(
-        self,
-        rules: list[BindingRule],
-        examined: set[Routing | None],
-        physical_offset: int,
-        size_bytes: int,
-    ) -> bool:
-        examined.add(routing := self._routing(physical_offset, size_bytes))
-        return is_selected(routing, rules)
+    def _matches(self, rules: list[BindingRule], physical_offset: int, size_bytes: int) -> bool:
+        return is_selected(self._routing(physical_offset, size_bytes), rules)
 
     async def _copy(
         self,

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from dledger.codes import TASK_FOR_QUEUE, TASK_PROPERTY, MessageFlag
+from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, decode_stored, inflate
 from dledger.message.binding_rules import BindingRule, address_to_queue
 
@@ -21,16 +21,11 @@ _KEY_MAX: Final = 255  # the limit of AMQP, which also bounds the cost of matchi
 
 
 class Routing(NamedTuple):
-    """The exchange, routing key and priority with which a message was published.
-
-    Attributes:
-        is_for_queue: Whether it was sent to a queue by name, or its sender knows of the queue.
-    """
+    """The exchange, routing key and priority with which a message was published."""
 
     exchange: str = ""
     routing_key: str = ""
     priority: int = 0
-    is_for_queue: bool = False
 
 
 class _DeliveryInfo(msgspec.Struct, frozen=True):
@@ -62,7 +57,6 @@ def routing_of(stored: bytes) -> Routing | None:
         (info.exchange or "")[: _KEY_MAX + 1],
         (info.routing_key or "")[: _KEY_MAX + 1],
         max(0, priority) if isinstance(priority, int) else 0,
-        not info.exchange or message.properties.get(TASK_PROPERTY) == TASK_FOR_QUEUE,
     )
 
 

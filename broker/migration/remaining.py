@@ -13,6 +13,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.migration.kept_room import delayed_room_bytes
 from broker.replicated import pending_outputs
+from broker.replicated.bindings import queues_of
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, transactions_before
 from broker.system_topics import group_of_retry_topic, is_system_topic, is_tool_group
 from broker.topics.consumption import Consumption
@@ -92,8 +93,10 @@ class RemainingMessagesProcessor:
     def _without_consumers(self, topic: str) -> set[str]:
         """Return the groups that a topic may wait for in vain, so that its messages are moved."""
         owner = group_of_retry_topic(topic) or topic  # a task queue awaits its first worker
-        is_absent = self._context.store.group(owner) is None
-        return {REPLAY_GROUP, owner} if is_absent else {REPLAY_GROUP}
+        store = self._context.store
+        # The bound queues of an exchange would get its moved messages again.
+        is_routed = (config := store.topic(topic)) and queues_of(store.rows, config.topic_id)
+        return {REPLAY_GROUP} if is_routed or store.group(owner) else {REPLAY_GROUP, owner}
 
     def _is_unread(self, topic: TopicConfig, consumers: Set[str]) -> bool:
         """Return whether a topic's messages are moved although it waits for no absent group."""

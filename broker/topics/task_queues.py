@@ -9,10 +9,6 @@ the newest message of a topic, and in unconsumed messages when retention is abou
 That last inspection is what makes deletion safe, however a task entered its topic and at no cost
 to sends: an unconsumed message of an unmarked topic is deleted only after it has been inspected.
 
-A direct exchange shares the topic of the queue with its name, which need not exist. A topic with
-bindings therefore waits for that queue's workers only once it has a task for the queue. The router,
-which reads every message after the first binding, reports such tasks with `wait_for_workers`.
-
 A topic whose `keep.until.consumed` attribute is set, to either value, is never inspected.
 """
 
@@ -26,15 +22,16 @@ from typing import Any, Final
 import msgspec
 
 from broker.context import BrokerContext
-from broker.replicated import bindings, topic_groups
+from broker.replicated import topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
 from broker.topics.consumption import awaited_groups, has_group_table
 from broker.topics.provisional_exchanges import is_provisional
-from dledger.codes import EXCHANGE_SUFFIX, PROTOCOL_1_FIELD, TASK_FOR_QUEUE, TASK_PROPERTY
+from dledger.codes import EXCHANGE_SUFFIX, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
+from dledger.message.task_envelopes import is_celery_task
 from dledger.model import TopicConfig
 from store.state.index_buffer import Queue
 from store.state.keys import UNIT
@@ -59,6 +56,7 @@ class _KombuEnvelope(msgspec.Struct):
 
     properties: _KombuProperties
     headers: dict[str, Any] | None = None
+    content_type: Any = msgspec.field(default=None, name="content-type")
 
 
 def is_task(message: ReceivedMessage) -> bool:
@@ -71,7 +69,7 @@ def is_task(message: ReceivedMessage) -> bool:
         keys = [key.encode() for key in message.keys]
         return len(keys) == 1 and all(part in body for part in (*_TASKIQ_FIELDS, *keys))
     is_request = envelope.properties.reply_to is not None
-    return "task" in (envelope.headers or {}) or (is_request and PROTOCOL_1_FIELD in body)
+    return is_celery_task(envelope.headers, envelope.content_type, body, is_request=is_request)
 
 
 def _envelope(body: bytes) -> _KombuEnvelope | None:
@@ -81,28 +79,8 @@ def _envelope(body: bytes) -> _KombuEnvelope | None:
         return None
 
 
-def _names_exchange(task: ReceivedMessage) -> bool:
-    if TASK_PROPERTY in task.properties:
-        return task.properties[TASK_PROPERTY] != TASK_FOR_QUEUE
-    envelope = _envelope(task.body)
-    return envelope is not None and bool(envelope.properties.delivery_info.get("exchange"))
-
-
 def _has_task_body(message: ReceivedMessage) -> bool:
     return inflate(message) and is_task(message)
-
-
-async def wait_for_workers(context: BrokerContext, topic: str) -> None:
-    """Make a task queue wait for the consumer group of its name, even if no worker has started.
-
-    Raises:
-        DLedgerError: As for `RaftNode.submit`.
-    """
-    store = context.store
-    if not has_group_table(store) or topic.endswith(EXCHANGE_SUFFIX):
-        return
-    if topic_groups.HERE not in topic_groups.sources_of(store.rows, topic, topic):
-        await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(topic, topic)])))
 
 
 @contextmanager
@@ -144,16 +122,6 @@ class TaskQueues:
                         await self._inspect_newest(topic)
                 await self._pace()
 
-    async def mark_before_binding(self, topic: TopicConfig) -> None:
-        """Inspect the newest message of an unmarked topic that has no bindings yet.
-
-        Raises:
-            DLedgerError: The message is unreadable, or the topic could not be marked.
-        """
-        is_routed = bindings.queues_of(self._context.store.rows, topic.topic_id)
-        if not is_routed and self._may_hold_tasks(topic):
-            await self._inspect_newest(topic)
-
     async def inspect(
         self, topic: TopicConfig, queue_id: int, offsets: range, deadline_s: float
     ) -> None:
@@ -173,7 +141,7 @@ class TaskQueues:
             messages = self._read(queue, range(at, offsets.stop))
             for message in messages:
                 if TASK_PROPERTY in message.properties or _has_task_body(message):
-                    await self._keep(topic, message)
+                    await self._keep(topic)
                     return
                 if len(message.body) > _SMALL_BYTES:  # inflating takes long
                     message.body = b""
@@ -196,26 +164,21 @@ class TaskQueues:
             if low < high and (known is None or known[queue_id : queue_id + 1] != [high]):
                 [newest] = self._read((topic.topic_id, queue_id), range(high - 1, high))
                 if TASK_PROPERTY in newest.properties or (known is None and _has_task_body(newest)):
-                    await self._keep(topic, newest)
+                    await self._keep(topic)
                 self._ends[topic.topic_id] = [end for _, end in bounds]
                 return
 
-    async def _keep(self, topic: TopicConfig, task: ReceivedMessage) -> None:
+    async def _keep(self, topic: TopicConfig) -> None:
         """Mark a topic, and have it wait for its workers even if none has started yet.
 
         Otherwise any group that looks at the tasks would be the only one that the topic waits for.
+        A direct exchange shares the topic of the queue with its name. Whether that queue exists is
+        unknown here, so such a topic waits too, until a user releases it.
         """
-        if self._may_be_queue(topic, task):
-            await wait_for_workers(self._context, topic.name)
-        await keep_until_consumed(self._context, topic, "it is a task queue")
-
-    def _may_be_queue(self, topic: TopicConfig, task: ReceivedMessage) -> bool:
-        rows = self._context.store.rows
-        return (
-            not bindings.queues_of(rows, topic.topic_id)
-            or not _names_exchange(task)
-            or bool(topic_groups.topics_of(rows, topic.name))
-        )
+        context, name = self._context, topic.name
+        if has_group_table(context.store) and not name.endswith(EXCHANGE_SUFFIX):
+            await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
+        await keep_until_consumed(context, topic, "it is a task queue")
 
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are, or may be, bound to it."""

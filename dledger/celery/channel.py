@@ -232,7 +232,6 @@ class Channel(RoutingChannel):
         connection = self.connection
         if connection.declare_mailbox(queue, kwargs):
             return
-        self._declared_queues.add(queue)
         name = self._names.queue(queue)
         arguments = kwargs.get("arguments") or {}
         limit = int(arguments.get("x-delivery-limit") or connection.options.delivery_limit or 0)
@@ -258,6 +257,12 @@ class Channel(RoutingChannel):
     def _size(self, queue: str) -> int:
         return (self.connection.mailbox(queue) or self._shared(queue)).length()
 
+    def _has_messages(self, queue: str) -> bool:
+        """Delayed messages are looked for first, because they may become due meanwhile."""
+        client, name = self.cluster_client, self._names.queue(queue)
+        is_shared = self.connection.mailbox(queue) is None
+        return (is_shared and client.run(client.queues.has_delayed(name))) or self._size(queue) > 0
+
     def _consumer_count(self, queue: str) -> int:
         mailbox = self.connection.mailbox(queue)
         if mailbox is not None:
@@ -271,11 +276,10 @@ class Channel(RoutingChannel):
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
     ) -> None:
-        """Delete a queue and its messages."""
-        if if_empty and self._size(queue):
+        """Delete a queue and its messages. Do nothing if a condition does not hold."""
+        if (if_unused and self._consumer_count(queue)) or (if_empty and self._has_messages(queue)):
             return
         self.connection.bindings.get(queue, {}).clear()
-        self._declared_queues.discard(queue)
         name = self._names.queue(queue)
         mailbox = self.cluster_client.mailboxes.pop(name, None)
         if mailbox is not None:

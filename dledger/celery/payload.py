@@ -17,10 +17,11 @@ from kombu.utils.json import JSONEncoder, loads
 
 from dledger.celery.routing import Destination, encode
 from dledger.client.workqueue.client import PRIORITY_MAX
-from dledger.codes import PROTOCOL_1_FIELD, TASK_FOR_QUEUE, TASK_PROPERTY
+from dledger.codes import TASK_PROPERTY
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage
 from dledger.message.binding_rules import restore_address
+from dledger.message.task_envelopes import is_celery_task
 
 # A task that is due later than this is sent again when the delay ends. The value is below the
 # brokers' default limit of 45 days, to allow for clock skew.
@@ -54,11 +55,9 @@ def to_message(
         tags=destination.tag or encode(_text(headers.get("task")))[:_TAG_MAX],
         keys=(encode_key(task_id),) if task_id else (),
     )
-    if is_task(payload) or _is_task_of_protocol_1(payload, message.body):
-        exchange = (payload["properties"].get("delivery_info") or {}).get("exchange")
-        message.properties[TASK_PROPERTY] = (
-            TASK_FOR_QUEUE if destination.is_queue or not exchange else "1"
-        )
+    is_request = "reply_to" in payload["properties"]
+    if is_celery_task(headers, payload.get("content-type"), message.body, is_request=is_request):
+        message.properties[TASK_PROPERTY] = "1"
     priority = payload["properties"].get("priority")
     # Brokers read the priority of a message for an exchange from its envelope.
     if isinstance(priority, int) and priority > 0 and not destination.is_shared:
@@ -124,13 +123,6 @@ def has_expired(payload: Mapping[str, Any], message: ReceivedMessage) -> bool:
 def is_task(payload: Mapping[str, Any]) -> bool:
     """Return whether a payload is a Celery task."""
     return "task" in (payload.get("headers") or {})
-
-
-def _is_task_of_protocol_1(payload: Mapping[str, Any], body: bytes) -> bool:
-    """Such a task has its fields in its body. Any request that is not plain JSON may be one."""
-    is_json = payload.get("content-type") == "application/json"
-    is_opaque = not is_json or "compression" in (payload.get("headers") or {})
-    return "reply_to" in payload["properties"] and (is_opaque or PROTOCOL_1_FIELD in body)
 
 
 def task_id_of(payload: Mapping[str, Any]) -> str | None:

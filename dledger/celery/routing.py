@@ -16,7 +16,7 @@ import functools
 import hashlib
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
@@ -39,13 +39,11 @@ class Destination:
         tag: The tag of the messages. In a binding, an empty tag matches all.
         is_shared: Whether several queues read the topic. That is true of an exchange's topic and of
             the topic for all reply queues.
-        is_queue: Whether a direct exchange's topic is known to be a queue's own as well.
     """
 
     topic: str
     tag: str = ""
     is_shared: bool = False
-    is_queue: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

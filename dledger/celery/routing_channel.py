@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from typing import Any
 
 from kombu import Queue
@@ -24,7 +23,6 @@ class RoutingChannel(virtual.Channel):
     def __init__(self, connection: virtual.Transport, names: Names, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self._names = names
-        self._declared_queues: set[str] = set()
 
     def route(
         self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any
@@ -35,11 +33,7 @@ class RoutingChannel(virtual.Channel):
         # Only in this case does the type decide the topic. kombu assumes "direct" if it is unsure.
         if exchange and exchange == routing_key and exchange not in self.state.exchanges:
             kind = _configured_type(self._configured_queues(), exchange)
-        destination = self._names.sent_to(exchange, kind, routing_key or "")
-        if not exchange or destination.is_shared:
-            return destination
-        is_configured = any(queue.name == exchange for queue in self._configured_queues())
-        return replace(destination, is_queue=is_configured or exchange in self._declared_queues)
+        return self._names.sent_to(exchange, kind, routing_key or "")
 
     def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
         """Return the queue arguments under their RabbitMQ names."""

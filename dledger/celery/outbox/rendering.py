@@ -62,7 +62,6 @@ class _RenderingChannel(RoutingChannel):
         return list(self._queues.values())
 
     def queue_declare(self, queue: str = "", **kwargs: Any) -> Any:
-        self._declared_queues.add(queue)
         if priority_max_of(kwargs.get("arguments") or {}):
             self._with_priorities.add(self._names.queue(queue))
         return queue_declare_ok_t(queue, 0, 0)

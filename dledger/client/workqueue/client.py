@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
+from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
 from dledger.client.consumer.filters import subscribe
@@ -21,6 +22,7 @@ from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
 from dledger.errors import PartlyDoneError, RouteNotFoundError
 from dledger.model import ConsumeFrom, GroupConfig
 from dledger.remoting.bodies import ConsumerData
+from dledger.remoting.bodies.bindings import BindingChange
 
 logger = logging.getLogger(__name__)
 
@@ -158,10 +160,13 @@ class WorkQueueClient:
         self._delivery_limits[queue] = count
 
     async def delete(self, queue: str) -> None:
-        """Delete a queue with its messages and bindings."""
+        """Delete a queue with its messages and bindings. Only empty one that is an exchange."""
         self._topics.discard(queue)
         self._priorities.pop(queue, None)
         self._delivery_limits.pop(queue, None)
+        if await self._is_exchange(queue):
+            await self._empty(queue)
+            return
         try:
             await self.admin.delete_topic(queue)
         except PartlyDoneError:
@@ -169,6 +174,31 @@ class WorkQueueClient:
             raise
         await self.admin.delete_group(queue)
         self.session.routes.forget(queue)
+
+    async def _is_exchange(self, topic: str) -> bool:
+        """Return whether another queue is bound to a queue's topic."""
+        try:
+            route = await self.session.route(topic, refresh=True)
+        except RouteNotFoundError:
+            return False
+        for queue in await self.admin.topic_consumers(topic):
+            for name in route.groups if queue != topic else ():
+                if (await change_bindings(self.session, name, topic, queue, BindingChange())).rules:
+                    return True
+        return False
+
+    async def _empty(self, queue: str) -> None:
+        """Delete a queue's bindings, and skip its messages. Other queues still need its topic."""
+        ends = await self.admin.bounds(queue)
+        await self.admin.delete_group(queue)
+        await self.admin.create_group(GroupConfig(name=queue))
+        for each in ends:
+            await self.admin.set_committed(queue, each.queue, each.offset_max)
+        logger.warning(
+            "queue emptied instead of deleted, because other queues are bound to the exchange with "
+            "its name; it keeps new tasks until `dledger consumer release`: queue=%s",
+            queue,
+        )
 
     # --- consuming ------------------------------------------------------------------------------
 
@@ -205,6 +235,12 @@ class WorkQueueClient:
                 for progress in await self.admin.consumer_progress(queue, topic)
             ]
         )
+
+    async def has_delayed(self, queue: str) -> bool:
+        """Return whether a queue has messages that are not due yet, or may have some."""
+        parts = await self.admin.waiting().timers(queue, count_max=1)
+        lists = parts.found.values()
+        return bool(parts.missing) or any(each.timers or not each.is_whole for each in lists)
 
     async def purge(self, receiver: QueueReceiver) -> int:
         """Discard the messages that `length` counts, and return their number.
