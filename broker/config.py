@@ -574,6 +574,11 @@ class BrokerConfig:
         return [replica.id for replica in self.replicas].index(self.replica_id)
 
     @property
+    def named_topics(self) -> set[str]:
+        """The built-in topics named after the cluster and the broker group, which accept sends."""
+        return {self.cluster_name, self.broker_name}
+
+    @property
     def follower_broker_id(self) -> int:
         """The broker ID under which this replica registers as a follower: `number` + 1."""
         return self.number + 1

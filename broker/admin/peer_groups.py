@@ -178,9 +178,11 @@ class PeerGroups:
                 for topic in context.store.topics.values()
                 if EXCHANGE_AWAITS in topic.attributes
             }
+            # Each broker group creates its named topics by itself, without initial offsets.
+            wanted = kept | provisional | context.config.named_topics
             heard = Heard(defaultdict(set), set(), kept | self._maybe_kept(unmarked), set())
             with health.attempt(TASK):
-                query = TopicQuery(own, sorted(kept | provisional), new_bindings=[*new_bindings])
+                query = TopicQuery(own, sorted(wanted), new_bindings=[*new_bindings])
                 answers = await self._ask_all(query)
                 heard.unknown.clear()
                 known = self._kept = {name: (self._kept or {}).get(name) for name in answers}
@@ -208,7 +210,7 @@ class PeerGroups:
                         heard.groups[topic].update(found.groups)
                 for name, answer in answers.items():
                     if context.raft.is_serving and not isinstance(answer, DLedgerError):
-                        await self._store(name, answer, kept | provisional)
+                        await self._store(name, answer, wanted)
                 if context.raft.is_serving and has_group_table(context.store):
                     await self._complete_exchanges(provisional, heard.silent)
             self.unknown = heard.unknown

@@ -99,11 +99,16 @@ class ExportProcessor:
             skip=skipped,
             topic=topic.encode() or None,
         ):
-            if found := [timer for timer in timers if self._is_waiting(timer)]:
+            if found := [timer for timer in timers if self._is_movable(timer)]:
                 return found
             skipped.update(timer.key for timer in timers)
             await asyncio.sleep(0)
         return []
+
+    def _is_movable(self, timer: Timer) -> bool:
+        """No other broker group has the topic with this one's name."""
+        read, own = self._context.timer_bodies.read, self._context.config.broker_name
+        return self._is_waiting(timer) and real_topic(read(timer)) != own
 
     def _is_waiting(self, timer: Timer) -> bool:
         return self._context.store.timers.is_waiting(timer) and not self._timers.is_in_flight(timer)

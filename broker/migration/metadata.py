@@ -90,7 +90,7 @@ class MetadataProcessor:
             is_fenced=self._context.fence.is_fenced,
             named_topics=[
                 topic
-                for name in sorted({config.cluster_name, config.broker_name})
+                for name in sorted(config.named_topics)
                 if (topic := store.topic(name)) is not None
             ],
         )

@@ -51,10 +51,10 @@ def encode_with_attribute(
 def is_undecided(context: BrokerContext, topic: TopicConfig) -> bool:
     """Return whether nobody has said if a user's topic is kept until consumed.
 
-    The cluster's own topic counts once it has messages, because a task queue may have its name.
+    One of the `named_topics` counts once it has messages, because a task queue may have its name.
     """
     config = context.config
-    if topic.name == config.cluster_name and KEEP_UNTIL_CONSUMED not in topic.attributes:
+    if topic.name in config.named_topics and KEEP_UNTIL_CONSUMED not in topic.attributes:
         bounds = partial(context.store.queue_bounds, topic.topic_id)
         return any(low < high for low, high in map(bounds, range(topic.read_queue_count)))
     return not (

@@ -348,7 +348,7 @@ class TopicProcessor:
         That is the write permission of the topics named after the cluster and the broker group.
         """
         config, topic = self._context.config, self._context.store.topic(header.topic)
-        if topic is not None and topic.name in (config.cluster_name, config.broker_name):
+        if topic is not None and topic.name in config.named_topics:
             changed = replace(topic, permission=header.permission)
             others = (header.permission ^ topic.permission) & ~Permission.WRITE.value
             if not others and header == topic_header(changed, ""):

@@ -59,6 +59,8 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
         await migration.remove_dedup_peer(target, target)
     with _optional("settings were not copied", report):
         await _copy_settings(admin, target, report)
+        for topic in (await migration.metadata(target)).named_topics:
+            await _reopen(admin, target, topic)  # also after an older version has run `add`
     created = await extend(admin, target, report=report) if topics else []
     if is_fenced or target in await migration.unrouted():
         await _reopen_topics(admin, target)
@@ -170,7 +172,7 @@ async def copy_topics(
         known = {(mode.group, mode.topic) for mode in there.request_modes}
         for source in sources:
             for mode in (await migration.metadata(source)).request_modes:
-                if mode.topic in there.topics and (mode.group, mode.topic) not in known:
+                if there.has_topic(mode.topic) and (mode.group, mode.topic) not in known:
                     await migration.set_request_mode(target, mode)
                     known.add((mode.group, mode.topic))
     await _copy_bindings(admin, sources, target, report)
@@ -238,7 +240,7 @@ async def _copy_bindings(
         there = await migration.metadata(target)
         for source in sources:
             for topic, queue in (await migration.metadata(source)).possible_bindings():
-                if topic in there.topics and there.has_queue_topic(queue):
+                if there.has_topic(topic) and there.has_topic(queue):
                     await migration.copy_bindings(source, target, topic, queue)
 
 
@@ -281,14 +283,17 @@ async def _copy_settings(admin: AsyncAdmin, target: str, report: Report) -> None
 
 
 async def _reopen_topics(admin: AsyncAdmin, target: str) -> None:
-    """Make the built-in topics writable again, and those that are so in another broker group."""
+    """Make the topics writable again that are writable in another broker group."""
     models = await _model_topics(admin, await _other_groups(admin, target))
-    own = await _user_topics(admin, target)
-    shared = [own[name] for name, model in models.items() if name in own and is_writable(model)]
-    for config in (*shared, *(await admin.migration().metadata(target)).named_topics):
-        if not is_writable(config):
-            permission = config.permission | Permission.WRITE.value
-            await admin.topology().change(target, replace(config, permission=permission), {})
+    for name, config in (await _user_topics(admin, target)).items():
+        if name in models and is_writable(models[name]):
+            await _reopen(admin, target, config)
+
+
+async def _reopen(admin: AsyncAdmin, target: str, topic: TopicConfig) -> None:
+    if not is_writable(topic):
+        permission = topic.permission | Permission.WRITE.value
+        await admin.topology().change(target, replace(topic, permission=permission), {})
 
 
 async def _check_is_current(admin: AsyncAdmin, target: str) -> None:

@@ -93,8 +93,8 @@ class Succession:
 
         One that lacks the queue's topic cannot, and is left out unless there is no other.
         """
-        holders = self._holders(topic)
-        return [name for name in holders if name in self._holders(queue)] or list(holders)
+        holders = [name for name, each in self.staying.items() if each.has_topic(topic)]
+        return [name for name in holders if self.staying[name].has_topic(queue)] or holders
 
     def stranded_topics(self) -> list[str]:
         """Return the topics that other broker groups have, but only as read-only."""

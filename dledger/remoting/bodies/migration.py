@@ -54,14 +54,15 @@ class Metadata(Struct, frozen=True, kw_only=True):
         return [
             (topic, group)
             for topic, groups in self.consumers.items()
-            if topic in self.topics and not topic.startswith(RETRY_PREFIX)
+            if self.has_topic(topic) and not topic.startswith(RETRY_PREFIX)
             for group in groups
-            if group != topic and self.has_queue_topic(group)
+            if group != topic and self.has_topic(group)
         ]
 
-    def has_queue_topic(self, name: str) -> bool:
-        """Return whether a task queue's topic exists. It may be the cluster's built-in one."""
-        return name in self.topics or name == self.settings.get("cluster_name")
+    def has_topic(self, name: str) -> bool:
+        """Return whether a user's topic exists. It may be one of the `named_topics`."""
+        named = (self.settings.get("cluster_name"), *(each.name for each in self.named_topics))
+        return name in self.topics or name in named
 
 
 class CopyUsers(Struct, frozen=True):

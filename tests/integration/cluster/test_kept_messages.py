@@ -11,7 +11,7 @@ from importlib import import_module
 
 import pytest
 from celery import Celery
-from kombu import Exchange, Queue, serialization
+from kombu import Connection, Exchange, Queue, serialization
 from msgspec.structs import replace
 
 from broker.admin import deletion_guard
@@ -270,13 +270,18 @@ def test_a_look_at_a_queue_of_an_earlier_release_releases_no_task(scene):
     assert scene.left("former") == [1]
 
 
-def test_a_direct_exchange_waits_only_for_its_bound_queue(scene):
+def test_a_direct_exchange_waits_for_the_queue_of_its_name_until_it_is_released(scene):
     with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
         app.conf.task_queues = [Queue("billing", Exchange("sales"), routing_key="sales")]
         route = {"queue": "billing", "exchange": "sales", "routing_key": "sales"}
         app.conf.task_routes = {"job": route}
         app.send_task("job")
-    wait_until(lambda: sum(scene.left("billing")) == 1)
+        wait_until(lambda: sum(scene.left("billing")) == 1)
+        scene.cluster.advance(days=4)
+        assert sum(scene.left("sales")) == 1
+        assert scene.admin.retention().release("sales", "sales")
+        app.send_task("job")
+    wait_until(lambda: sum(scene.left("billing")) == 2)
     scene.cluster.advance(days=4)
     assert sum(scene.left("sales")) == 0
 
@@ -293,28 +298,80 @@ def test_a_queue_that_shares_its_direct_exchange_waits_for_its_first_worker(scen
     assert sum(scene.left("carts")) == 1
 
 
-@pytest.mark.parametrize("case", ["later", "declared", "earlier"])
-def test_any_task_for_a_queue_makes_its_shared_exchange_wait_for_the_first_worker(scene, case):
-    name = f"shared-{case}"
-    own, other = (Queue(each, Exchange(name), routing_key=name) for each in (name, f"{name}-2"))
-    route = {"exchange": name, "routing_key": name}
+def test_deleting_a_queue_spares_the_others_that_share_its_direct_exchange(scene):
+    own, other = (Queue(name, Exchange("pair"), routing_key="pair") for name in ("pair", "pair-2"))
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        send = partial(connection.Producer().publish, exchange="pair", routing_key="pair")
+        send("before", declare=[own, other])
+        own(connection).delete()
+        send("after")
+        assert sorted(_take(other(connection))) == ["after", "before"]
+        assert _take(own(connection)) == ["after"]
+
+
+def _take(queue):
+    return [message.payload for message in iter(partial(queue.get, no_ack=True), None)]
+
+
+def test_a_queue_is_not_deleted_as_empty_while_it_has_a_delayed_task(scene):
     with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
-        app.conf.task_queues = [other]
+        app.send_task("job", queue="not-empty", countdown=3600)
         with app.connection_for_write() as connection:
-            send_by_name = partial(
-                connection.Producer().publish, [], routing_key=name, headers={"task": "job"}
-            )
-            if case == "earlier":
-                send_by_name()
-            app.send_task("job", queue=other.name, **route)
-            scene.cluster.advance(minutes=1)
-            if case == "later":
-                send_by_name()
-            elif case == "declared":
-                app.send_task("job", queue=own, **route)
-    scene.cluster.advance(minutes=1)
+            Queue("empty")(connection).declare()
+            for name in ("empty", "not-empty"):
+                Queue(name)(connection).delete(if_empty=True)
+    assert {"empty", "not-empty"}.intersection(scene.admin.topics()) == {"not-empty"}
+
+
+def test_a_queue_is_not_deleted_as_unused_while_it_has_a_consumer(scene):
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        queue = Queue("used")(connection)
+        with connection.Consumer(queue):
+            wait_until(lambda: queue.queue_declare(passive=True).consumer_count)
+            queue.delete(if_unused=True)
+            assert "used" in scene.admin.topics()
+        wait_until(lambda: not queue.queue_declare(passive=True).consumer_count)
+        queue.delete(if_unused=True)
+    assert "used" not in scene.admin.topics()
+
+
+def test_compressed_tasks_of_protocol_1_from_an_earlier_release_are_kept(scene):
+    properties = {"delivery_info": {}, "reply_to": "caller"}
+    envelope = {"headers": {"compression": "application/x-gzip"}, "properties": properties}
+    scene.create("packed")
+    head = json.dumps({**envelope, "content-type": "application/json"}).encode()
+    scene.producer.send(Message("packed", head + b"\n\x78\x9c"))
     scene.cluster.advance(days=4)
-    assert sum(scene.left(name)) == 2
+    assert scene.left("packed") == [1]
+
+
+def test_a_new_broker_group_gets_the_offsets_and_bindings_of_the_topic_of_the_cluster():
+    with LocalCluster(replicas=1, settings={"cluster_name": "shop"}) as cluster:
+        audit, added = Queue("audit", Exchange("shop"), "shop"), MessageQueue("shop", "broker-b", 0)
+        with (
+            Admin(nameserver=cluster.nameserver) as admin,
+            Connection(f"dledger://{cluster.nameserver}") as connection,
+        ):
+            audit(connection).declare()
+            admin.set_committed("stage", MessageQueue("shop", "broker-a", 0), 0)
+            cluster.add_group(1)
+            for step in (["add", "broker-b"], ["retire", "broker-a", "--grace", "0"]):
+                assert run(["broker-group", *step, "--nameserver", cluster.nameserver]) == 0
+            wait_until(lambda: admin.committed("stage", added) == 0)
+            envelope = {
+                "properties": {"delivery_info": {"exchange": "shop", "routing_key": "shop"}}
+            }
+            with Producer(nameserver=cluster.nameserver) as producer:
+                producer.send(Message("shop", json.dumps(envelope).encode() + b"\n"), queue=added)
+            wait_until(lambda: sum(each.offset_max for each in admin.bounds("audit")) == 1)
+
+
+def test_retire_waits_for_a_delayed_message_of_the_topic_of_the_broker_group():
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        with Producer(nameserver=cluster.nameserver) as producer:
+            producer.send(Message("broker-a", b"x"), delay=3600)
+        retire = ["broker-group", "retire", "broker-a", "--grace", "0", "--timeout", "1"]
+        assert run([*retire, "--nameserver", cluster.nameserver]) != 0
 
 
 def test_retire_closes_the_built_in_topics_that_accept_messages_and_add_opens_them():
@@ -354,13 +411,14 @@ def test_retire_moves_the_messages_of_the_topic_with_the_name_of_the_cluster():
             assert admin.offset_max(MessageQueue("shop", "broker-b", 0)) == 1
 
 
-def test_a_task_queue_with_the_name_of_the_cluster_is_kept():
+@pytest.mark.parametrize("name", ["shop", "broker-a"])
+def test_a_task_queue_with_the_name_of_a_built_in_topic_is_kept(name):
     with LocalCluster(replicas=1, settings={"cluster_name": "shop"}) as cluster:
         with Celery(broker=f"dledger://{cluster.nameserver}", set_as_current=False) as app:
-            app.send_task("job", queue="shop")
+            app.send_task("job", queue=name)
         cluster.advance(days=4)
         with Admin(nameserver=cluster.nameserver) as admin:
-            assert sum(each.offset_max - each.offset_min for each in admin.bounds("shop")) == 1
+            assert sum(each.offset_max - each.offset_min for each in admin.bounds(name)) == 1
 
 
 @pytest.mark.parametrize("serializer", ["json", "sealed"])
