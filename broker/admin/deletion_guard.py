@@ -24,6 +24,7 @@ from broker.disk.queue_trimmer import Minimums
 from broker.disk.queue_walk import paced
 from broker.lite.sweeper import LiteSweeper
 from broker.messages.retention_policy import policy_of
+from broker.replicated import bindings
 from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import QUEUE_ID
 from broker.topics.automatic_attributes import is_undecided
@@ -112,7 +113,7 @@ class DeletionGuard:
                 topic = context.store.topic_by_id(topic_id)
                 if topic is not None and is_undecided(context, topic):
                     with skip_topic_on_error(context, TASK, topic.name):
-                        offsets = _unconsumed(consumption, topic, queue_id, expired)
+                        offsets = self._unconsumed(consumption, topic, queue_id, expired)
                         await self._task_queues.inspect(topic, queue_id, offsets, deadline_s)
             await asyncio.sleep(0)
 
@@ -126,12 +127,12 @@ class DeletionGuard:
             return await self._consumed(topic, queues, heard, consumption)
         if topic.name in heard.kept:
             return {}
-        return {
-            (topic.topic_id, queue_id): self._task_queues.first_uninspected(
-                (topic.topic_id, queue_id), _unconsumed(consumption, topic, queue_id, expired).start
-            )
-            async for queue_id, expired in paced(queues.items())
-        }
+        limits = {}
+        async for queue_id, expired in paced(queues.items()):
+            queue = topic.topic_id, queue_id
+            start = self._unconsumed(consumption, topic, queue_id, expired).start
+            limits[queue] = self._task_queues.first_uninspected(queue, start)
+        return limits
 
     async def _consumed(
         self, topic: TopicConfig, queues: dict[int, range], heard: Heard, consumption: Consumption
@@ -146,9 +147,11 @@ class DeletionGuard:
             limits[topic.topic_id, queue_id] = max(expired.start, offset)
         return limits
 
-
-def _unconsumed(
-    consumption: Consumption, topic: TopicConfig, queue_id: int, offsets: range
-) -> range:
-    first = consumption.first_unconsumed(topic, queue_id).offset
-    return range(max(offsets.start, first), offsets.stop)
+    def _unconsumed(
+        self, consumption: Consumption, topic: TopicConfig, queue_id: int, offsets: range
+    ) -> range:
+        """Routing consumes a message for the bound queues, but not for the topic's own queue."""
+        first = consumption.first_unconsumed(topic, queue_id).offset
+        if bindings.queues_of(self._context.store.rows, topic.topic_id):
+            first = min(first, consumption.position(topic.name, topic, queue_id))
+        return range(max(offsets.start, first), offsets.stop)

@@ -98,6 +98,11 @@ def queues_of(rows: RowReader, topic_id: int) -> list[str]:
     return [key[_NAME_AT:].decode() for key, _ in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id))]
 
 
+def has_bindings(rows: RowReader, topic_id: int) -> bool:
+    """Return whether any queue has a rule for a topic."""
+    return not unbound_queues(rows, topic_id).issuperset(queues_of(rows, topic_id))
+
+
 def unbound_queues(rows: RowReader | RowChanges, topic_id: int) -> set[str]:
     """Return the queues that have lost all their rules. No new copy of the exchange awaits them."""
     found = rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id), limit=_ROWS_MAX)

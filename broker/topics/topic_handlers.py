@@ -29,6 +29,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import check_parent
 from broker.messages.priorities import TYPE_ATTRIBUTE
 from broker.replicated import commands
+from broker.replicated.bindings import has_bindings
 from broker.replicated.feature_levels import LevelTooLowError
 from broker.runtime.bulk_changes import change_each
 from broker.runtime.message_reader import MessageReader
@@ -41,7 +42,13 @@ from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
-from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_SUFFIX, EXT_NO_FORWARD, Permission
+from dledger.codes import (
+    EXCHANGE_AWAITS,
+    EXCHANGE_SUFFIX,
+    EXT_HAS_BINDINGS,
+    EXT_NO_FORWARD,
+    Permission,
+)
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     InvalidParameterError,
@@ -194,7 +201,9 @@ class TopicProcessor:
         if command.ext.get(EXT_NO_FORWARD):
             await self._context.raft.read_barrier()
         topic = self._topic(command.header(GetTopicConfigHeader).topic)
-        connection.reply(command, body=encode_topic_config(topic))
+        is_exchange = has_bindings(self._context.store.rows, topic.topic_id)
+        ext = {EXT_HAS_BINDINGS: "1"} if is_exchange else {}
+        connection.reply(command, 0, ext, body=encode_topic_config(topic))
 
     @handles(
         Code.GET_ALL_TOPIC_CONFIG,

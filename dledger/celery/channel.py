@@ -261,7 +261,7 @@ class Channel(RoutingChannel):
         """Delayed messages are looked for first, because they may become due meanwhile."""
         client, name = self.cluster_client, self._names.queue(queue)
         is_shared = self.connection.mailbox(queue) is None
-        return (is_shared and client.run(client.queues.has_delayed(name))) or self._size(queue) > 0
+        return (is_shared and client.run(client.queues.has_pending(name))) or self._size(queue) > 0
 
     def _consumer_count(self, queue: str) -> int:
         mailbox = self.connection.mailbox(queue)

@@ -11,7 +11,6 @@ from typing import Any, Final
 import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
-from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
 from dledger.client.consumer.filters import subscribe
@@ -19,10 +18,11 @@ from dledger.client.consumer.subscription_check import to_subscription_data
 from dledger.client.producer.outputs import OutputProducer
 from dledger.client.workqueue.fetcher import DELIVERY_LIMIT
 from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
-from dledger.errors import PartlyDoneError, RouteNotFoundError
+from dledger.codes import EXT_HAS_BINDINGS, RETRY_PREFIX, RequestCode, ResponseCode
+from dledger.errors import BrokerResponseError, PartlyDoneError, RouteNotFoundError
 from dledger.model import ConsumeFrom, GroupConfig
 from dledger.remoting.bodies import ConsumerData
-from dledger.remoting.bodies.bindings import BindingChange
+from dledger.remoting.headers import GetTopicConfigHeader
 
 logger = logging.getLogger(__name__)
 
@@ -181,9 +181,17 @@ class WorkQueueClient:
             route = await self.session.route(topic, refresh=True)
         except RouteNotFoundError:
             return False
-        for queue in await self.admin.topic_consumers(topic):
-            for name in route.groups if queue != topic else ():
-                if (await change_bindings(self.session, name, topic, queue, BindingChange())).rules:
+        header = GetTopicConfigHeader(topic=topic)
+        for name in route.groups:
+            try:
+                response = await self.session.call_leader(
+                    name, RequestCode.GET_TOPIC_CONFIG, header
+                )
+            except BrokerResponseError as error:
+                if error.code != ResponseCode.TOPIC_NOT_EXIST:
+                    raise
+            else:
+                if EXT_HAS_BINDINGS in response.ext:
                     return True
         return False
 
@@ -236,11 +244,14 @@ class WorkQueueClient:
             ]
         )
 
-    async def has_delayed(self, queue: str) -> bool:
-        """Return whether a queue has messages that are not due yet, or may have some."""
-        parts = await self.admin.waiting().timers(queue, count_max=1)
-        lists = parts.found.values()
-        return bool(parts.missing) or any(each.timers or not each.is_whole for each in lists)
+    async def has_pending(self, queue: str) -> bool:
+        """Return whether a queue may have delayed or unacknowledged messages, also in exchanges."""
+        topics = {each.queue.topic for each in await self.admin.consumer_progress(queue)}
+        for topic in sorted({queue, RETRY_PREFIX + queue, *topics}):
+            parts = await self.admin.waiting().timers(topic, count_max=1)
+            if parts.missing or any(of.timers or not of.is_whole for of in parts.found.values()):
+                return True
+        return any(each.lag for each in await self.admin.consumer_progress(queue, queue))
 
     async def purge(self, receiver: QueueReceiver) -> int:
         """Discard the messages that `length` counts, and return their number.

@@ -323,6 +323,29 @@ def test_a_queue_is_not_deleted_as_empty_while_it_has_a_delayed_task(scene):
     assert {"empty", "not-empty"}.intersection(scene.admin.topics()) == {"not-empty"}
 
 
+def test_a_queue_is_not_deleted_as_empty_while_a_message_is_unacknowledged(scene):
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        queue = Queue("held")(connection)
+        connection.Producer().publish("x", routing_key="held", declare=[queue])
+        assert queue.get() is not None
+        queue.delete(if_empty=True)
+        assert "held" in scene.admin.topics()
+
+
+def test_a_task_among_other_routed_messages_is_kept_for_the_queue_of_the_topic(scene):
+    other = Queue("routed-2", Exchange("routed"), routing_key="routed")
+    scene.create("routed")
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        other(connection).declare()
+    scene.fill("routed", 1)
+    scene.cluster.advance(minutes=1)
+    scene.producer.send(Message("routed", OLD_TASK))
+    scene.fill("routed", 1)
+    wait_until(lambda: not any(each.lag for each in scene.admin.consumer_progress("routed-2")))
+    scene.cluster.advance(days=4)
+    assert scene.left("routed") == [3]
+
+
 def test_a_queue_is_not_deleted_as_unused_while_it_has_a_consumer(scene):
     with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
         queue = Queue("used")(connection)
