@@ -6,11 +6,13 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
+from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
 from dledger.client.consumer.filters import subscribe
@@ -22,6 +24,7 @@ from dledger.codes import EXT_HAS_BINDINGS, RETRY_PREFIX, RequestCode, ResponseC
 from dledger.errors import BrokerResponseError, PartlyDoneError, RouteNotFoundError
 from dledger.model import ConsumeFrom, GroupConfig
 from dledger.remoting.bodies import ConsumerData
+from dledger.remoting.bodies.bindings import BindingChange
 from dledger.remoting.headers import GetTopicConfigHeader
 
 logger = logging.getLogger(__name__)
@@ -197,11 +200,13 @@ class WorkQueueClient:
 
     async def _empty(self, queue: str) -> None:
         """Delete a queue's bindings, and skip its messages. Other queues still need its topic."""
-        ends = await self.admin.bounds(queue)
-        await self.admin.delete_group(queue)
-        await self.admin.create_group(GroupConfig(name=queue))
-        for each in ends:
-            await self.admin.set_committed(queue, each.queue, each.offset_max)
+        read = [each.queue for each in await self.admin.consumer_progress(queue)]
+        for broker_name, topic in sorted({(each.broker_name, each.topic) for each in read}):
+            change = partial(change_bindings, self.session, broker_name, topic, queue)
+            if topic != queue and (rules := (await change(BindingChange())).rules):
+                await change(BindingChange(remove=rules))
+        # The consumer group stays: without its offsets, running workers would repeat old tasks.
+        await self.admin.reset_offsets(queue, queue, ConsumeFrom.LATEST)
         logger.warning(
             "queue emptied instead of deleted, because other queues are bound to the exchange with "
             "its name; it keeps new tasks until `dledger consumer release`: queue=%s",

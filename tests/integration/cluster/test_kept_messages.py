@@ -302,8 +302,10 @@ def test_deleting_a_queue_spares_the_others_that_share_its_direct_exchange(scene
     own, other = (Queue(name, Exchange("pair"), routing_key="pair") for name in ("pair", "pair-2"))
     with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
         send = partial(connection.Producer().publish, exchange="pair", routing_key="pair")
-        send("before", declare=[own, other])
+        news = Queue("pair", Exchange("pair-news", "fanout"))
+        send("before", declare=[own, other, news])
         own(connection).delete()
+        send("unbound", exchange=news.exchange)
         send("after")
         assert sorted(_take(other(connection))) == ["after", "before"]
         assert _take(own(connection)) == ["after"]
