@@ -218,8 +218,6 @@ def is_transient(error: Exception) -> bool:
     """Return whether the same call can be expected to succeed later."""
     if not isinstance(error, DLedgerError) or isinstance(error, AlreadyAcknowledgedError):
         return False
-    if isinstance(error, BrokerResponseError) and error.code == ResponseCode.LMQ_QUOTA_EXCEEDED:
-        return True  # a parent has room again when lite topics expire
     is_busy = classify_error(error).step in (Step.WAIT, Step.FIND_LEADER)
     return is_busy or not error.definite or isinstance(error, QueueLostError)
 

@@ -18,7 +18,6 @@ from dledger import (
     SimpleConsumer,
     TopicConfig,
 )
-from dledger.client.consumer.ack_and_send import is_transient
 from dledger.errors import (
     BrokerResponseError,
     DLedgerError,
@@ -383,9 +382,8 @@ def test_only_consumed_lite_topics_expire_and_free_the_limit(own_parent):
     consumer.subscribe("behind")
     consumer.ack_all(consumer.receive())
     parent.cluster.advance(minutes=9)
-    with pytest.raises(BrokerResponseError, match="lite_topics_max = 3") as refusal:
+    with pytest.raises(BrokerResponseError, match="lite_topics_max = 3"):
         parent.send("fourth", 1)
-    assert is_transient(refusal.value)  # an input of ack-and-send keeps its retries
     parent.cluster.advance(minutes=4)
     parent.send("fourth", 1)
     assert consumer.receive(wait_s=0) == []  # its subscriptions have expired
