@@ -295,7 +295,7 @@ EXT_WALL_MS = "dlWallMs"
 EXT_LINGER_MS = "dlPatienceMs"
 EXT_EXTEND_IF_BLOCKED = "dlExtendIfBlocked"
 EXT_OUTPUT = "dlOutput"
-EXT_HAS_BINDINGS = "dlHasBindings"  # with a topic's configuration: task queues are bound to it
+EXT_HAS_BINDINGS = "dlHasBindings"  # with a topic's configuration: 1 if a queue is bound, or 0
 # The user and client address on whose behalf a replica forwards a request. Trusted only if the
 # sender is one of the cluster's own servers.
 EXT_PRINCIPAL = "dlAsker"

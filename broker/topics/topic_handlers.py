@@ -202,7 +202,7 @@ class TopicProcessor:
             await self._context.raft.read_barrier()
         topic = self._topic(command.header(GetTopicConfigHeader).topic)
         is_exchange = has_bindings(self._context.store.rows, topic.topic_id)
-        ext = {EXT_HAS_BINDINGS: "1"} if is_exchange else {}
+        ext = {EXT_HAS_BINDINGS: str(int(is_exchange))}
         connection.reply(command, 0, ext, body=encode_topic_config(topic))
 
     @handles(

@@ -194,7 +194,9 @@ class WorkQueueClient:
                 if error.code != ResponseCode.TOPIC_NOT_EXIST:
                     raise
             else:
-                if EXT_HAS_BINDINGS in response.ext:
+                if EXT_HAS_BINDINGS not in response.ext:  # an older broker: any reader may be bound
+                    return bool({*await self.admin.topic_consumers(topic)} - {topic})
+                if response.ext[EXT_HAS_BINDINGS] == "1":
                     return True
         return False
 
@@ -256,7 +258,7 @@ class WorkQueueClient:
             parts = await self.admin.waiting().timers(topic, count_max=1)
             if parts.missing or any(of.timers or not of.is_whole for of in parts.found.values()):
                 return True
-        return any(each.lag for each in await self.admin.consumer_progress(queue, queue))
+        return any(each.lag for each in await self.admin.consumer_progress(queue))
 
     async def purge(self, receiver: QueueReceiver) -> int:
         """Discard the messages that `length` counts, and return their number.
