@@ -1,7 +1,8 @@
 """Marking of Celery and Taskiq queues, which are kept until consumed by default. Leader only.
 
 The adapters state that a message is a task with the property `TASK_PROPERTY`, which needs no
-permission beyond sending. Each pass looks for it in the newest message of a topic.
+permission beyond sending. Each pass looks for it in the newest message of a topic, and in
+the oldest ones if that is another message of kombu.
 
 Adapters of earlier releases set no property, so their tasks are recognized by the body: once in
 the newest message of a topic, and in unconsumed messages when retention is about to delete them.
@@ -165,8 +166,16 @@ class TaskQueues:
                 [newest] = self._read((topic.topic_id, queue_id), range(high - 1, high))
                 if TASK_PROPERTY in newest.properties or (known is None and _has_task_body(newest)):
                     await self._keep(topic)
+                elif inflate(newest) and b"delivery_info" in newest.body:
+                    await self._inspect_oldest(topic, bounds)
                 self._ends[topic.topic_id] = [end for _, end in bounds]
                 return
+
+    async def _inspect_oldest(self, topic: TopicConfig, bounds: list[tuple[int, int]]) -> None:
+        """Take one step of `inspect` in each queue: kombu's other messages may hide tasks."""
+        for queue_id, (low, high) in enumerate(bounds):
+            if self._context.store.topic(topic.name) == topic:
+                await self.inspect(topic, queue_id, range(low, high), deadline_s=0.0)
 
     async def _keep(self, topic: TopicConfig) -> None:
         """Mark a topic, and have it wait for its workers even if none has started yet.

@@ -261,6 +261,16 @@ def test_tasks_of_earlier_releases_are_found_among_other_messages(scene):
     assert (scene.left("mixed"), scene.left("plain")) == ([1001], [0])
 
 
+def test_a_look_at_a_queue_releases_no_task_that_precedes_another_message_of_kombu(scene):
+    scene.create("hidden")
+    other = json.dumps({"properties": {"delivery_info": {}}}).encode()
+    scene.producer.send_batch([Message("hidden", body) for body in (OLD_TASK, other)])
+    scene.cluster.advance(seconds=1)
+    scene.consume_all("onlooker", "hidden")
+    scene.cluster.advance(days=4)
+    assert scene.left("hidden") == [2]
+
+
 def test_a_look_at_a_queue_of_an_earlier_release_releases_no_task(scene):
     scene.create("former")
     scene.producer.send(Message("former", OLD_TASK))
