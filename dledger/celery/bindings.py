@@ -131,7 +131,7 @@ class ExchangeBindings:
     async def _start_at_end(self) -> None:
         """Have the queue's workers read the topic from its present end, unless they have begun."""
         admin = self._client.admin
-        if self._queue not in {config.name for config in await admin.groups()}:
+        if await self._client.consumer_group(self._queue) is None:
             await admin.create_group(GroupConfig(name=self._queue))
         for queue in await admin.queues(self._topic):
             if await admin.committed(self._queue, queue) is None:

@@ -21,7 +21,12 @@ from dledger.client.producer.outputs import OutputProducer
 from dledger.client.workqueue.fetcher import DELIVERY_LIMIT
 from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
 from dledger.codes import EXT_HAS_BINDINGS, RETRY_PREFIX, RequestCode, ResponseCode
-from dledger.errors import BrokerResponseError, PartlyDoneError, RouteNotFoundError
+from dledger.errors import (
+    BrokerResponseError,
+    NotPermittedError,
+    PartlyDoneError,
+    RouteNotFoundError,
+)
 from dledger.model import ConsumeFrom, GroupConfig
 from dledger.remoting.bodies import ConsumerData
 from dledger.remoting.bodies.bindings import BindingChange
@@ -156,11 +161,18 @@ class WorkQueueClient:
         """Have brokers dead-letter a queue's messages after `count` deliveries."""
         if self._delivery_limits.get(queue) == count:
             return
-        groups = {config.name: config for config in await self.admin.groups()}
-        config = groups.get(queue, GroupConfig(name=queue))
-        if queue not in groups or config.retry_max != count - 1:
+        known = await self.consumer_group(queue)
+        if known is None or known.retry_max != count - 1:
+            config = known or GroupConfig(name=queue)
             await self.admin.create_group(msgspec.structs.replace(config, retry_max=count - 1))
         self._delivery_limits[queue] = count
+
+    async def consumer_group(self, queue: str) -> GroupConfig | None:
+        """Return the settings of a queue's consumer group, or None if it does not exist."""
+        try:
+            return next((each for each in await self.admin.groups() if each.name == queue), None)
+        except NotPermittedError:  # none of the groups that the user may see exists yet
+            return None
 
     async def delete(self, queue: str) -> None:
         """Delete a queue with its messages and bindings. Only empty one that is an exchange."""
