@@ -63,7 +63,10 @@ class Group:
     def find(self, name: str, number: int) -> tuple[Path, int] | None:
         """Return the segment and position of the record with a message, if its body is intact."""
         for path in sorted(self.log(name).glob("[0-9]" * 20)):
-            data = path.read_bytes()
+            try:
+                data = path.read_bytes()
+            except FileNotFoundError:  # retention has deleted it since the listing
+                continue
             if (at := data.find(BODIES[number])) >= 0:
                 return path, data.rindex(MAGIC_BYTES, 0, at)
         return None
