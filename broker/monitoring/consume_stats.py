@@ -12,6 +12,7 @@ from broker.monitoring.backlogs import group_offsets, queue_lag
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import Flow, Meter, Rate
 from broker.topics.consumption import waits_for
+from dledger.codes import EXT_HAS_HIDDEN_TOPICS
 from dledger.codes import RequestCode as Code
 from dledger.errors import RequestError
 from dledger.model import MessageQueue, TopicConfig
@@ -50,17 +51,17 @@ class StatisticsProcessor:
     def consume_stats(self, connection: Connection, command: Command) -> None:
         """Report a consumer group's lag in each queue and its consumption rate.
 
-        If the consumer group is online and has unsubscribed from a topic, that topic is included
-        only if the request names it.
+        A topic that does not wait for the consumer group is included only if the request names it.
         """
         header = command.header(GetConsumeStatsHeader)
         wanted = {name for name in (header.topic, *header.topic_list.split(";")) if name}
         stored = group_offsets(self._context, header.consumer_group)
         self._context.require(command, *(of_topic(name, USE) for name in sorted(wanted)))
         topics = sorted(wanted or self._consumed(header.consumer_group, stored))
-        topics = [name for name in topics if self._context.may(command, of_topic(name, USE))]
-        stats = self._stats(header.consumer_group, topics, stored)
-        connection.reply(command, body=encode_consume_stats(stats))
+        visible = [name for name in topics if self._context.may(command, of_topic(name, USE))]
+        stats = self._stats(header.consumer_group, visible, stored)
+        ext = {} if visible == topics else {EXT_HAS_HIDDEN_TOPICS: "1"}
+        connection.reply(command, 0, ext, body=encode_consume_stats(stats))
 
     @handles(Code.GET_BROKER_CONSUME_STATS, at=HandledBy.LEADER, requires=[on_cluster(GET)])
     def all_consume_stats(self, connection: Connection, command: Command) -> None:

@@ -100,7 +100,7 @@ def queues_of(rows: RowReader, topic_id: int) -> list[str]:
 
 def has_bindings(rows: RowReader, topic_id: int) -> bool:
     """Return whether any queue has a rule for a topic."""
-    return not unbound_queues(rows, topic_id).issuperset(queues_of(rows, topic_id))
+    return any(_decode(raw) for _, raw in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id)))
 
 
 def unbound_queues(rows: RowReader | RowChanges, topic_id: int) -> set[str]:

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
+from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
@@ -20,17 +21,18 @@ from dledger.client.consumer.subscription_check import to_subscription_data
 from dledger.client.producer.outputs import OutputProducer
 from dledger.client.workqueue.fetcher import DELIVERY_LIMIT
 from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
-from dledger.codes import EXT_HAS_BINDINGS, RETRY_PREFIX, RequestCode, ResponseCode
-from dledger.errors import (
-    BrokerResponseError,
-    NotPermittedError,
-    PartlyDoneError,
-    RouteNotFoundError,
+from dledger.codes import (
+    EXT_HAS_BINDINGS,
+    EXT_HAS_HIDDEN_TOPICS,
+    RETRY_PREFIX,
+    RequestCode,
+    ResponseCode,
 )
+from dledger.errors import BrokerResponseError, PartlyDoneError, RouteNotFoundError
 from dledger.model import ConsumeFrom, GroupConfig
 from dledger.remoting.bodies import ConsumerData
 from dledger.remoting.bodies.bindings import BindingChange
-from dledger.remoting.headers import GetTopicConfigHeader
+from dledger.remoting.headers import GetConsumeStatsHeader, GetTopicConfigHeader
 
 logger = logging.getLogger(__name__)
 
@@ -169,10 +171,10 @@ class WorkQueueClient:
 
     async def consumer_group(self, queue: str) -> GroupConfig | None:
         """Return the settings of a queue's consumer group, or None if it does not exist."""
-        try:
-            return next((each for each in await self.admin.groups() if each.name == queue), None)
-        except NotPermittedError:  # none of the groups that the user may see exists yet
-            return None
+        for name in await self.session.require_broker_names():
+            if (config := await group_config(self.session, name, queue)) is not None:
+                return config
+        return None
 
     async def delete(self, queue: str) -> None:
         """Delete a queue with its messages and bindings. Only empty one that is an exchange."""
@@ -265,12 +267,23 @@ class WorkQueueClient:
 
     async def has_pending(self, queue: str) -> bool:
         """Return whether a queue may have delayed or unacknowledged messages, also in exchanges."""
+        if await self._has_hidden_topics(queue):
+            return True
         topics = {each.queue.topic for each in await self.admin.consumer_progress(queue)}
         for topic in sorted({queue, RETRY_PREFIX + queue, *topics}):
             parts = await self.admin.waiting().timers(topic, count_max=1)
             if parts.missing or any(of.timers or not of.is_whole for of in parts.found.values()):
                 return True
         return any(each.lag for each in await self.admin.consumer_progress(queue))
+
+    async def _has_hidden_topics(self, queue: str) -> bool:
+        """Return whether a queue receives messages from a topic that the user may not see."""
+        header = GetConsumeStatsHeader(consumer_group=queue)
+        for name in await self.session.require_broker_names():
+            response = await self.session.call_leader(name, RequestCode.GET_CONSUME_STATS, header)
+            if EXT_HAS_HIDDEN_TOPICS in response.ext:
+                return True
+        return False
 
     async def purge(self, receiver: QueueReceiver) -> int:
         """Discard the messages that `length` counts, and return their number.

@@ -11,9 +11,10 @@ from tests.support.waiting import wait_until
 QUEUE = kombu.Queue("celery", kombu.Exchange("celery"), "celery")
 
 
-def connection(user, application=""):
+def connection(user, application="", **options):
     name, secret, nameserver = user["access_key"], user["secret_key"], user["nameserver"]
-    return kombu.Connection(f"dledger://{name}:{secret}@{nameserver}/{application}")
+    url = f"dledger://{name}:{secret}@{nameserver}/{application}"
+    return kombu.Connection(url, transport_options=options)
 
 
 def test_producers_need_topic_permission_and_workers_also_group_permission(tmp_path):
@@ -67,3 +68,27 @@ def test_a_consumer_resumes_when_its_permissions_return(tmp_path, caplog):
         working.Producer().publish("x", routing_key="celery")
         working.drain_events(timeout=100)
     assert got == ["x"]
+
+
+def test_the_first_queue_of_a_cluster_may_have_a_delivery_limit(tmp_path):
+    rules = ("Topic:celery", "Pub", "Sub", "Create"), ("Group:celery", "Sub", "Create")
+    with (
+        cluster_with_users(tmp_path, replicas=1) as rights,
+        connection(rights.user("worker", *rules), delivery_limit=3) as working,
+        working.Consumer([QUEUE], callbacks=[print]),
+        Admin(**rights.own) as admin,
+    ):
+        assert {each.name: each.retry_max for each in admin.groups()}["celery"] == 2
+
+
+def test_a_queue_is_not_deleted_as_empty_while_it_is_bound_to_a_hidden_exchange(tmp_path):
+    news = kombu.Exchange("news", "fanout")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        with connection(rights.own) as owner:
+            kombu.Queue("mail", news)(owner).declare()
+            kombu.Queue("mail-2")(owner).declare()
+        rules = [(name, "Sub", "Get", "Delete") for name in ("Topic:mail*", "Group:mail*")]
+        with connection(rights.user("cleaner", *rules)) as cleaning:
+            for name in ("mail", "mail-2"):
+                kombu.Queue(name)(cleaning).delete(if_empty=True)
+        assert {"mail", "mail-2"}.intersection(admin.topics()) == {"mail"}
