@@ -26,7 +26,6 @@ from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
 from broker.handler_registry import HandledBy, handles
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
-from broker.messages.retention_policy import policy_of
 from broker.pull.admission import (
     check_filter,
     check_group,
@@ -166,7 +165,6 @@ class Pull:
         "connection",
         "count_max",
         "deadline_ms",
-        "default_ttl_ms",
         "group",
         "has_unfinished",
         "offset",
@@ -191,7 +189,6 @@ class Pull:
         self.codes: TagCodes = None
         self.sql: SqlFilter | None = None
         self.deadline_ms: int | None = None  # None: respond immediately
-        self.default_ttl_ms: int | None = None
         # The consumer has unfinished messages from before an offset reset and must drop them.
         self.has_unfinished = EXT_UNFINISHED in command.ext
 
@@ -611,8 +608,6 @@ class PullProcessor:
             "minOffset": str(outcome.offset_min),
             "maxOffset": str(outcome.offset_max),
         }
-        if pull.default_ttl_ms is not None:
-            ext["dlDefaultTtlMs"] = str(pull.default_ttl_ms)
         pull.connection.reply(pull.command, int(outcome.code), ext, outcome.status, body)
 
     # --- admission --------------------------------------------------------------------------
@@ -627,8 +622,6 @@ class PullProcessor:
         pull.topic, pull.topic_id = topic.name, topic.topic_id
         pull.queue_id, pull.offset = header.queue_id, header.queue_offset
         pull.offset_epoch = header.offset_epoch
-        if topic.attributes:
-            pull.default_ttl_ms = policy_of(topic).ttl_ms
         limits = config.limits
         pull.count_max = min(max(1, header.message_count_max), limits.pull_count_max)
         wanted = header.bytes_max if header.bytes_max and header.bytes_max > 0 else BYTES_DEFAULT

@@ -52,7 +52,6 @@ class PullResult(msgspec.Struct, frozen=True):
         offset_min, offset_max: The queue's bounds on the responding replica.
         suggested_broker_id: The replica for the next pull; 0 is the leader.
         has_packed: Whether some message bodies are still compressed.
-        has_default_ttl: Whether the topic gives its messages a time to live.
     """
 
     status: PullStatus
@@ -62,7 +61,6 @@ class PullResult(msgspec.Struct, frozen=True):
     offset_max: int
     suggested_broker_id: int = 0
     has_packed: bool = False
-    has_default_ttl: bool = False
 
 
 class QueueProgress(msgspec.Struct, frozen=True):

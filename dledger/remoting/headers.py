@@ -147,7 +147,6 @@ class PullMessageResponse(Struct, kw_only=True):
     next_begin_offset: Int64 = field(name="nextBeginOffset")
     offset_min: Int64 = field(name="minOffset")
     offset_max: Int64 = field(name="maxOffset")
-    default_ttl_ms: Int64 | None = field(name="dlDefaultTtlMs", default=None)  # of the topic
 
 
 # --- offsets ---

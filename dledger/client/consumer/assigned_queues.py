@@ -434,7 +434,6 @@ class AssignedQueues:
                     continue
                 await self.restart_at(window, result.next_offset)
                 return
-            window.has_default_ttl = result.has_default_ttl
             before = window.next_offset
             fresh = window.add(result.messages, result.next_offset)
             if window.queue.topic == self._retry_topic:

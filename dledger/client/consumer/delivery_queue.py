@@ -27,7 +27,7 @@ from dledger.client.consumer.process_queue import LocalFailure, ProcessQueue
 from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
 from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.tracing import DeliveryTrace, Tracer
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, TTL_PROPERTY, MessageFlag
+from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
 from dledger.message.delivery_state import DeliveryState, OutputPhase, next_delivery_number
 from dledger.message.records import Content
@@ -66,14 +66,6 @@ class Delivery:
     def is_skipped(self) -> bool:
         """Whether an operator has skipped the message, so that it must not be delivered again."""
         return self.message.queue_offset < self.window.skipped_end
-
-    @property
-    def may_expire(self) -> bool:
-        """Whether the broker would skip the message if it were pulled again too late."""
-        if self.window.queue.topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
-            return False
-        sent = self.stored or self.message
-        return self.window.has_default_ttl or TTL_PROPERTY in sent.properties
 
     @property
     def rejection(self) -> Rejection | None:
@@ -489,15 +481,13 @@ class DeliveryQueue:
         """Redeliver a message whose `ack_and_send` did not succeed.
 
         A passing obstacle, such as a full topic, is no fault of the message. The message then stays
-        in this consumer and uses up no retry, unless it would expire for the queue's next owner.
+        in this consumer and uses up no retry.
         """
         state = self.unsent.state_of(delivery.message)
         outputs = state and state.outputs
         if delivery.ended is None and delivery.window.has_finished(delivery.message.queue_offset):
             self._trace_outcome(delivery, success=True)
             self._settle(delivery)  # the call has succeeded meanwhile
-        elif delivery.may_expire and not self._broker.dead_letters_only:
-            self._reject(delivery, Rejection(reason=self._refusal(delivery) or UNSENT_REASON))
         elif delivery.ended is not None or (outputs and outputs.phase is OutputPhase.REJECTED):
             self._schedule_retry(delivery, UNSENT_REASON)
         else:

@@ -59,7 +59,6 @@ class ProcessQueue:
         self.skipped_end = 0  # messages below this offset were skipped by an operator
         self.failures: dict[int, LocalFailure] = {}  # by offset; may include finished messages
         self.pull_error = ""  # of the last pull
-        self.has_default_ttl = False  # of the topic, at the last pull
         self._messages_max = messages_max
         self._bytes_max = bytes_max
         self._order: deque[int] = deque()  # pulled offsets, ascending, from `commit_offset`

@@ -155,7 +155,6 @@ class Puller:
             bounds.offset_max,
             bounds.suggest_which_broker_id,
             bool(packed),
-            bounds.default_ttl_ms is not None,
         )
 
     async def _address(self, queue: MessageQueue) -> str:

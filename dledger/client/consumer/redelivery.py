@@ -81,7 +81,7 @@ class BrokerRedelivery:
         self.group = group
         self._reconsume_max = reconsume_max
         self._timeout_s = timeout_s
-        self.dead_letters_only = dead_letters_only
+        self._dead_letters_only = dead_letters_only
         self._tasks = TaskSet()
 
     def spawn(
@@ -99,7 +99,7 @@ class BrokerRedelivery:
         Afterwards, call `taken` if the broker has accepted the message, and `kept` otherwise.
         Unless it `may_stay`, it is returned even by a consumer that retries locally.
         """
-        dead_letters_only = self.dead_letters_only and may_stay
+        dead_letters_only = self._dead_letters_only and may_stay
 
         async def work() -> None:
             is_taken = False

@@ -180,38 +180,6 @@ def test_waiting_for_a_full_topic_uses_up_no_retry(stage):
         assert consumer.poll(30).reconsume_times == 0
 
 
-@pytest.mark.parametrize("is_default", [False, True], ids=["own", "default"])
-@pytest.mark.parametrize("is_caught", [False, True], ids=["raised", "caught"])
-async def test_a_refused_input_does_not_expire_for_the_next_member(is_default, is_caught):
-    refused = asyncio.Event()
-
-    async def handle(message):
-        try:
-            await first.ack_and_send(message, Message(stage.near, b""))
-        except DLedgerError:
-            if not is_caught:
-                raise
-        finally:
-            refused.set()
-
-    with LocalCluster(replicas=1, groups=2) as cluster:
-        stage = Stage(cluster)
-        stage.fill(stage.near)
-        with Admin(**stage.place) as admin, Producer(**stage.place) as producer:
-            message = Message(stage.name, b"in")
-            if is_default:
-                admin.retention().set(stage.name, ttl_s=600)
-            producer.send(message if is_default else message.with_ttl(600))
-        config = dataclasses.replace(IMPATIENT_PUSH, drain_timeout_s=30)
-        async with stage.push(AsyncPushConsumer, config=config) as first:
-            running = asyncio.create_task(first.run(handle))
-            await asyncio.wait_for(refused.wait(), 30)
-        await running
-        cluster.advance(seconds=3600)
-        async with stage.push(AsyncPushConsumer) as second:
-            assert getattr(await second.poll(10), "body", None) == b"in"
-
-
 async def test_a_copy_whose_call_never_starts_is_not_acknowledged(stage):
     stage.put(b"in")
     async with stage.push(AsyncPushConsumer) as consumer:
