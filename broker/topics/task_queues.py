@@ -1,11 +1,11 @@
 """Marking of Celery and Taskiq queues, which are kept until consumed by default. Leader only.
 
 The adapters state that a message is a task with the property `TASK_PROPERTY`, which needs no
-permission beyond sending. Each pass looks for it in the newest message of a topic, and in
-the oldest ones if that is another message of kombu.
+permission beyond sending. Adapters of earlier releases set no property, so their tasks are
+recognized by the body.
 
-Adapters of earlier releases set no property, so their tasks are recognized by the body: once in
-the newest message of a topic, and in unconsumed messages when retention is about to delete them.
+Each pass inspects the messages that a queue has received since the last one, up to one step.
+Retention inspects all unconsumed messages when it is about to delete them.
 
 That last inspection is what makes deletion safe, however a task entered its topic and at no cost
 to sends: an unconsumed message of an unmarked topic is deleted only after it has been inspected.
@@ -43,6 +43,7 @@ MESSAGES_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 256 * 1024  # or one message
 
 _SMALL_BYTES: Final = 4096
+_TASK_HINTS: Final = (TASK_PROPERTY.encode(), b"delivery_info", b"task_name")
 # Taskiq's serializers all write the names of these fields.
 _TASKIQ_FIELDS: Final = (b"task_id", b"task_name", b"labels", b"kwargs")
 
@@ -100,12 +101,12 @@ class TaskQueues:
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
-        self._ends: dict[int, list[int]] = {}  # by topic ID: the queues' ends when last inspected
+        self._ends: dict[int, dict[int, int]] = {}  # at the last inspection, by topic and queue ID
         self._inspected: dict[Queue, range] = {}  # offsets that hold no task
         self._yielded_s = 0.0
 
     async def mark(self) -> None:
-        """Inspect the newest message of each unmarked topic that has grown.
+        """Inspect the newest messages of each unmarked topic that has grown.
 
         A failure is only reported: `inspect` decides before anything is deleted.
         """
@@ -139,14 +140,10 @@ class TaskQueues:
             self._inspected[queue] = offsets
             return
         while at < offsets.stop:
-            messages = self._read(queue, range(at, offsets.stop))
-            for message in messages:
-                if TASK_PROPERTY in message.properties or _has_task_body(message):
-                    await self._keep(topic)
-                    return
-                if len(message.body) > _SMALL_BYTES:  # inflating takes long
-                    message.body = b""
-                    await self._pace()
+            messages = decode_stored_batch(self._read(queue, range(at, offsets.stop)), packed=[])
+            if await self._has_task(messages):
+                await self._keep(topic)
+                return
             at += len(messages)
             self._inspected[queue] = range(offsets.start, at)
             await self._pace()
@@ -159,23 +156,36 @@ class TaskQueues:
         return done.stop if start in done else start
 
     async def _inspect_newest(self, topic: TopicConfig) -> None:
-        store, known = self._context.store, self._ends.get(topic.topic_id)
-        bounds = [store.queue_bounds(topic.topic_id, n) for n in range(topic.read_queue_count)]
-        for queue_id, (low, high) in enumerate(bounds):
-            if low < high and (known is None or known[queue_id : queue_id + 1] != [high]):
-                [newest] = self._read((topic.topic_id, queue_id), range(high - 1, high))
-                if TASK_PROPERTY in newest.properties or (known is None and _has_task_body(newest)):
-                    await self._keep(topic)
-                elif inflate(newest) and b"delivery_info" in newest.body:
-                    await self._inspect_oldest(topic, bounds)
-                self._ends[topic.topic_id] = [end for _, end in bounds]
+        """Only the first inspection inflates messages that show no sign of a task."""
+        store, known = self._context.store, self._ends.get(topic.topic_id, {})
+        ends = dict(known)
+        for queue_id in range(topic.read_queue_count):
+            queue = topic.topic_id, queue_id
+            low, high = store.queue_bounds(*queue)
+            start = max(low, known.get(queue_id, 0), high - MESSAGES_PER_STEP)
+            if start >= high:
+                continue
+            # Large messages fill a step before it reaches the newest one.
+            stored = self._read(queue, range(high - 1, high))
+            stored += self._read(queue, range(start, high - 1))
+            may_be_task = not known or any(hint in stored for hint in _TASK_HINTS)
+            if may_be_task and await self._has_task(decode_stored_batch(stored, packed=[])):
+                await self._keep(topic)
                 return
+            ends[queue_id] = high
+            await self._pace()
+            if store.topic(topic.name) != topic:
+                return
+        self._ends[topic.topic_id] = ends
 
-    async def _inspect_oldest(self, topic: TopicConfig, bounds: list[tuple[int, int]]) -> None:
-        """Take one step of `inspect` in each queue: kombu's other messages may hide tasks."""
-        for queue_id, (low, high) in enumerate(bounds):
-            if self._context.store.topic(topic.name) == topic:
-                await self.inspect(topic, queue_id, range(low, high), deadline_s=0.0)
+    async def _has_task(self, messages: list[ReceivedMessage]) -> bool:
+        for message in messages:
+            if TASK_PROPERTY in message.properties or _has_task_body(message):
+                return True
+            if len(message.body) > _SMALL_BYTES:  # inflating takes long
+                message.body = b""
+                await self._pace()
+        return False
 
     async def _keep(self, topic: TopicConfig) -> None:
         """Mark a topic, and have it wait for its workers even if none has started yet.
@@ -197,8 +207,8 @@ class TaskQueues:
             or bool(awaited_groups(self._context, topic.name))
         )
 
-    def _read(self, queue: Queue, offsets: range) -> list[ReceivedMessage]:
-        """Return the first messages at these offsets, as many as one step takes. Not inflated."""
+    def _read(self, queue: Queue, offsets: range) -> bytes:
+        """Return the first stored messages at these offsets, as many as one step takes."""
         count, read = min(len(offsets), MESSAGES_PER_STEP), self._context.log.read
         units = self._context.store.read_unit_bytes(*queue, offsets.start, count)
         spans: list[list[int]] = []  # start and stop; the messages of a batch are adjacent
@@ -211,8 +221,7 @@ class TaskQueues:
             total_bytes += size_bytes
             if total_bytes >= BYTES_PER_STEP:
                 break
-        stored = b"".join([read(start, stop - start) for start, stop in spans])
-        return decode_stored_batch(stored, packed=[])
+        return b"".join([read(start, stop - start) for start, stop in spans])
 
     async def _pace(self) -> None:
         clock = self._context.clock
