@@ -36,6 +36,9 @@ class ExchangeBindings:
         the routing from workers that read the topic themselves.
         """
         await self._client.ensure_topic(self._topic, is_ordered=True)
+        # A broker group stores a binding only if it has a part of the queue.
+        with suppress(NotPermittedError):
+            await self._client.ensure_topic_in(self._queue, await self._broker_names())
         if await self._change(BindingChange(add=list(rules), takes_over=is_complete)):
             if is_complete:
                 self._declared.update(self._topic_ids.items())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
 from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.subscription_check import to_subscription_data
 from dledger.client.producer.outputs import OutputProducer
+from dledger.client.results import QueueProgress
 from dledger.client.workqueue.fetcher import DELIVERY_LIMIT
 from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
 from dledger.codes import (
@@ -28,10 +29,16 @@ from dledger.codes import (
     RequestCode,
     ResponseCode,
 )
-from dledger.errors import BrokerResponseError, PartlyDoneError, RouteNotFoundError
-from dledger.model import ConsumeFrom, GroupConfig
+from dledger.errors import (
+    BrokerResponseError,
+    NotPermittedError,
+    PartlyDoneError,
+    RouteNotFoundError,
+)
+from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
 from dledger.remoting.bodies import ConsumerData
 from dledger.remoting.bodies.bindings import BindingChange
+from dledger.remoting.commands import Command
 from dledger.remoting.headers import GetConsumeStatsHeader, GetTopicConfigHeader
 
 logger = logging.getLogger(__name__)
@@ -132,6 +139,22 @@ class WorkQueueClient:
         if broker_name not in route.groups:
             await self.admin.create_topic(topic, broker_names=[broker_name])
 
+    async def ensure_topic_in(self, topic: str, broker_names: Sequence[str]) -> None:
+        """Create a topic in those of the broker groups that lack it. Their leaders are asked."""
+        if None in [await self._topic_config(name, topic) for name in broker_names]:
+            await self.admin.create_topic(topic, broker_names=broker_names, force=True)
+            await self.session.route(topic, refresh=True)
+
+    async def _topic_config(self, broker_name: str, topic: str) -> Command | None:
+        """Return a broker group's response about a topic, or None if it lacks the topic."""
+        header = GetTopicConfigHeader(topic=topic)
+        try:
+            return await self.session.call_leader(broker_name, RequestCode.GET_TOPIC_CONFIG, header)
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.TOPIC_NOT_EXIST:
+                raise
+            return None
+
     def has_priorities(self, queue: str) -> bool:
         """Return whether `prioritize` was called for a queue. Thread-safe."""
         return queue in self._priorities
@@ -198,21 +221,26 @@ class WorkQueueClient:
             route = await self.session.route(topic, refresh=True)
         except RouteNotFoundError:
             return False
-        header = GetTopicConfigHeader(topic=topic)
         for name in route.groups:
-            try:
-                response = await self.session.call_leader(
-                    name, RequestCode.GET_TOPIC_CONFIG, header
-                )
-            except BrokerResponseError as error:
-                if error.code != ResponseCode.TOPIC_NOT_EXIST:
-                    raise
-            else:
-                if EXT_HAS_BINDINGS not in response.ext:  # an older broker: any reader may be bound
-                    return bool({*await self.admin.topic_consumers(topic)} - {topic})
-                if response.ext[EXT_HAS_BINDINGS] == "1":
-                    return True
-        return False
+            response = await self._topic_config(name, topic)
+            if response is not None and response.ext.get(EXT_HAS_BINDINGS) == "1":
+                return True
+        # Brokers have no binding of a queue whose workers read the topic themselves.
+        readers = {*await self.admin.topic_consumers(topic)} - {topic}
+        return any([await self._is_unrouted(reader, topic, route.groups) for reader in readers])
+
+    async def _is_unrouted(self, reader: str, topic: str, broker_names: Iterable[str]) -> bool:
+        """Return whether a consumer group of a topic may be a queue to which no broker routes."""
+        if not await self.has_topic(reader):
+            return False
+        try:
+            states = [
+                await change_bindings(self.session, name, topic, reader, BindingChange())
+                for name in broker_names
+            ]
+        except NotPermittedError:
+            return True
+        return any(state.rules != [] for state in states)
 
     async def _empty(self, queue: str) -> None:
         """Delete a queue's bindings, and skip its messages. Other queues still need its topic."""
@@ -269,12 +297,15 @@ class WorkQueueClient:
         """Return whether a queue may have delayed or unacknowledged messages, also in exchanges."""
         if await self._has_hidden_topics(queue):
             return True
-        topics = {each.queue.topic for each in await self.admin.consumer_progress(queue)}
-        for topic in sorted({queue, RETRY_PREFIX + queue, *topics}):
+        before = await self.admin.consumer_progress(queue)
+        if any(each.lag for each in before):
+            return True
+        for topic in sorted({queue, RETRY_PREFIX + queue, *(each.queue.topic for each in before)}):
             parts = await self.admin.waiting().timers(topic, count_max=1)
             if parts.missing or any(of.timers or not of.is_whole for of in parts.found.values()):
                 return True
-        return any(each.lag for each in await self.admin.consumer_progress(queue))
+        # A delayed message may have become due meanwhile, and its task may be delayed again.
+        return _ends(await self.admin.consumer_progress(queue)) != _ends(before)
 
     async def _has_hidden_topics(self, queue: str) -> bool:
         """Return whether a queue receives messages from a topic that the user may not see."""
@@ -305,3 +336,7 @@ class WorkQueueClient:
                 left -= len(found)
                 count += len(found)
         return count
+
+
+def _ends(progress: Iterable[QueueProgress]) -> dict[MessageQueue, int]:
+    return {each.queue: each.broker_offset for each in progress}

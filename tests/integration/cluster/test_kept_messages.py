@@ -28,6 +28,7 @@ from dledger import (
     ProducerConfig,
     SimpleConsumer,
 )
+from dledger.client.admin.backlogs import Waiting
 from dledger.codes import TASK_PROPERTY
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -271,6 +272,18 @@ def test_a_look_at_a_queue_releases_no_task_that_precedes_another_message_of_kom
     assert scene.left("hidden") == [2]
 
 
+def test_a_look_at_a_queue_releases_no_task_among_other_messages(scene):
+    scene.create("between")
+    scene.fill("between", 1)
+    scene.cluster.advance(minutes=1)
+    scene.producer.send(Message("between", b"x", properties={TASK_PROPERTY: "1"}))
+    scene.fill("between", 100)
+    scene.cluster.advance(minutes=1)
+    scene.consume_all("onlooker", "between")
+    scene.cluster.advance(days=4)
+    assert scene.left("between") == [102]
+
+
 def test_a_look_at_a_queue_of_an_earlier_release_releases_no_task(scene):
     scene.create("former")
     scene.producer.send(Message("former", OLD_TASK))
@@ -332,6 +345,46 @@ def test_deleting_a_queue_spares_the_bound_ones_on_a_broker_that_reports_no_bind
         own(connection).delete()
         send("after")
         assert sorted(_take(other(connection))) == ["after", "before"]
+
+
+def test_deleting_a_queue_spares_one_whose_workers_read_its_topic(scene):
+    for topic in ("direct", "direct-2"):
+        scene.create(topic)
+    scene.admin.set_committed("direct-2", scene.admin.queues("direct")[0], 0)
+    scene.fill("direct")
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        Queue("direct")(connection).delete()
+    assert scene.left("direct") == [3]
+
+
+@pytest.mark.parametrize("cause", ["elsewhere", "deleted"])
+def test_a_binding_is_stored_although_the_broker_group_lacked_the_queue(scene, cause):
+    exchange = Exchange(f"to-{cause}", "topic")
+    scene.create(cause, ["broker-b" if cause == "elsewhere" else "broker-a"])
+    scene.create(f"to-{cause}%exchange")
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        Queue(cause)(connection).declare()
+        if cause == "deleted":
+            scene.admin.delete_topic(cause)
+        queue = Queue(cause, exchange, "refund.*")
+        connection.Producer().publish("x", "refund.new", exchange=exchange, declare=[queue])
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        assert wait_until(lambda: _take(Queue(cause)(connection))) == ["x"]
+
+
+def test_a_queue_is_not_deleted_as_empty_if_its_task_ran_during_the_check(scene, monkeypatch):
+    async def timers_after_a_run(self, topic, **options):
+        await asyncio.to_thread(scene.fill, "polling", 1)
+        await asyncio.to_thread(scene.consume_all, "polling", "polling")
+        return await original(self, topic, **options)
+
+    original = Waiting.timers
+    monkeypatch.setattr(Waiting, "timers", timers_after_a_run)
+    scene.create("polling")
+    scene.consume_all("polling", "polling")
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        Queue("polling")(connection).delete(if_empty=True)
+    assert "polling" in scene.admin.topics()
 
 
 def _take(queue):
