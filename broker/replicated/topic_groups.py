@@ -23,7 +23,7 @@ each command that raises the level to that or a higher one.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Final
 
 import msgspec
@@ -103,12 +103,15 @@ def is_seeding(rows: Rows) -> bool:
     return rows.get(POP, _SEEDED) is not None
 
 
-def seed(batch: WriteBatch) -> None:
-    """Enter the next groups that have offsets and were not deleted, or the first ones."""
+def seed(batch: WriteBatch, is_bound: Callable[[WriteBatch, str, str], bool]) -> None:
+    """Enter the next groups that have offsets and were not deleted, or the first ones.
+
+    `is_bound` takes a topic and a group. A bound queue has no group record before its first worker.
+    """
     after = bytes(batch.rows.get(POP, _SEEDED) or b"")
     found = batch.topics_with_offsets(after, SEEDED_PER_COMMAND)
     for _, topic, group in found:
-        if batch.group(group) is not None:
+        if batch.group(group) is not None or is_bound(batch, topic, group):
             enter(batch, topic, group)
     if len(found) == SEEDED_PER_COMMAND:
         batch.rows.put(POP, _SEEDED, found[-1][0])

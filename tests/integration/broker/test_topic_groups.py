@@ -6,11 +6,13 @@ import pytest
 
 from broker.cluster.raft_setup import raise_level
 from broker.replicated import feature_levels, topic_groups
-from broker.replicated.commands import encode_raise_level
+from broker.replicated.bindings import ChangeBindings
+from broker.replicated.commands import encode_entry, encode_raise_level
 from broker.topics.consumption import Consumption
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
 from dledger.message import Message, encode_batch, iter_stored
+from dledger.message.binding_rules import BindingRule
 from dledger.remoting.bodies import decode_group_list
 from tests.integration.broker.test_topic_retention import broker_with, commit, configure
 from tests.support.brokers import TestClient as Client
@@ -108,6 +110,21 @@ async def test_the_table_is_filled_in_steps_and_offsets_count_meanwhile(tmp_path
         assert (await release(client, "e")).code == 0
         await broker.raft.submit(encode_raise_level(feature_levels.Level.FIFTH_RELEASE))
         assert listed(broker) == groups[:-1]
+
+
+async def test_a_bound_queue_without_a_worker_enters_the_table(tmp_path, monkeypatch):
+    async def stay(*_):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("broker.server.raise_level", stay)
+    monkeypatch.setattr("tests.support.brokers.NEWEST", 0)
+    rules = [BindingRule(exchange="t", kind="fanout", routing_key="", queue="bound")]
+    async with broker_with(tmp_path) as (broker, _, _):
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.FOURTH_RELEASE))
+        for queue, bound in (("bound", rules), ("unbound", [])):
+            await broker.raft.submit(encode_entry(ChangeBindings("t", queue, bound, [], [0])))
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.FIFTH_RELEASE))
+        assert listed(broker) == ["bound"]
 
 
 async def test_a_pull_never_uses_the_filter_of_another_member(tmp_path):
