@@ -10,7 +10,8 @@ Retention inspects all unconsumed messages when it is about to delete them.
 That last inspection is what makes deletion safe, however a task entered its topic and at no cost
 to sends: an unconsumed message of an unmarked topic is deleted only after it has been inspected.
 
-A topic whose `keep.until.consumed` attribute is set, to either value, is never inspected.
+A topic with `keep.until.consumed=false` is never inspected. One that is kept already is inspected
+only by the passes, so that it also waits for its workers.
 """
 
 from __future__ import annotations
@@ -23,17 +24,23 @@ from typing import Any, Final
 import msgspec
 
 from broker.context import BrokerContext
+from broker.messages.retention_policy import policy_of
 from broker.replicated import topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
-from broker.topics.automatic_attributes import is_undecided, keep_until_consumed
+from broker.topics.automatic_attributes import (
+    encode_with_attribute,
+    is_undecided,
+    keep_until_consumed,
+)
 from broker.topics.consumption import awaited_groups, has_group_table
 from broker.topics.provisional_exchanges import is_provisional
-from dledger.codes import EXCHANGE_SUFFIX, TASK_PROPERTY
+from dledger.codes import EXCHANGE_SUFFIX, HAS_TASKS, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 from dledger.message.task_envelopes import is_celery_task
 from dledger.model import TopicConfig
+from dledger.retention import KEEP_UNTIL_CONSUMED
 from store.state.index_buffer import Queue
 from store.state.keys import UNIT
 
@@ -195,12 +202,29 @@ class TaskQueues:
         unknown here, so such a topic waits too, until a user releases it.
         """
         context, name = self._context, topic.name
-        if has_group_table(context.store) and not name.endswith(EXCHANGE_SUFFIX):
+        if lacks_workers := self._may_lack_workers(topic):
             await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
-        await keep_until_consumed(context, topic, "it is a task queue")
+        if KEEP_UNTIL_CONSUMED not in topic.attributes:
+            await keep_until_consumed(context, topic, "it is a task queue")
+        if lacks_workers and (kept := context.store.topic_by_id(topic.topic_id)) is not None:
+            await context.raft.submit(encode_with_attribute(context, kept, HAS_TASKS, "true"))
+
+    def _may_lack_workers(self, topic: TopicConfig) -> bool:
+        """Return whether a topic has never been made to wait for the group of its own name."""
+        return (
+            has_group_table(self._context.store)
+            and HAS_TASKS not in topic.attributes
+            and not topic.name.endswith(EXCHANGE_SUFFIX)
+        )
 
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are, or may be, bound to it."""
+        if KEEP_UNTIL_CONSUMED in topic.attributes:
+            return (
+                policy_of(topic).keep_until_consumed
+                and self._may_lack_workers(topic)
+                and is_undecided(self._context, msgspec.structs.replace(topic, attributes={}))
+            )
         return is_undecided(self._context, topic) and (
             not topic.name.endswith(EXCHANGE_SUFFIX)
             or is_provisional(self._context, topic)

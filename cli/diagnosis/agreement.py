@@ -14,7 +14,7 @@ import msgspec
 from broker.messages.expiry import HAS_MESSAGE_TTL
 from cli.diagnosis.checks import Finding, Level
 from cli.shell_quoting import command_line
-from dledger.codes import EXCHANGE_AWAITS, Permission
+from dledger.codes import EXCHANGE_AWAITS, HAS_TASKS, Permission
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.migration import Metadata
 
@@ -162,7 +162,8 @@ def _settings(metadata: Metadata, *, access: bool) -> dict[str, Properties]:
 
 
 def _topics(metadata: Metadata) -> dict[str, Properties]:
-    own = {HAS_MESSAGE_TTL: "", EXCHANGE_AWAITS: ""}  # each broker group sets these by itself
+    # Each broker group sets these by itself.
+    own = dict.fromkeys((HAS_MESSAGE_TTL, HAS_TASKS, EXCHANGE_AWAITS), "")
     return {
         name: {**topic.attributes, "order": str(topic.order).lower(), **own}
         for name, topic in metadata.topics.items()

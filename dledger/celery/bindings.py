@@ -6,6 +6,7 @@ exchange's topic. The queue's workers then read that topic and apply their own b
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -16,6 +17,8 @@ from dledger.errors import NotPermittedError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.bindings import BindingChange
+
+logger = logging.getLogger(__name__)
 
 
 class ExchangeBindings:
@@ -43,6 +46,13 @@ class ExchangeBindings:
             if is_complete:
                 self._declared.update(self._topic_ids.items())
             return True
+        if not is_complete:
+            logger.warning(
+                "brokers have not stored a binding, so only workers that declare it get its tasks; "
+                "check the brokers' release and this user's permissions: queue=%s exchange=%s",
+                self._queue,
+                self._topic,
+            )
         await self._start_at_end()
         return False
 

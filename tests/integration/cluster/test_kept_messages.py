@@ -284,6 +284,18 @@ def test_a_look_at_a_queue_releases_no_task_among_other_messages(scene):
     assert scene.left("between") == [102]
 
 
+def test_a_queue_that_is_kept_already_waits_for_its_workers_until_it_is_released(scene):
+    task = Message("stated", b"x", properties={TASK_PROPERTY: "1"})
+    scene.create("stated", keep_until_consumed=True)
+    for expected in (1, 0):
+        scene.producer.send(task)
+        scene.cluster.advance(minutes=1)
+        scene.consume_all("onlooker", "stated")
+        scene.cluster.advance(days=4)
+        assert scene.left("stated") == [expected]
+        scene.admin.retention().release("stated", "stated")
+
+
 def test_a_look_at_a_queue_of_an_earlier_release_releases_no_task(scene):
     scene.create("former")
     scene.producer.send(Message("former", OLD_TASK))
