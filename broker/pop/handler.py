@@ -237,7 +237,9 @@ class PopProcessor:
             here_ms = first_seen_ms(self._context, header.consumer_group, header.topic)
             # The group's members may be connected to other replicas.
             request.since_ms = min(filter(None, (here_ms, header.first_seen_ms)), default=None)
+        later, request.skipped_min = request.skipped_min, 1
         self._run(request)
+        request.skipped_min = later
 
     @handles(Code.NOTIFICATION, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def notify(self, connection: Connection, command: Command) -> None:
@@ -383,7 +385,9 @@ class PopProcessor:
                 self._full.add(topic.topic_id)
             if choice.visible_ms is not None:
                 scan.visible_ms = min(scan.visible_ms or choice.visible_ms, choice.visible_ms)
-            if choice.part is not None and (choice.messages or is_worth_proposing(choice)):
+            if choice.part is not None and (
+                choice.messages or is_worth_proposing(choice, request.skipped_min)
+            ):
                 scan.found.append((queue_id, choice))
                 scan.is_unfinished |= choice.is_unfinished
             scan.count += len(choice.messages)

@@ -14,7 +14,8 @@ from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 ANY_QUEUE: Final = -1
-# A selection without messages gets its own log entry if it skips at least this many.
+# A selection without messages gets its own log entry if it skips at least this many. Each new pop
+# stores even one skip, which would otherwise count as backlog until further messages arrive.
 SKIPPED_PER_ENTRY_MIN: Final = 512
 
 
@@ -34,6 +35,7 @@ class PopRequest:
         "queue_id",
         "signature",
         "since_ms",
+        "skipped_min",
         "topic",
     )
 
@@ -50,6 +52,7 @@ class PopRequest:
         self.from_newest = False
         self.since_ms: int | None = None  # with `from_newest`: when the group subscribed
         self.is_notification = False
+        self.skipped_min = SKIPPED_PER_ENTRY_MIN  # for `is_worth_proposing`
         # Requests with equal signatures get the same scan result.
         self.signature: tuple[object, ...] = ()
 
@@ -68,7 +71,7 @@ class QueueScan:
         self.is_unfinished = False  # the scan stopped early without finding a message
 
 
-def is_worth_proposing(choice: Choice) -> bool:
+def is_worth_proposing(choice: Choice, skipped_min: int) -> bool:
     """Return whether a scan that selected no messages should still be written to the log.
 
     The next scan starts at the consumer group's replicated position in the queue. If no log entry
@@ -80,7 +83,7 @@ def is_worth_proposing(choice: Choice) -> bool:
         or bool(part.dropped)
         or choice.is_unfinished
         or choice.expired > 0
-        or choice.skipped >= SKIPPED_PER_ENTRY_MIN
+        or choice.skipped >= skipped_min
     )
 
 

@@ -187,7 +187,7 @@ def test_an_unfinished_scan_advances_the_cursor(tmp_path, monkeypatch):
     state.pop(count_max=1)
     choice = state.choose(codes=frozenset({77}))
     assert not choice.messages
-    assert choice.is_unfinished and is_worth_proposing(choice)
+    assert choice.is_unfinished and is_worth_proposing(choice, skipped_min=1 << 30)
     assert choice.part.stop == 7
 
 
