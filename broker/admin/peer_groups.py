@@ -296,8 +296,24 @@ class PeerGroups:
                 await self._store_groups(source, topic, set(found.groups))
             if topic is not None and found.is_kept and is_undecided(context, topic):
                 await keep_until_consumed(context, topic, f"broker group {source} keeps it")
+            if topic is not None and found.bindings and EXCHANGE_AWAITS not in topic.attributes:
+                await adopt_bindings(context, name, [self._expected(name, found)], self._on_bound)
             if number % TOPICS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
+
+    def _expected(self, exchange: str, found: TopicGroups) -> Routed:
+        """Return another broker group's rules for the queues that an exchange here waits for.
+
+        An exchange that was extended has their offsets, but no rules. A queue that is being bound
+        or deleted is not among them.
+        """
+        store = self._context.store
+        return {
+            queue: rules
+            for queue, rules in found.bindings.items()
+            if store.topic(queue) is not None
+            and topic_groups.HERE in topic_groups.sources_of(store.rows, exchange, queue)
+        }
 
     async def _store_groups(self, source: str, config: TopicConfig, groups: set[str]) -> None:
         topic = config.name

@@ -1,4 +1,4 @@
-"""Completion of provisional exchanges with the bindings of other broker groups. Leader only."""
+"""Completion of exchanges with the bindings of other broker groups. Leader only."""
 
 from __future__ import annotations
 

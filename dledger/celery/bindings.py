@@ -102,7 +102,7 @@ class ExchangeBindings:
         results: dict[str, list[BindingRule] | None] = {}
         names = await self._broker_names()
         while missing := [name for name in names if name not in results]:
-            if change.add and len(names) > 1:
+            if len(names) > 1:
                 await self._spread(names, ())
             for name in missing:
                 results[name] = await self._request(name, change)

@@ -305,7 +305,8 @@ class WorkQueueClient:
             if parts.missing or any(of.timers or not of.is_whole for of in parts.found.values()):
                 return True
         # A delayed message may have become due meanwhile, and its task may be delayed again.
-        return _ends(await self.admin.consumer_progress(queue)) != _ends(before)
+        after = await self.admin.consumer_progress(queue)
+        return any(each.lag for each in after) or _ends(after, queue) != _ends(before, queue)
 
     async def _has_hidden_topics(self, queue: str) -> bool:
         """Return whether a queue receives messages from a topic that the user may not see."""
@@ -338,5 +339,7 @@ class WorkQueueClient:
         return count
 
 
-def _ends(progress: Iterable[QueueProgress]) -> dict[MessageQueue, int]:
-    return {each.queue: each.broker_offset for each in progress}
+def _ends(progress: Iterable[QueueProgress], queue: str) -> dict[MessageQueue, int]:
+    """Return the end offsets of a queue's own topics. Its exchanges also grow for other queues."""
+    own = queue, RETRY_PREFIX + queue
+    return {each.queue: each.broker_offset for each in progress if each.queue.topic in own}
