@@ -321,8 +321,9 @@ RETRY_PREFIX = "%RETRY%"
 EXCHANGE_SUFFIX = "%exchange"
 # The attribute of an exchange that names the broker groups that were down at its creation.
 EXCHANGE_AWAITS = "exchange.awaits"
-# A topic attribute. The leader has found a task, and has made the topic wait for its workers once.
-HAS_TASKS = "tasks.found"
+# A topic attribute. The topic has been made to wait for the consumer group of its own name, or was
+# released from it, so further tasks change nothing.
+OWN_GROUP_DECIDED = "own.group.decided"
 # A message's own time to live. RocketMQ's property TTL is the timeout of a request.
 TTL_PROPERTY = "DL_TTL_MS"
 # A message's deduplication id. The broker removes the property before it stores the message.

@@ -36,6 +36,7 @@ from broker.append.deduplication import (
     SendTable,
     SequenceDeduplicator,
 )
+from broker.append.task_arrivals import TaskArrivals
 from broker.interfaces import RaftView
 from broker.replicated import attached_commands
 from broker.replicated.applied_effects import MessagesApplied
@@ -254,6 +255,7 @@ class Appender:
         self._in_flight = InFlightRequests()
         self._numbered = SequenceDeduplicator(store, self._in_flight)
         self.message_ids = message_ids
+        self.task_arrivals = TaskArrivals()
         self.group_ms = group_ms or clock.wall_ms
         # Returns whether a consumer is long-polling a queue, given topic ID and queue ID.
         self.is_awaited: Callable[[int, int], bool] = lambda _topic_id, _queue_id: True
@@ -581,7 +583,9 @@ class Appender:
         invariant(self._serving_term is not None, "an entry was appended while not serving")
         now = max(self._clock.wall_ms(), self._store_timestamp_ms)
         self._store_timestamp_ms = now
-        return builder.encode(body_offset, now, self._take_offsets)
+        command = builder.encode(body_offset, now, self._take_offsets)
+        self.task_arrivals.observe(command, body_offset, builder.topic_ids())
+        return command
 
     def _take_offsets(self, topic_id: int, queue_id: int, count: int) -> int:
         queue = (topic_id, queue_id)

@@ -286,6 +286,10 @@ class MessagesBuilder:
         for queue, numbers in singles.runs.items():
             self._add_share(queue, (singles, numbers))
 
+    def topic_ids(self) -> list[int]:
+        """Return the topic ID of each queue that has messages."""
+        return [topic_id for topic_id, _ in self._runs]
+
     def _add_sizes(self, messages: Part | SingleMessages) -> None:
         self._stored_bytes += messages.stored_bytes
         self.size_bytes += messages.size_bytes

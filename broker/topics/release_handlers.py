@@ -11,9 +11,10 @@ from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.replicated.topic_groups import ReleaseTopic
+from broker.topics.automatic_attributes import encode_with_attribute
 from broker.topics.consumption import Consumption, has_group_table
 from dledger.access.policies import Kind, RequiredPermission
-from dledger.codes import REPLAY_GROUP
+from dledger.codes import OWN_GROUP_DECIDED, REPLAY_GROUP
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
 from dledger.message import validate_group, validate_topic
@@ -74,6 +75,12 @@ class ReleaseProcessor:
                 f"consumer group {group} subscribes to {topic}: stop those consumers first"
             )
         # No check of the write gate: this must work on a disk that the group's backlog has filled.
+        config = context.store.topic(topic)
+        if group == topic and config is not None and OWN_GROUP_DECIDED not in config.attributes:
+            # Otherwise this broker group's first task would undo the release.
+            await context.raft.submit(
+                encode_with_attribute(context, config, OWN_GROUP_DECIDED, "true")
+            )
         was_listed = await context.raft.submit(encode_entry(ReleaseTopic(topic, group)))
         if was_listed:
             logger.info("topic released from a consumer group: topic=%s group=%s", topic, group)

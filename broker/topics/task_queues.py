@@ -1,11 +1,11 @@
 """Marking of Celery and Taskiq queues, which are kept until consumed by default. Leader only.
 
 The adapters state that a message is a task with the property `TASK_PROPERTY`, which needs no
-permission beyond sending. Adapters of earlier releases set no property, so their tasks are
-recognized by the body.
+permission beyond sending. The appender notices it, and the next pass marks the topic.
 
-Each pass inspects the messages that a queue has received since the last one, up to one step.
-Retention inspects all unconsumed messages when it is about to delete them.
+Adapters of earlier releases set no property, and a leader can fail before its next pass. Stored
+messages are therefore inspected, also by their body: the newest ones of a topic once per term, and
+all unconsumed ones when retention is about to delete them.
 
 That last inspection is what makes deletion safe, however a task entered its topic and at no cost
 to sends: an unconsumed message of an unmarked topic is deleted only after it has been inspected.
@@ -35,7 +35,7 @@ from broker.topics.automatic_attributes import (
 )
 from broker.topics.consumption import awaited_groups, has_group_table
 from broker.topics.provisional_exchanges import is_provisional
-from dledger.codes import EXCHANGE_SUFFIX, HAS_TASKS, TASK_PROPERTY
+from dledger.codes import EXCHANGE_SUFFIX, OWN_GROUP_DECIDED, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 from dledger.message.task_envelopes import is_celery_task
@@ -48,9 +48,9 @@ TASK: Final = "mark-task-queues"
 STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
 MESSAGES_PER_STEP: Final = 512
 BYTES_PER_STEP: Final = 256 * 1024  # or one message
+SPANS_PER_STEP: Final = 32  # each may need the checksum of a whole log entry
 
 _SMALL_BYTES: Final = 4096
-_TASK_HINTS: Final = (TASK_PROPERTY.encode(), b"delivery_info", b"task_name")
 # Taskiq's serializers all write the names of these fields.
 _TASKIQ_FIELDS: Final = (b"task_id", b"task_name", b"labels", b"kwargs")
 
@@ -108,18 +108,20 @@ class TaskQueues:
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
-        self._ends: dict[int, dict[int, int]] = {}  # at the last inspection, by topic and queue ID
+        self._sampled: dict[int, int] = {}  # by topic ID: the term of `_inspect_newest`
         self._inspected: dict[Queue, range] = {}  # offsets that hold no task
         self._yielded_s = 0.0
 
     async def mark(self) -> None:
-        """Inspect the newest messages of each unmarked topic that has grown.
+        """Mark the topics that have received tasks.
 
         A failure is only reported: `inspect` decides before anything is deleted.
         """
         context, store = self._context, self._context.store
         with context.tasks.health.attempt(TASK):
-            self._ends = {key: ends for key, ends in self._ends.items() if store.topic_by_id(key)}
+            arrivals = context.appender.task_arrivals.topic_ids
+            arrivals.difference_update([key for key in arrivals if not store.topic_by_id(key)])
+            self._sampled = {key: at for key, at in self._sampled.items() if store.topic_by_id(key)}
             self._inspected = {
                 queue: done for queue, done in self._inspected.items() if queue in store.queues
             }
@@ -128,7 +130,10 @@ class TaskQueues:
                     return
                 if (topic := store.topic(name)) is not None and self._may_hold_tasks(topic):
                     with skip_topic_on_error(context, TASK, name):
-                        await self._inspect_newest(topic)
+                        if topic.topic_id in arrivals:
+                            await self._keep(topic)
+                        elif self._sampled.get(topic.topic_id) != context.raft.term:
+                            await self._inspect_newest(topic)
                 await self._pace()
 
     async def inspect(
@@ -163,27 +168,25 @@ class TaskQueues:
         return done.stop if start in done else start
 
     async def _inspect_newest(self, topic: TopicConfig) -> None:
-        """Only the first inspection inflates messages that show no sign of a task."""
-        store, known = self._context.store, self._ends.get(topic.topic_id, {})
-        ends = dict(known)
+        """Inspect one step of each queue. An empty topic is inspected again in the next pass."""
+        store, term, is_empty = self._context.store, self._context.raft.term, True
         for queue_id in range(topic.read_queue_count):
             queue = topic.topic_id, queue_id
             low, high = store.queue_bounds(*queue)
-            start = max(low, known.get(queue_id, 0), high - MESSAGES_PER_STEP)
-            if start >= high:
+            if low >= high:
                 continue
+            is_empty = False
             # Large messages fill a step before it reaches the newest one.
             stored = self._read(queue, range(high - 1, high))
-            stored += self._read(queue, range(start, high - 1))
-            may_be_task = not known or any(hint in stored for hint in _TASK_HINTS)
-            if may_be_task and await self._has_task(decode_stored_batch(stored, packed=[])):
+            stored += self._read(queue, range(max(low, high - 1 - SPANS_PER_STEP), high - 1))
+            if await self._has_task(decode_stored_batch(stored, packed=[])):
                 await self._keep(topic)
                 return
-            ends[queue_id] = high
             await self._pace()
             if store.topic(topic.name) != topic:
                 return
-        self._ends[topic.topic_id] = ends
+        if not is_empty:
+            self._sampled[topic.topic_id] = term
 
     async def _has_task(self, messages: list[ReceivedMessage]) -> bool:
         for message in messages:
@@ -207,13 +210,15 @@ class TaskQueues:
         if KEEP_UNTIL_CONSUMED not in topic.attributes:
             await keep_until_consumed(context, topic, "it is a task queue")
         if lacks_workers and (kept := context.store.topic_by_id(topic.topic_id)) is not None:
-            await context.raft.submit(encode_with_attribute(context, kept, HAS_TASKS, "true"))
+            await context.raft.submit(
+                encode_with_attribute(context, kept, OWN_GROUP_DECIDED, "true")
+            )
 
     def _may_lack_workers(self, topic: TopicConfig) -> bool:
-        """Return whether a topic has never been made to wait for the group of its own name."""
+        """Return whether nobody has decided if a topic waits for the group of its own name."""
         return (
             has_group_table(self._context.store)
-            and HAS_TASKS not in topic.attributes
+            and OWN_GROUP_DECIDED not in topic.attributes
             and not topic.name.endswith(EXCHANGE_SUFFIX)
         )
 
@@ -240,6 +245,8 @@ class TaskQueues:
         for start, size_bytes, _ in UNIT.iter_unpack(units):
             if spans and spans[-1][1] == start:
                 spans[-1][1] += size_bytes
+            elif len(spans) == SPANS_PER_STEP:
+                break
             else:
                 spans.append([start, start + size_bytes])
             total_bytes += size_bytes

@@ -277,11 +277,53 @@ def test_a_look_at_a_queue_releases_no_task_among_other_messages(scene):
     scene.fill("between", 1)
     scene.cluster.advance(minutes=1)
     scene.producer.send(Message("between", b"x", properties={TASK_PROPERTY: "1"}))
-    scene.fill("between", 100)
+    scene.fill("between", 1000)
     scene.cluster.advance(minutes=1)
     scene.consume_all("onlooker", "between")
     scene.cluster.advance(days=4)
-    assert scene.left("between") == [102]
+    assert scene.left("between") == [1002]
+
+
+def test_the_last_messages_that_a_filter_rejects_are_no_backlog(scene):
+    scene.create("filtered", keep_until_consumed=True)
+    options = {"consume_from": "earliest", "nameserver": scene.cluster.nameserver}
+    with SimpleConsumer("picky", subscriptions={"filtered": "rare"}, **options) as member:
+        assert member.receive(wait_s=0) == []
+        scene.fill("filtered")
+        progress = partial(scene.admin.consumer_progress, "picky", "filtered")
+        wait_until(lambda: not member.receive(wait_s=0) and progress()[0].consumer_offset == 3)
+
+
+def test_a_body_that_names_the_property_makes_no_task(scene):
+    scene.create("quoting")
+    scene.producer.send(Message("quoting", f"\x02{TASK_PROPERTY}\x011\x02".encode()))
+    scene.cluster.advance(days=4)
+    assert scene.left("quoting") == [0]
+
+
+def test_the_first_task_does_not_undo_a_release(scene):
+    scene.create("early")
+    scene.admin.retention().release("early", "early")
+    scene.producer.send(Message("early", b"x", properties={TASK_PROPERTY: "1"}))
+    scene.cluster.advance(minutes=1)
+    assert scene.admin.retention().get("early")["broker-a"].keep_until_consumed
+    assert scene.admin.retention().waiting_for("early") == {"broker-a": []}
+
+
+@pytest.mark.parametrize("unbinds", [False, True])
+def test_an_exchange_that_is_extended_routes_as_before(scene, unbinds):
+    name = f"extended-{unbinds}"
+    exchange, url = Exchange(name, "topic"), f"dledger://{scene.cluster.nameserver}"
+    with Connection(url) as connection:
+        Queue(name, exchange, "old")(connection).declare()
+    scene.cluster.create_topic(f"{name}%exchange", queue_count=1)
+    with Connection(url) as connection:
+        for number in range(10):
+            connection.Producer().publish(number, "old", exchange=exchange, declare=[exchange])
+        assert all(scene.left(f"{name}%exchange"))
+        if unbinds:
+            Queue(name)(connection).unbind_from(exchange, "old")
+    wait_until(lambda: sum(scene.left(name)) == 10)
 
 
 def test_a_queue_that_is_kept_already_waits_for_its_workers_until_it_is_released(scene):

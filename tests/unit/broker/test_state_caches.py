@@ -74,7 +74,7 @@ KEPT = {
     "send/reply.py:ReplyProcessor": ("clients that are not connected", "_absent"),
     "topics/task_queues.py:TaskQueues": (
         "topic IDs are never reused",
-        "_ends _inspected _yielded_s",
+        "_sampled _inspected _yielded_s",
     ),
     "admin/own_creations.py:OwnCreations": ("requests in flight", "_checking _passed"),
     "admin/peer_groups.py:PeerGroups": (
