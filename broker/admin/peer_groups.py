@@ -304,15 +304,15 @@ class PeerGroups:
     def _expected(self, exchange: str, found: TopicGroups) -> Routed:
         """Return another broker group's rules for the queues that an exchange here waits for.
 
-        An exchange that was extended has their offsets, but no rules. A queue that is being bound
-        or deleted is not among them.
+        An exchange that was extended, or created during an outage, has their offsets but no rules.
+        A queue that is being bound or deleted is not among them.
         """
         store = self._context.store
         return {
             queue: rules
             for queue, rules in found.bindings.items()
             if store.topic(queue) is not None
-            and topic_groups.HERE in topic_groups.sources_of(store.rows, exchange, queue)
+            and topic_groups.sources_of(store.rows, exchange, queue)
         }
 
     async def _store_groups(self, source: str, config: TopicConfig, groups: set[str]) -> None:
