@@ -134,6 +134,8 @@ class BindingProcessor:
         if bindings.changed(known or (), change.add, change.remove) == known:
             return change
         is_copy = change.from_start  # of rules that were bound earlier
+        # A report with a rule that is missing here may be older than the rule's removal.
+        adds_rule = known is not None and not set(known).issuperset(change.add)
         peers = await self._peer_bindings(source.name, queue, change.add)
         for name, (rules, is_silent) in peers.items():
             if not is_silent:
@@ -141,7 +143,8 @@ class BindingProcessor:
                     change = msgspec.structs.replace(change, add=[*rules, *change.add])
                 continue
             if rules is None or not (
-                is_copy or bindings.changed(rules, change.add, change.remove) == rules
+                is_copy
+                or (not adds_rule and bindings.changed(rules, change.add, change.remove) == rules)
             ):
                 raise FlowControlError(
                     f"the bindings of {queue} to {source.name} cannot change while broker group "

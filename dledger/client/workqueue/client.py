@@ -144,6 +144,11 @@ class WorkQueueClient:
         if None in [await self._topic_config(name, topic) for name in broker_names]:
             await self.admin.create_topic(topic, broker_names=broker_names, force=True)
             await self.session.route(topic, refresh=True)
+            # Another process may have deleted the queue with its settings.
+            if priority_max := self._priorities.pop(topic, 0):
+                await self.prioritize(topic, priority_max, extends=False)
+            if count := self._delivery_limits.pop(topic, 0):
+                await self.limit_deliveries(topic, count)
 
     async def _topic_config(self, broker_name: str, topic: str) -> Command | None:
         """Return a broker group's response about a topic, or None if it lacks the topic."""
@@ -216,11 +221,13 @@ class WorkQueueClient:
         self.session.routes.forget(queue)
 
     async def _is_exchange(self, topic: str) -> bool:
-        """Return whether another queue is bound to a queue's topic."""
+        """Return whether another queue is, or may be, bound to a queue's topic."""
         try:
             route = await self.session.route(topic, refresh=True)
         except RouteNotFoundError:
             return False
+        if await self.session.missing_groups((await self.admin.cluster()).brokers):
+            return True  # only a broker group that is down may know the bindings
         for name in route.groups:
             response = await self._topic_config(name, topic)
             if response is not None and response.ext.get(EXT_HAS_BINDINGS) == "1":

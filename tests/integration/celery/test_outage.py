@@ -200,7 +200,8 @@ def test_a_queue_that_was_deleted_in_one_broker_group_gets_tasks_again(monkeypat
             with pytest.raises(Exception, match="broker-b"):
                 admin.delete_topic("mail") if keeps_binding else bound.delete()
             broker = cluster._hosts["broker-a-0"]._broker
-            assert bool([*bindings.routes(broker.store.rows)]) == keeps_binding
+            exchange_id = broker.store.topic("events%exchange").topic_id
+            assert bindings.has_bindings(broker.store.rows, exchange_id) == keeps_binding
             if keeps_binding:
                 connection.Producer().publish(0, exchange=exchange, routing_key="user.x")
                 health = broker._services.context.tasks.health
@@ -327,3 +328,42 @@ def test_a_new_leader_does_not_trust_the_bindings_that_it_heard_of_as_a_follower
         assert host._loop.run(peers.peer_bindings(*question))["broker-a"].rules
         peers._terms["broker-a"] = 0  # as a follower records it
         assert host._loop.run(peers.peer_bindings(*question))["broker-a"] == (None, True)
+
+
+def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatch):
+    kept, removed = (Queue("mail", Exchange("shop", "topic"), key) for key in ("order", "refund"))
+    peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
+    monkeypatch.setattr(peer_groups, "INTERVAL_S", 3600)
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        cluster.create_topic("shop%exchange")
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            kept(connection).declare()
+            removed(connection).declare()
+            removed(connection).unbind_from(removed.exchange, "refund")
+        cluster.stop("broker-b-0")
+        wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
+        CLUSTER_CLIENTS.close()
+        with (
+            Connection(f"dledger://{cluster.nameserver}") as connection,
+            pytest.raises(Exception, match="cannot change while broker group broker-b"),
+        ):
+            removed(connection).declare()
+
+
+def test_a_queue_is_only_emptied_while_a_broker_group_may_know_of_bindings_to_its_topic():
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        cluster.create_topic("orders", groups=["broker-b"])
+        cluster.stop("broker-a-0")
+        wait_until(lambda: "broker-a" not in admin.cluster().brokers, "it has unregistered")
+        with (
+            Connection(f"dledger://{cluster.nameserver}") as connection,
+            pytest.raises(Exception, match="not in broker-a"),
+        ):
+            Queue("orders")(connection).delete()
+        assert list(admin.topic("orders")) == ["broker-b"]

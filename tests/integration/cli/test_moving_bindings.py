@@ -63,9 +63,8 @@ def test_the_binding_of_a_deleted_queue_does_not_stop_a_retirement(three):
 
 
 def test_a_queue_stays_in_one_broker_group_although_its_exchange_is_in_all(three):
-    bind(
-        three, Queue("mail", SHOP, "invoice"), TOPIC, topic_in=("broker-a", "broker-b", "broker-c")
-    )
+    bind(three, Queue("mail", SHOP, "invoice"), TOPIC)
+    three.cluster.create_topic(TOPIC, queue_count=1)  # afterwards, since binding extends the queue
     three.run("broker-group retire broker-b --to broker-c", *QUICKLY)
     assert routing_keys(three, "broker-c") == ["invoice"]
     assert "mail" not in three.metadata("broker-a").topics

@@ -294,6 +294,15 @@ def test_the_last_messages_that_a_filter_rejects_are_no_backlog(scene):
         wait_until(lambda: not member.receive(wait_s=0) and progress()[0].consumer_offset == 3)
 
 
+def test_a_queue_that_another_process_has_deleted_gets_its_priorities_again(scene):
+    queue = Queue("ranked", Exchange("ranks"), "key", max_priority=9)
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        queue(connection).declare()
+        scene.admin.delete_topic("ranked")
+        queue(connection).declare()
+    assert all(each.has_priorities for each in scene.admin.topic("ranked").values())
+
+
 def test_a_body_that_names_the_property_makes_no_task(scene):
     scene.create("quoting")
     scene.producer.send(Message("quoting", f"\x02{TASK_PROPERTY}\x011\x02".encode()))
