@@ -257,7 +257,8 @@ def _show_run(result: RunResult, json_output: bool) -> None:
 Layer = Annotated[
     str,
     typer.Option(
-        help="`broker`: brokers, nameserver and clients. `raft`: replicated log, transport "
+        help="`application`: random applications and operators that combine features. "
+        "`broker`: brokers, nameserver and clients. `raft`: replicated log, transport "
         "and CommitLog only, several times faster."
     ),
 ]
@@ -266,6 +267,14 @@ SimReplicas = Annotated[
 ]
 Seconds = Annotated[
     float | None, typer.Option(help="Virtual seconds under faults. Default: chosen by the seed.")
+]
+_PAIRS_SHOWN_MAX = 20
+
+Shrink = Annotated[
+    bool,
+    typer.Option(
+        "--shrink", help="Reduce the scenario of seed --first to the steps that make it fail."
+    ),
 ]
 Trace = Annotated[bool, typer.Option("--trace", help="Print the event trace of the first seed.")]
 Out = Annotated[
@@ -288,6 +297,7 @@ def sim(
     replicas: SimReplicas = None,
     seconds: Seconds = None,
     trace: Trace = False,
+    shrink: Shrink = False,
     out: Out = None,
     control: Control = None,
     json_output: JsonOption = False,
@@ -302,6 +312,11 @@ def sim(
     _check_usage(layer, replicas, control)
     if control is not None:
         layer = CONTROLS[control].layer
+    if layer == "application" and (replicas or seconds):
+        text = "--replicas and --seconds do not apply to the application layer: the seed draws them"
+        raise CommandError(text, ExitCode.USAGE)
+    if layer != "application" and shrink:
+        raise CommandError("--shrink needs --layer application", ExitCode.USAGE)
     job = Job(
         first=first,
         seeds=seeds,
@@ -313,8 +328,8 @@ def sim(
         control=control,
         stop_at_violation=control is not None,
     )
-    if trace:
-        result = replay(job, first)
+    if trace or shrink:
+        result = replay(job, first, has_trace=trace, shrinks=shrink)
         for violation in result.violations:
             print_line(f"{violation.rule} at {violation.at_s:.3f} s: {violation.text}")
         print_line(
@@ -339,8 +354,8 @@ def sim(
 def _check_usage(layer: str, replicas: int | None, control: str | None) -> None:
     from jepsen_tests.sim.controls import CONTROLS
 
-    if layer not in ("raft", "broker"):
-        raise CommandError("--layer must be raft or broker", ExitCode.USAGE)
+    if layer not in ("raft", "broker", "application"):
+        raise CommandError("--layer must be raft, broker or application", ExitCode.USAGE)
     if replicas not in (None, 1, 3, 5):
         raise CommandError("--replicas must be 1, 3 or 5", ExitCode.USAGE)
     if control is not None and control not in CONTROLS:
@@ -406,6 +421,14 @@ def _show_simulation(summary: Summary, job: Job) -> None:
         f"{facts['virtualSeconds']:,} virtual s in {facts['cpuSeconds']:,} s of processor "
         f"({facts['virtualPerCpuSecond']:g} times real time), {facts['seedsPerHour']:,} seeds/h"
     )
+    if job.layer == "application":
+        missing = [" + ".join(pair) for pair in facts["missingPairs"]]
+        print_line(
+            f"{facts['exercisedPairs']:,} pairs of features met, and {len(missing):,} did not"
+        )
+        if missing:
+            rest = " and more; --json lists all" if len(missing) > _PAIRS_SHOWN_MAX else ""
+            print_line(f"not exercised together: {', '.join(missing[:_PAIRS_SHOWN_MAX])}{rest}")
     print_line("faults: " + ", ".join(f"{name} {count}" for name, count in facts["faults"].items()))
     for found in facts["violations"]:
         for violation in found["violations"]:

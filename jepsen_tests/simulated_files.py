@@ -270,7 +270,15 @@ class SimulatedFileSystem:
     def free_bytes(self, path: Path) -> int:
         """Return the free space."""
         self._check_power()
-        return self.capacity_bytes - sum(len(inode.data) for inode in self._names.values())
+        return self.capacity_bytes - self.used_bytes()
+
+    def paths(self) -> list[Path]:
+        """Return the sorted paths of all files."""
+        return sorted(self._names)
+
+    def used_bytes(self) -> int:
+        """Return the size of all files."""
+        return sum(len(inode.data) for inode in self._names.values())
 
     def lock(self, path: Path) -> FileLock:
         """Acquire a lock that does not survive a simulated crash."""

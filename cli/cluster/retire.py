@@ -13,7 +13,6 @@ All progress is in the cluster's own state, so an interrupted run continues when
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -332,7 +331,7 @@ class Retirement:
             self._report(f"{target}: created the topics {_some(created)}")
 
     async def _drain(self, timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
+        deadline = _now_s() + timeout_s
         empty_checks = 0
         while True:
             succession = await self._succession()
@@ -345,9 +344,9 @@ class Retirement:
             if empty_checks == _CONCLUSIVE_CHECKS:
                 return
             if await self._move(succession.move_request(), remaining):
-                deadline = time.monotonic() + timeout_s
+                deadline = _now_s() + timeout_s
             elif not remaining.is_empty:
-                if time.monotonic() >= deadline:
+                if _now_s() >= deadline:
                     raise CommandError(
                         f"after {timeout_s:g} s it still has {describe(remaining)}"
                         + self._remedy(remaining)
@@ -383,8 +382,8 @@ class Retirement:
         return f"; start the consumers, or give up their messages, as in `{skip}`"
 
     def _progress(self, text: str) -> None:
-        if time.monotonic() - self._reported_s >= REPORT_S:
-            self._reported_s = time.monotonic()
+        if _now_s() - self._reported_s >= REPORT_S:
+            self._reported_s = _now_s()
             self._report(f"{self._name}: {text}")
 
 
@@ -434,6 +433,10 @@ def describe(remaining: Remaining) -> str:
     }
     parts[:0] = [f"{count:,} {name}" for name, count in counts.items() if count]
     return _some(parts) or "writes in flight, or outputs of ack-and-send that it has yet to forward"
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def _some(names: list[str]) -> str:

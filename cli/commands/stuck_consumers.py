@@ -38,25 +38,23 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
     standing = run_admin(nameserver, operation)
     reasons = Reasons(standing)
     rows: list[dict[str, Any]] = []
-    for broker_name, backlog in standing.backlogs.found.items():
-        for queue in backlog.queues:
-            at = max(queue.offset, queue.offset_min)
-            if not queue.lag:
-                continue
-            cause = reasons.of_queue(broker_name, queue)
-            age_ms = backlog.now_ms - queue.next_ms if queue.next_ms else 0
-            rows.append(
-                {
-                    "topic": queue.topic,
-                    "broker_name": broker_name,
-                    "queue_id": queue.queue_id,
-                    "offset": at,
-                    "behind": queue.lag,
-                    "oldest_unconsumed_s": age_ms / 1000,
-                    "state": cause.state.value,
-                    "cause": cause.to_text(moment),
-                }
-            )
+    for broker_name, queue in reasons.lagging_queues():
+        backlog = standing.backlogs.found[broker_name]
+        at = max(queue.offset, queue.offset_min)
+        cause = reasons.of_queue(broker_name, queue)
+        age_ms = backlog.now_ms - queue.next_ms if queue.next_ms else 0
+        rows.append(
+            {
+                "topic": queue.topic,
+                "broker_name": broker_name,
+                "queue_id": queue.queue_id,
+                "offset": at,
+                "behind": queue.lag,
+                "oldest_unconsumed_s": age_ms / 1000,
+                "state": cause.state.value,
+                "cause": cause.to_text(moment),
+            }
+        )
     timers = [timer for each in standing.retries.found.values() for timer in each.timers]
     losses = [loss.reason.to_text(moment) for loss in reasons.losses()]
     if not all(each.is_whole for each in standing.retries.found.values()):
@@ -75,6 +73,9 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
         print_line(escape_line(f"{timer.keys or timer.unique_key} {when}"))
     for text in losses:
         print_line(escape_line(text))
+    if reasons.is_broadcasting:
+        print_line(f"the lag of {group} is unknown: each broadcasting consumer has its own offsets")
+        return
     if not rows:
         print_line(f"consumer group {group} has no backlog")
         return

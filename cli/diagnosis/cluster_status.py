@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -18,6 +17,7 @@ from cli.diagnosis.agreement import CHECK, compare_groups, compare_nameservers, 
 from cli.diagnosis.checks import Finding, Level, Members, Observation, Routes, diagnose
 from cli.diagnosis.retention import retention_findings
 from cli.shell_quoting import command_line
+from dledger.clock import Clock, SystemClock
 from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
     ORDER_TOPIC_NAMESPACE,
@@ -92,7 +92,10 @@ class ClusterStatus:
 
 
 async def collect_status(
-    remoting: RemotingClient, nameservers: Sequence[str], planned: Mapping[str, str]
+    remoting: RemotingClient,
+    nameservers: Sequence[str],
+    planned: Mapping[str, str],
+    clock: Clock | None = None,
 ) -> ClusterStatus:
     """Query all nameservers and replicas, with a timeout of two seconds per request.
 
@@ -100,6 +103,7 @@ async def collect_status(
         remoting: A client with the user's credentials.
         nameservers: The nameservers' addresses.
         planned: The broker group of each replica address in the cluster plan.
+        clock: The clock with which the replicas' clocks are compared.
     """
     results = await asyncio.gather(*(_routes(remoting, each) for each in nameservers))
     responses = dict(zip(nameservers, results, strict=True))
@@ -109,7 +113,7 @@ async def collect_status(
     }
     if all(routes is None for routes in known.values()):
         return ClusterStatus(nameservers=known, auth_errors=auth_errors)
-    replicas = await _observe_all(remoting, _replica_groups(known, planned))
+    replicas = await _observe_all(remoting, _replica_groups(known, planned), clock or SystemClock())
     (differences, subscription_errors), remembered, risks = await asyncio.gather(
         _differences(remoting, [each.address for each in replicas if each.serves]),
         _keys(remoting, _responding(known), BROKER_GROUPS_NAMESPACE),
@@ -201,12 +205,12 @@ def _replica_groups(
 
 
 async def _observe_all(
-    remoting: RemotingClient, groups_by_address: dict[str, str]
+    remoting: RemotingClient, groups_by_address: dict[str, str], clock: Clock
 ) -> list[Observation]:
     """Query the given replicas and any further members that they report."""
     observed: dict[str, Observation] = {}
     while missing := {a: group for a, group in groups_by_address.items() if a not in observed}:
-        found = await asyncio.gather(*(_observe(remoting, g, a) for a, g in missing.items()))
+        found = await asyncio.gather(*(_observe(remoting, g, a, clock) for a, g in missing.items()))
         for observation in found:
             observed[observation.address] = observation
             for address in _members(observation):
@@ -218,10 +222,10 @@ async def _observe_all(
     ]
 
 
-async def _observe(remoting: RemotingClient, group: str, address: str) -> Observation:
-    began, at = time.monotonic(), time.time()
+async def _observe(remoting: RemotingClient, group: str, address: str, clock: Clock) -> Observation:
+    began_s, at_ms = clock.monotonic(), clock.wall_ms()
     response = await _request(remoting, address, RequestCode.GET_BROKER_RUNTIME_INFO)
-    took_ms = (time.monotonic() - began) * 1000
+    took_ms = (clock.monotonic() - began_s) * 1000
     table: dict[str, str] | None = None
     if isinstance(response, Command):
         try:
@@ -233,7 +237,7 @@ async def _observe(remoting: RemotingClient, group: str, address: str) -> Observ
         address=address,
         table=table,
         denial=response if isinstance(response, str) else "",
-        sampled_ms=at * 1000 + took_ms / 2,
+        sampled_ms=at_ms + took_ms / 2,
         round_trip_ms=took_ms,
         settings={} if table is None else await _group_settings(remoting, address),
     )

@@ -6,6 +6,7 @@ only what there is evidence for. Otherwise it is "unknown", with the reason.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -72,6 +73,12 @@ class Reasons:
     def is_broadcasting(self) -> bool:
         """Whether the online consumers keep their own offsets, so that the lag is unknown."""
         return self._pending.is_broadcasting
+
+    def lagging_queues(self) -> Iterator[tuple[str, QueueBacklog]]:
+        """Yield each queue in which the group is known to lag, with its broker group's name."""
+        for broker_name, backlog in self._status.backlogs.found.items():
+            if not self.is_broadcasting:
+                yield from ((broker_name, queue) for queue in backlog.queues if queue.lag)
 
     def owner(self, broker_name: str, queue: QueueBacklog) -> str:
         """Return the id of the client that consumes a queue, or "" if it is unknown."""

@@ -246,11 +246,13 @@ class BrokerServer:
         self.log: CommitLog | None = None
         self.receiving: FileWriter | None = None
 
+    def config(self) -> BrokerConfig:
+        """Return the configuration with which the broker starts."""
+        return broker_config(self.world, self.host)
+
     async def run(self) -> None:
         """Start the broker and run until it fails."""
-        broker = self.broker = self.broker_class(
-            self.world, self.host, broker_config(self.world, self.host)
-        )
+        broker = self.broker = self.broker_class(self.world, self.host, self.config())
         await broker.start()
         self.node, self.log = broker.raft, broker.log
         raise await broker.wait_failed()

@@ -5,16 +5,23 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from jepsen_tests.history import HistoryWriter, Meta
+from jepsen_tests.sim.application.features import draw_scenario
+from jepsen_tests.sim.application.pairs import Pair, missing_pairs
+from jepsen_tests.sim.application.run import run_scenario
+from jepsen_tests.sim.application.scenario import Scenario
+from jepsen_tests.sim.application.shrink import shrink
 from jepsen_tests.sim.controls import CONTROLS
 from jepsen_tests.sim.plan import make_plan, plan_for
 from jepsen_tests.sim.scenario import Layer, Result, Settings, run_plan
@@ -55,7 +62,7 @@ class Job:
             words += ["--seconds", f"{self.seconds:g}"]
         if self.control is not None:
             words += ["--control", self.control]
-        return " ".join([*words, "--trace"])
+        return " ".join([*words, "--shrink" if self.layer == "application" else "--trace"])
 
 
 @dataclass(kw_only=True)
@@ -76,6 +83,7 @@ class Summary:
     leader_s_max: float = 0.0
     faults: dict[str, int] = field(default_factory=dict)
     violating: list[Result] = field(default_factory=list)
+    pairs: set[Pair] = field(default_factory=set)
 
     def add(self, result: Result) -> None:
         """Add the result of one run."""
@@ -92,12 +100,15 @@ class Summary:
         self.leader_s_max = max(self.leader_s_max, result.leader_s)
         for name, count in result.faults.items():
             self.faults[name] = self.faults.get(name, 0) + count
+        self.pairs |= result.pairs
         if not result.is_valid:
             self.violating.append(result)
 
     def to_dict(self, job: Job) -> dict[str, Any]:
         """Return the summary as a JSON-compatible dict."""
+        pairs = {"exercisedPairs": len(self.pairs), "missingPairs": missing_pairs(self.pairs)}
         return {
+            **(pairs if job.layer == "application" else {}),
             "seeds": self.seeds,
             "violatingSeeds": len(self.violating),
             "virtualSeconds": round(self.virtual_s, 1),
@@ -234,9 +245,9 @@ def run_seeds(job: Job, start: int, stop: int) -> list[Result]:
 
 def run_seed(job: Job, seed: int, write_trace: Callable[[str], None] | None = None) -> Result:
     """Run one seed."""
-    settings = Settings(layer=job.layer, write_trace=write_trace)
-    if job.control is not None and job.is_planted:
-        CONTROLS[job.control].plant(settings)
+    settings = _settings(job, write_trace)
+    if job.layer == "application":
+        return run_scenario(draw_scenario(seed), settings)
     plan = plan_for(job.layer, make_plan(seed))
     plan = replace(
         plan, replicas=job.replicas or plan.replicas, seconds=job.seconds or plan.seconds
@@ -248,18 +259,40 @@ def run_seed(job: Job, seed: int, write_trace: Callable[[str], None] | None = No
     return run_plan(plan, settings)
 
 
-def replay(job: Job, seed: int) -> Result:
-    """Replay a seed in a fresh process, which prints the trace."""
+def _settings(job: Job, write_trace: Callable[[str], None] | None = None) -> Settings:
+    settings = Settings(layer=job.layer, write_trace=write_trace)
+    if job.control is not None and job.is_planted:
+        CONTROLS[job.control].plant(settings)
+    return settings
+
+
+def replay(job: Job, seed: int, *, has_trace: bool = True, shrinks: bool = False) -> Result:
+    """Replay a seed in a fresh process, which prints the trace and any scenario.
+
+    With `shrinks`, it replays the smallest scenario that breaks the same rule.
+    """
     with _worker_environment():
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(1, mp_context=context) as pool:
-            return pool.submit(_replay, job, seed).result()
+            return pool.submit(_replay, job, seed, has_trace, shrinks).result()
 
 
-def _replay(job: Job, seed: int) -> Result:
-    result = run_seed(job, seed, write_trace=_print)
-    result.history = []
-    return result
+def _replay(job: Job, seed: int, has_trace: bool, shrinks: bool) -> Result:
+    write_trace = _print if has_trace else None
+    if job.layer != "application":
+        return replace(run_seed(job, seed, write_trace), history=[])
+    scenario = draw_scenario(seed)
+    if shrinks:
+        scenario = shrink(scenario, partial(run_scenario, settings=_settings(job)), _report_size)
+    _print("\n".join(scenario.describe()))
+    return run_scenario(scenario, _settings(job, write_trace))
+
+
+def _report_size(scenario: Scenario) -> None:
+    text = (
+        f"still fails with {len(scenario.steps)} steps and {len(scenario.groups)} consumer groups"
+    )
+    print(text, file=sys.stderr, flush=True)  # noqa: T201 - progress of the command
 
 
 def _print(line: str) -> None:
@@ -276,6 +309,9 @@ def save(job: Job, result: Result) -> None:
         writer.write(Meta(workload="sim", seed=result.seed))
         for record in result.history:
             writer.write(record)
+    if job.layer == "application":
+        lines = draw_scenario(result.seed).describe()
+        (folder / "scenario.txt").write_text("".join(f"{line}\n" for line in lines))
     with (folder / "trace.txt").open("w") as file:
         run_seed(job, result.seed, write_trace=lambda line: _write(file, line))
 

@@ -30,6 +30,7 @@ class Disk:
     def __init__(self, random: Random, sync_s: float, *, ignores_sync: bool = False) -> None:
         self.random = random
         self.files = SimulatedFileSystem(capacity_bytes=CAPACITY_BYTES, ignores_sync=ignores_sync)
+        self.size_bytes = CAPACITY_BYTES
         self.sync_s = sync_s
         self.extra_sync_s = 0.0
         self.fail_syncs = 0  # number of upcoming syncs that fail
@@ -60,7 +61,7 @@ class Disk:
         self.crash_in = 0
         self.fill_in = 0
         self.is_full = self.is_state_full = False
-        self.files.capacity_bytes = CAPACITY_BYTES
+        self.files.capacity_bytes = self.size_bytes
 
     def fill(self) -> None:
         """Use up the free space."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
+import warnings
 from collections import deque
 from collections.abc import Callable, Coroutine
 from heapq import heapify, heappop, heappush
@@ -338,14 +339,15 @@ class HostClock:
 
     def __init__(self, loop: VirtualLoop) -> None:
         self._loop = loop
-        self.offset_ms = 0
+        self.offset_ms = 0  # its error
+        self.skipped_ms = 0  # the time that all clocks have skipped
         self.before_reading: Callable[[], None] | None = None  # fault injection hook
 
     def wall_ms(self) -> int:
         """Return this host's wall time in milliseconds since the epoch."""
         if self.before_reading is not None:
             self.before_reading()
-        return WALL_START_MS + int(self._loop.time() * 1000) + self.offset_ms
+        return WALL_START_MS + int(self._loop.time() * 1000) + self.offset_ms + self.skipped_ms
 
     def monotonic(self) -> float:
         """Return the virtual time in seconds."""
@@ -363,7 +365,10 @@ def run_virtual(make_main: Callable[[VirtualLoop], Coroutine[Any, Any, T]]) -> T
         return result
     finally:
         asyncio.set_event_loop(None)
-        loop.close_coroutines()
+        with warnings.catch_warnings():
+            # A killed process leaves coroutines that it was about to start.
+            warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+            loop.close_coroutines()
         loop._ready.clear()
         loop._timers.clear()
         loop.close()

@@ -51,10 +51,11 @@ class ForeignService(asyncio.Protocol):
 class Nemesis(MachineFaults):
     """The task that injects faults and heals some of them."""
 
-    def __init__(self, world: World, random: Random) -> None:
+    def __init__(self, world: World, random: Random, until: float = 0.0) -> None:
+        """`until` is the virtual time at which fault schedules end."""
         self._world = world
         self._random = random
-        self._until = 0.0
+        self._until = until
         self._schedule: asyncio.Task[None] | None = None
         self._is_suspended = False  # a schedule has suspended the other faults
 

@@ -51,6 +51,14 @@ class Oracle:
         self.elections = 0
         self.installations = 0
 
+    def restart(self) -> None:
+        """Forget the group's past, because a restored group replaces it."""
+        known: Any
+        for replica in list(self._logs):
+            self.forget(replica)
+        for known in (self._voters, self._committed, self._leaders, self._acknowledged):
+            known.clear()
+
     def forget(self, replica: str) -> None:
         """Forget a replica that was wiped and rejoins as a new incarnation."""
         known: Any
@@ -171,6 +179,8 @@ class Oracle:
         ):
             text = f"{process} has voted for {vote[1]} in term {vote[0]}, and knows of"
             self.violated("vote-lost", f"{text} {log.voted_for} in term {log.term}")
+        if before is None and log.last_index > 1:  # a restored log
+            held.update({at: log.term_at(at) for at in range(log.first_index, log.last_index + 1)})
         for index in [index for index in held if index > log.last_index]:
             del held[index]
         self._logs[replica] = log

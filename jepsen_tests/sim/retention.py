@@ -51,6 +51,21 @@ def _value_of(data: bytes) -> int:
     return int.from_bytes(decode_stored(data, verify_crc=True).body[:8], "big")
 
 
+def check_released(world: World, store: Any, log: Any, physical_offset: int) -> None:
+    """Check that the released part of the log has no message or id that must stay."""
+    if id_ranges.bytes_before(id_ranges.ranges(store.rows), index_at(log, physical_offset)):
+        text = f"a deduplication id lies before the released offset {physical_offset}"
+        world.oracle.violated("log-dropped", text)
+    if (store.timers.first_position() or physical_offset) < physical_offset:
+        text = f"a delayed message waits before the released offset {physical_offset}"
+        world.oracle.violated("log-dropped", text)
+    for queue, (low, high) in store.queues.items():
+        units = UNIT.iter_unpack(store.index.read(queue, low, high))
+        if any(unit[0] < physical_offset for unit in units):
+            text = f"queue {queue} has messages before the released offset {physical_offset}"
+            world.oracle.violated("log-dropped", text)
+
+
 class DeletionTracker:
     """An observer of deleting entries, run before the first replica applies them."""
 
@@ -92,7 +107,7 @@ class DeletionTracker:
                             store, log, (topic_id, queue_id), minimum, is_old=True
                         )
                 elif isinstance(command, TrimLog):
-                    self._check_released(store, log, command.physical_offset)
+                    check_released(self._world, store, log, command.physical_offset)
                 elif isinstance(command, DeleteTopic) and store.topic(command.name) is not None:
                     topic_id = store.topic(command.name).topic_id
                     for queue_key, (_, high) in list(store.queues.items()):
@@ -100,20 +115,6 @@ class DeletionTracker:
                             self._record_messages(store, log, queue_key, high, is_old=False)
                             if command.name in self._topics():
                                 self._fill_gap(command.name, queue_key[1], high)
-
-    def _check_released(self, store: Any, log: Any, physical_offset: int) -> None:
-        """Check that the released part of the log has no message or id that must stay."""
-        if id_ranges.bytes_before(id_ranges.ranges(store.rows), index_at(log, physical_offset)):
-            text = f"a deduplication id lies before the released offset {physical_offset}"
-            self._world.oracle.violated("log-dropped", text)
-        if (store.timers.first_position() or physical_offset) < physical_offset:
-            text = f"a delayed message waits before the released offset {physical_offset}"
-            self._world.oracle.violated("log-dropped", text)
-        for queue, (low, high) in store.queues.items():
-            units = UNIT.iter_unpack(store.index.read(queue, low, high))
-            if any(unit[0] < physical_offset for unit in units):
-                text = f"queue {queue} has messages before the released offset {physical_offset}"
-                self._world.oracle.violated("log-dropped", text)
 
     def _fill_gap(self, topic: str, queue_id: int, high: int) -> None:
         """Fill the offset gap after a topic deletion with a synthetic append.

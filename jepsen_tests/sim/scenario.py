@@ -7,7 +7,7 @@ import gc
 import logging
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from random import Random
@@ -33,7 +33,7 @@ from jepsen_tests.sim.world import (
 )
 
 MESSAGE_BYTES = 400  # allowance for message headers per delivery
-Layer = Literal["raft", "broker"]
+Layer = Literal["raft", "broker", "application"]
 
 
 @dataclass(kw_only=True)
@@ -71,6 +71,7 @@ class Result:
     delivered: int = 0
     leader_s: float = 0.0  # time from healing until a leader serves
     history: list[Record] = field(default_factory=list)
+    pairs: frozenset[tuple[str, str]] = frozenset()  # of features that acted on one topic
 
     @property
     def is_valid(self) -> bool:
@@ -81,14 +82,25 @@ class Result:
 def run_plan(plan: Plan, settings: Settings | None = None) -> Result:
     """Run a plan on its own virtual event loop. Equal plans give equal results."""
     settings = settings or Settings()
-    result = Result(seed=plan.seed, layer=settings.layer)
+    return run_isolated(
+        plan.seed, settings, lambda loop, result: _main(loop, plan, settings, result)
+    )
+
+
+def run_isolated(
+    seed: int,
+    settings: Settings,
+    main: Callable[[VirtualLoop, Result], Coroutine[Any, Any, None]],
+) -> Result:
+    """Run `main` on a new virtual event loop with the planted faults, and return what it fills."""
+    result = Result(seed=seed, layer=settings.layer)
     begin = time.process_time()
     was_enabled, disabled_before = gc.isenabled(), logging.root.manager.disable
     gc.disable()  # collection timing is not determined by the seed
     logging.disable(logging.CRITICAL)
     try:
         with settings.patches():
-            run_virtual(lambda loop: _main(loop, plan, settings, result))
+            run_virtual(lambda loop: main(loop, result))
     except SimulationStuckError as error:
         result.violations.append(Violation("stuck", 0.0, str(error)))
     finally:

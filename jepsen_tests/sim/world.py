@@ -56,7 +56,10 @@ class LivenessError(Exception):
 
 
 class World:
-    """All simulated components of one run."""
+    """The simulated components of one Raft group.
+
+    A second group is created `beside` the first. They share the network, the trace and the history.
+    """
 
     def __init__(
         self,
@@ -67,22 +70,25 @@ class World:
         engine_class: type[Engine] = Engine,
         ignores_sync: bool = False,
         write_trace: Callable[[str], None] | None = None,
+        beside: World | None = None,
     ) -> None:
         self.loop = loop
         self.plan = plan
         self.engine_class = engine_class
         self.random = Random(f"world/{plan.seed}")
-        self.trace = Trace(loop, write_trace)
-        self.network = Network(
-            loop,
-            Random(f"network/{plan.seed}"),
-            delay_s=plan.delay_s,
-            jitter_s=plan.jitter_s,
+        self.trace: Trace = beside.trace if beside else Trace(loop, write_trace)
+        self.network: Network = (
+            beside.network
+            if beside
+            else Network(
+                loop, Random(f"network/{plan.seed}"), delay_s=plan.delay_s, jitter_s=plan.jitter_s
+            )
         )
         self.start_s = loop.time()
-        names = [f"r{number}" for number in range(plan.replicas)]
+        letter, subnet = ("s", 3) if beside else ("r", 0)
+        names = [f"{letter}{number}" for number in range(plan.replicas)]
         self.oracle = Oracle(loop, self.start_s, names)
-        self.history: list[Record] = []
+        self.history: list[Record] = beside.history if beside else []
         self.watchers: list[Callable[[], None]] = []  # called after each observation of the nodes
         self.outside: set[str] = set()  # replicas removed and not yet voters again
         self.hosts: dict[str, Host] = {}
@@ -98,7 +104,7 @@ class World:
             self.hosts[name] = Host(
                 self.network,
                 name,
-                f"10.0.0.{number + 1}",
+                f"10.0.{subnet}.{number + 1}",
                 plan.seed,
                 sync_s=plan.sync_s,
                 ignores_sync=ignores_sync,

@@ -1,0 +1,13 @@
+"""The application layer: each seed combines features that one ledger then judges.
+
+    features   draws a `scenario`: topics, consumer groups and timed steps
+    run        executes it: `senders`, `members` and `operator` use the public API on a `cluster`
+    progress   requires that backlogs drain, sends succeed and disks empty after the last step
+    census     reports what the brokers store and delete
+    ledger     judges the run by the promises of `docs/guarantees.md`
+    tools      runs `message explain`, `consumer why` and `doctor`, which the ledger judges too
+    shrink     reduces a failing scenario to a few steps
+    pairs      lists the pairs of features that no seed has exercised together
+
+To add a feature, add an entry to `features.FEATURES`.
+"""

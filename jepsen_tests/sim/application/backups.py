@@ -1,0 +1,107 @@
+"""Backup and restore of a simulated cluster, with the code of `dledger backup` and `restore`.
+
+That code works on real files, so logs are copied out of the simulated disks and back into them.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from random import Random
+
+from broker.backup.consistent_cut import take_cut
+from broker.backup.create import amend_manifest, take_backup
+from broker.backup.files import BackupError
+from broker.backup.manifest import Manifest
+from broker.backup.restore import restore_replica
+from broker.disk.join_marker import read_joining
+from dledger.client.admin.client import AsyncAdmin
+from dledger.remoting.bodies.membership import GroupConfiguration
+from jepsen_tests.sim.application.cluster import SimulatedCluster
+from jepsen_tests.sim.broker_membership import BrokerOperator
+from jepsen_tests.sim.file_faults import unwatched
+from jepsen_tests.sim.host import Host
+
+
+class Backup:
+    """One backup directory, which starts empty and is updated from the same replicas."""
+
+    def __init__(self, cluster: SimulatedCluster, admin: AsyncAdmin) -> None:
+        self._cluster = cluster
+        self._admin = admin
+        self._directory = cluster.directory / "backup"
+        self._sources: dict[str, Host] = {}
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+    async def update(self) -> tuple[float, float]:
+        """Copy all broker groups up to one instant. Return the earliest and latest time of it.
+
+        Raises:
+            DLedgerError: A broker group is unavailable, or its copy has failed.
+        """
+        cluster, names = self._cluster, sorted(self._cluster.running)
+        members = {name: await self._admin.replicas(name) for name in names}
+        before = {name: self._copy(name, members[name]) for name in names}
+        earliest_s = await cluster.take_census()
+        cuts = await take_cut(names, self._admin.migration().hold_commits, cluster.clock.wall_ms)
+        latest_s = cluster.journal.now()
+        for name, cut in cuts.items():
+            manifest = self._copy(name, members[name])
+            if not manifest.reaches(cut.index, before[name]):
+                raise BackupError(f"the copy of {name} does not reach the cut")
+            amend_manifest(self._directory / name, manifest, cut=cut)
+        return earliest_s, latest_s
+
+    def _copy(self, name: str, members: GroupConfiguration) -> Manifest:
+        host = self._sources.get(name) or self._cluster.worlds[name].leader()
+        if host is None:
+            raise BackupError(f"{name} has no leader")
+        self._sources[name], config = host, host.app.config()
+        log = config.data_directory / "log"
+        with unwatched():
+            _export(host, log)
+            try:
+                taken_ms = self._cluster.clock.wall_ms()
+                return take_backup(config, self._directory / name, members, taken_ms=taken_ms)
+            finally:
+                shutil.rmtree(log)
+
+    def restore(self, name: str, until_ms: int | None) -> int:
+        """Replace the data of a stopped broker group. Return the index of its last log entry.
+
+        Raises:
+            BackupError: The backup cannot restore that time.
+        """
+        world, last_index = self._cluster.worlds[name], 0
+        for host in world.hosts.values():
+            BrokerOperator(world, Random(0)).wipe(host)
+            config = host.app.config()
+            with unwatched():
+                restore_replica(self._directory / name, config, until_ms=until_ms)
+                _import(host, config.data_directory / "log")
+            if (joining := read_joining(config.data_directory)) is not None:
+                last_index = joining.configuration.index
+        return last_index
+
+
+def _export(host: Host, log: Path) -> None:
+    log.mkdir(parents=True)
+    files = host.disk.files
+    for path in files.paths():
+        if path.parent == log:
+            path.write_bytes(files.content(path))
+
+
+def _import(host: Host, log: Path) -> None:
+    files = host.disk.files
+    files.on_call = None  # no fault hits the copy
+    files.make_directory(log)
+    for path in sorted(log.iterdir()):
+        if content := path.read_bytes():
+            file = files.create(path, len(content))
+            files.write(file, 0, [content])
+            files.sync(file)
+            files.close(file)
+    files.sync_directory(log)
+    host.disk.replace(files)
+    shutil.rmtree(log)

@@ -1,0 +1,280 @@
+"""The machines of a scenario: broker groups, the nameserver and the clients' hosts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any, Final, TypeVar
+
+from broker.config import BrokerConfig, TimersSection
+from broker.send import backlog_limits
+from dledger.client.config import SessionConfig
+from dledger.client.consumer import ack_and_send
+from dledger.errors import DLedgerError
+from dledger.message import UniqueKeyGenerator
+from jepsen_tests.sim.application.census import Census
+from jepsen_tests.sim.application.ledger.journal import Journal
+from jepsen_tests.sim.application.scenario import (
+    BROKER_NAMES,
+    HOUR_S,
+    SEGMENT_BYTES,
+    ReplaceReplica,
+    Scenario,
+)
+from jepsen_tests.sim.broker_client import LEADER_POLL_S, NAMESERVER, NAMESERVER_PORT
+from jepsen_tests.sim.broker_server import BrokerServer, state_directory
+from jepsen_tests.sim.file_faults import watched
+from jepsen_tests.sim.host import Host
+from jepsen_tests.sim.loop import HostClock, Process, VirtualLoop
+from jepsen_tests.sim.plan import Plan
+from jepsen_tests.sim.regression_controls import patched
+from jepsen_tests.sim.scenario import Settings
+from jepsen_tests.sim.small_limits import small_limits
+from jepsen_tests.sim.world import World, bounded
+from nameserver.server import NameserverConfig, NameserverServer
+
+T = TypeVar("T")
+
+NAMESERVER_ADDRESS: Final = f"{NAMESERVER}:{NAMESERVER_PORT}"
+MACHINES: Final = ("producer", "consumer-0", "consumer-1", "operator")
+OFFSET_FILES: Final = "offsets"  # the directory of broadcasting consumers
+OUT_OF_SERVICE: Final = "its broker group is out of service"  # value of `Host.refused`
+_DISK_UNIT_BYTES: Final = 4 * SEGMENT_BYTES
+_REPORTED_S: Final = 4.0  # how long `doctor` reports a refusal
+_RETRY_S: Final = 0.2
+_LEADER_CALL_S: Final = 10.0
+
+
+class ApplicationServer(BrokerServer):
+    """A broker with the settings of a scenario."""
+
+    def __init__(self, scenario: Scenario, broker_name: str, world: World, host: Host) -> None:
+        super().__init__(world, host)
+        self._cluster = scenario.cluster
+        self._broker_name = broker_name
+
+    def config(self) -> BrokerConfig:
+        """Return the configuration. Retries and retention passes come every second."""
+        config, cluster = super().config(), self._cluster
+        return replace(
+            config,
+            broker_name=self._broker_name,
+            auto_create_topics=False,
+            store=replace(
+                config.store,
+                retention_hours=cluster.retention_s / HOUR_S,
+                retention_bytes=cluster.retention_bytes,
+                disk_free_min_bytes=_DISK_UNIT_BYTES,
+                retention_free_bytes=4 * _DISK_UNIT_BYTES,
+            ),
+            timing=replace(config.timing, retention_check_s=1.0, retention_wait_s=3.0),
+            timers=TimersSection(delay_levels=" ".join(["1s"] * 18)),
+        )
+
+
+class SimulatedCluster:
+    """All machines of a run.
+
+    Attributes:
+        worlds: Both broker groups by name, also while one is out of service.
+        running: The broker groups in service.
+    """
+
+    def __init__(self, loop: VirtualLoop, scenario: Scenario, settings: Settings) -> None:
+        self.loop = loop
+        self.scenario = scenario
+        start_s = loop.time()
+        self.journal = Journal(scenario, lambda: loop.time() - start_s)
+        self.worlds: dict[str, World] = {}
+        self.running: dict[str, World] = {}
+        self.censuses: dict[str, Census] = {}
+        for name in BROKER_NAMES:
+            self.worlds[name] = self._make_world(name, settings)
+        first = self.worlds[BROKER_NAMES[0]]
+        self.network, self.trace = first.network, first.trace
+        self.directory = state_directory(first)
+        for world in self.worlds.values():
+            world.directory = self.directory  # type: ignore[attr-defined]
+        self.network.add_machine("ns", NAMESERVER)
+        for number, name in enumerate(MACHINES):
+            self.network.add_machine(name, f"10.0.2.{number + 1}")
+        self.clock = HostClock(loop)  # of the clients
+        self._random = Random(f"keys/{scenario.seed}")
+        self._nameserver: Process | None = None
+        self._observers: dict[str, asyncio.Future[None]] = {}
+
+    def _make_world(self, name: str, settings: Settings) -> World:
+        scenario, cluster = self.scenario, self.scenario.cluster
+        plan = Plan(
+            seed=scenario.seed,
+            replicas=cluster.replicas,
+            heartbeat_ms=200,
+            delay_s=cluster.latency_s,
+            jitter_s=cluster.latency_s,
+            sync_s=cluster.latency_s,
+            segment_bytes=SEGMENT_BYTES,
+            retention_s=1.0,  # sets the length of the fault "absence"
+            snapshot_s=cluster.snapshot_s,
+            changes_gap_s=float(any(isinstance(step, ReplaceReplica) for step in scenario.steps)),
+        )
+        world = World(
+            self.loop,
+            plan,
+            partial(ApplicationServer, scenario, name),
+            engine_class=settings.engine_class,
+            write_trace=settings.write_trace,
+            beside=next(iter(self.worlds.values()), None),
+        )
+        census = self.censuses[name] = Census(world, name, self.journal)
+        world.dropped = census  # type: ignore[attr-defined]
+        world.watchers.append(census.observe)
+        for host in world.hosts.values():
+            host.refused = OUT_OF_SERVICE
+            host.disk.size_bytes = cluster.disk_bytes or host.disk.size_bytes
+            host.disk.heal()
+        return world
+
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[None]:
+        """Route file changes to the simulated disks. Afterwards, end the brokers."""
+        try:
+            with (
+                watched(self.directory, self._changed),
+                small_limits(self.scenario.seed),
+                patched(
+                    (ack_and_send, "UniqueKeyGenerator", self.unique_keys),
+                    (backlog_limits, "REPORTED_S", _REPORTED_S),
+                )(),
+            ):
+                try:
+                    yield
+                finally:
+                    self.stop()
+        finally:
+            shutil.rmtree(self.directory, ignore_errors=True)
+
+    def _changed(self, operation: str, path: Path) -> None:
+        name = path.relative_to(self.directory).parts[0]
+        for world in self.worlds.values():
+            if name in world.hosts:
+                world.hosts[name].change_file(operation, path)
+
+    async def start(self, names: Iterable[str]) -> None:
+        """Start a nameserver and broker groups."""
+        config = NameserverConfig(host=NAMESERVER, port=NAMESERVER_PORT)
+        self._nameserver = self.process("ns")
+        self._nameserver.spawn(NameserverServer(config, HostClock(self.loop)).start())
+        for name in names:
+            self.start_broker_group(name)
+        await self.take_census()
+
+    def stop(self) -> list[str]:
+        """Stop all servers, and return the names of the broker groups."""
+        names = list(self.running)
+        for name in names:
+            self.stop_broker_group(name)
+        if self._nameserver is not None:
+            self._nameserver.kill()
+            self.network.process_died(self._nameserver)
+        return names
+
+    async def start_restored(self, last_indexes: Mapping[str, int]) -> None:
+        """Start a new cluster on restored broker groups, given with the ends of their logs."""
+        shutil.rmtree(self.directory / OFFSET_FILES, ignore_errors=True)
+        for name, last_index in last_indexes.items():
+            self.worlds[name].outside.clear()
+            self.worlds[name].oracle.restart()
+            self.censuses[name].restart(last_index)
+        await self.start(last_indexes)
+
+    async def take_census(self) -> float:
+        """Wait for all leaders, and record all that they have acknowledged. Return the time."""
+        while True:
+            leaders = [world.leader() for world in self.running.values()]
+            if None not in leaders:
+                break
+            await asyncio.sleep(_RETRY_S)
+        for name in self.running:
+            self.censuses[name].catch_up()
+        return self.journal.now()
+
+    def start_broker_group(self, name: str) -> None:
+        """Start the replicas of a broker group."""
+        world = self.running[name] = self.worlds[name]
+        for host in world.hosts.values():
+            host.refused = None
+            world.start(host)
+        self._observers[name] = self.process("ns").spawn(world.observe())
+
+    def stop_broker_group(self, name: str) -> None:
+        """Stop the replicas of a broker group for good."""
+        world = self.running.pop(name)
+        self._observers.pop(name).cancel()
+        for host in world.hosts.values():
+            host.refused = OUT_OF_SERVICE
+            world.kill(host)
+
+    def heal(self) -> None:
+        """End all faults."""
+        for world in self.running.values():
+            world.heal()
+
+    # --- Clients ------------------------------------------------------------------------------
+
+    def process(self, machine: str) -> Process:
+        """Return a new process on a machine."""
+        return Process(self.loop, machine, machine)
+
+    def session(self, client_id: str) -> SessionConfig:
+        """Return the session settings of a client."""
+        return SessionConfig(
+            client_id=client_id,
+            operation_timeout_s=4.0,
+            heartbeat_s=5.0,
+            route_poll_s=2.0,
+            leader_poll_s=LEADER_POLL_S,
+        )
+
+    def unique_keys(self, _clock: object = None) -> UniqueKeyGenerator:
+        """Return a generator of message ids that the seed determines."""
+        return UniqueKeyGenerator(self.clock, pid=1, random_bytes=self._random.randbytes)
+
+    # --- Time ---------------------------------------------------------------------------------
+
+    async def skip_time(self, seconds: float) -> None:
+        """Move all clocks forward, as `LocalCluster.advance` does."""
+        skipped_ms = round(seconds * 1000)
+        marks = {
+            name: await self._at_leader(world, lambda broker: broker.time_skipper.mark())
+            for name, world in self.running.items()
+        }
+        self.clock.skipped_ms += skipped_ms
+        for world in self.worlds.values():
+            for host in world.hosts.values():
+                host.clock.skipped_ms += skipped_ms
+        for name, marked_ms in marks.items():
+            await self._at_leader(self.worlds[name], partial(_skip_to, marked_ms + skipped_ms))
+
+    async def _at_leader(self, world: World, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+        """Run a call in the process of a broker group's leader until it succeeds."""
+        while True:
+            leader = world.leader()
+            if leader is not None and leader.process is not None:
+                task = leader.process.spawn(call(leader.app.broker))
+                with contextlib.suppress(DLedgerError, TimeoutError):
+                    return await bounded(_result(task), _LEADER_CALL_S)  # type: ignore[no-any-return]
+            await asyncio.sleep(_RETRY_S)
+
+
+async def _skip_to(group_ms: int, broker: Any) -> None:
+    await broker.time_skipper.skip_to(group_ms)
+
+
+async def _result(task: asyncio.Task[T]) -> T:
+    return await task

@@ -1,0 +1,510 @@
+"""The features, and the drawing of a scenario from a seed.
+
+Each seed switches most features off, so that the rest interact strongly ("Swarm Testing", ISSTA
+2012). The chosen features change a draft in the order of `FEATURES`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from random import Random
+from typing import Any, Final
+
+from jepsen_tests.sim.application import evidence
+from jepsen_tests.sim.application import scenario as steps
+from jepsen_tests.sim.application.evidence import Evidence
+from jepsen_tests.sim.application.scenario import (
+    BROKER_NAMES,
+    DAY_S,
+    HOUR_S,
+    SEGMENT_BYTES,
+    Cluster,
+    ConsumerKind,
+    Group,
+    Scenario,
+    Send,
+    SendKind,
+    Step,
+    Topic,
+    TopicKind,
+)
+
+SECONDS: Final = 8.0
+PRIORITIES: Final = 3
+_FEATURE_COUNTS: Final = (4, 6, 8, 10, 12, 16)
+_TOPIC_NAMES: Final = {"priority": "jobs", "lite": "chats"}
+_POLICY_VALUES: Final[dict[str, tuple[float, ...]]] = {
+    "retention_s": (1.0, 3.0, HOUR_S, 30 * DAY_S),
+    "keep_until_consumed": (True,),
+    "backlog_messages_max": (3, 8),
+    "ttl_s": (1.0, 3.0, HOUR_S, 4 * DAY_S),
+    "dead_letter_expired": (True,),
+}
+FAULTS: Final = {
+    "crashes": (
+        *("kill", "kill-leader", "power", "power-leader", "power-all", "power-majority"),
+        *("bad-start", "crash-point", "crash-sealing", "crash-deleting", "absence", "transfer"),
+    ),
+    "pauses": ("pause", "pause-leader", "hold-up", "slow-disk", "stall"),
+    "partitions": (
+        *("isolate", "isolate-leader", "one-way", "halves", "bridge", "ring", "pile-up", "return"),
+        *("slow-link", "narrow-link", "reset"),
+    ),
+    "disk-faults": ("fail-sync", "disk-full", "bit-flip"),
+    "clock-faults": ("clock-jump", "wrong-days"),
+}
+
+
+@dataclass
+class Draft:
+    """A scenario under construction."""
+
+    random: Random
+    cluster: Cluster = field(default_factory=Cluster)
+    topics: list[Topic] = field(default_factory=list)
+    groups: list[Group] = field(default_factory=list)
+    steps: list[Step] = field(default_factory=list)
+
+    def add(self, step_class: type[Step], *, at_s: float | None = None, **values: Any) -> Step:
+        """Add a step, by default at a random time."""
+        at_s = self.random.uniform(0.0, SECONDS) if at_s is None else min(at_s, SECONDS)
+        step = step_class(at_s=round(at_s, 2), number=len(self.steps) + 1, **values)
+        self.steps.append(step)
+        return step
+
+    def late_s(self) -> float:
+        """Draw a time at which messages have been sent."""
+        return self.random.uniform(SECONDS / 4, SECONDS)
+
+    def some(self, count: int) -> list[int]:
+        """Draw most of the indexes below `count`, and at least one if there is any."""
+        chosen = [at for at in range(count) if self.random.random() < 0.7]
+        return chosen or self.random.sample(range(count), min(1, count))
+
+    def groups_of(self, *kinds: ConsumerKind) -> list[Group]:
+        """Return the consumer groups of some kinds."""
+        return [group for group in self.groups if group.kind in kinds]
+
+    def change_groups(self, kinds: Sequence[ConsumerKind], **values: Sequence[Any]) -> None:
+        """Give most consumer groups of some kinds one of the values for each field."""
+        groups = self.groups_of(*kinds)
+        for at in self.some(len(groups)):
+            drawn = {name: self.random.choice(choices) for name, choices in values.items()}
+            self.groups[self.groups.index(groups[at])] = replace(groups[at], **drawn)
+
+    def change_cluster(self, **values: Sequence[Any]) -> None:
+        """Give the cluster one of the values for each field."""
+        drawn = {name: self.random.choice(choices) for name, choices in values.items()}
+        self.cluster = replace(self.cluster, **drawn)
+
+    def send(self, topic: Topic, **values: Any) -> None:
+        """Add a send with random details."""
+        random = self.random
+        drawn: dict[str, Any] = {
+            "count": random.choice((1, 1, 2, 4)),
+            "size_bytes": random.choice((0, 0, 300, 3_000, 9_000)),
+        }
+        if topic.kind == "priority":
+            drawn["priority"] = random.randrange(PRIORITIES)
+        elif topic.kind == "lite" or random.random() < 0.5:
+            drawn["key"] = random.choice(("alice", "bob"))
+        if any(group.tag != "*" for group in self.groups):
+            drawn["tag"] = random.choice(("red", "blue"))
+        self.add(Send, topic=topic.name, **(drawn | values))
+
+
+Draw = Callable[[Draft], None]
+_STORING: Final[tuple[ConsumerKind, ...]] = ("push", "ordered", "pull", "simple", "lite")
+_ALL: Final[tuple[ConsumerKind, ...]] = (*_STORING, "broadcasting")
+_ORDINARY: Final = tuple(kind for kind in _ALL if kind != "lite")
+
+
+# --- Topics -------------------------------------------------------------------------------------
+
+
+def _topic(kind: TopicKind) -> Draw:
+    def draw(draft: Draft) -> None:
+        count = PRIORITIES if kind == "priority" else 1
+        draft.topics.append(Topic(name=_TOPIC_NAMES[kind], kind=kind, queue_count=count))
+
+    return draw
+
+
+def _plain_topics(draft: Draft) -> None:
+    count = draft.random.choice((0, 0, 1) if draft.topics else (1, 1, 2))
+    for name in ("orders", "events")[:count]:
+        draft.topics.append(Topic(name=name, queue_count=draft.random.choice((1, 2))))
+
+
+def _task_queue(draft: Draft) -> None:
+    at = draft.random.randrange(len(draft.topics))
+    draft.topics[at] = replace(draft.topics[at], has_tasks=True)
+
+
+def _allows(topic: Topic, name: str) -> bool:
+    return topic.kind != "lite" or name not in ("ttl_s", "dead_letter_expired")
+
+
+def _policy(*names: str) -> Draw:
+    def draw(draft: Draft) -> None:
+        for at in draft.some(len(draft.topics)):
+            topic = draft.topics[at]
+            values = {
+                name: draft.random.choice(_POLICY_VALUES[name])
+                for name in names
+                if _allows(topic, name)
+            }
+            draft.topics[at] = replace(topic, policy={**topic.policy, **values})
+
+    return draw
+
+
+# --- Consumers ----------------------------------------------------------------------------------
+
+
+def _add_group(draft: Draft, kind: ConsumerKind, topic: Topic, name: str = "") -> None:
+    count = 1 if kind in ("pull", "broadcasting") else draft.random.choice((1, 1, 2))
+    name = name or f"{kind}-{len(draft.groups) + 1}"
+    lease_s = draft.random.choice((2.0, 8.0)) if kind in ("simple", "lite") else 2.0
+    members = ((topic.name,),) * count
+    draft.groups.append(Group(name=name, kind=kind, members=members, lease_s=lease_s))
+
+
+def _consumer(kind: ConsumerKind) -> Draw:
+    return lambda draft: _add_group(draft, kind, draft.random.choice(draft.topics))
+
+
+def _own_consumers(draft: Draft) -> None:
+    """Give each topic the consumers that its kind is made for, or else any."""
+    for topic in draft.topics:
+        if topic.has_tasks:
+            _add_group(draft, "lite" if topic.kind == "lite" else "simple", topic, name=topic.name)
+        elif topic.kind == "lite":
+            for _ in range(draft.random.choice((1, 2))):
+                _add_group(draft, "lite", topic)
+        elif not any(topic.name in group.topics for group in draft.groups):
+            _add_group(draft, draft.random.choice(("push", "simple")), topic)
+
+
+def _split_subscriptions(draft: Draft) -> None:
+    """Add a consumer group whose members read different topics."""
+    if len(draft.topics) == 1:
+        draft.topics.append(Topic(name="notices"))
+    members = tuple((topic.name,) for topic in draft.random.sample(draft.topics, 2))
+    draft.groups.append(Group(name="split", kind="simple", members=members))
+
+
+def _ack_and_send(draft: Draft) -> None:
+    """Pass the messages of one topic on to a later one, so that there is no cycle."""
+    groups = draft.groups_of("push", "ordered", "simple", "lite")
+    if not groups:
+        return
+    group = draft.random.choice(groups)
+    last = max(at for at, topic in enumerate(draft.topics) if topic.name in group.topics)
+    later = [topic for topic in draft.topics[last + 1 :] if topic.kind == "plain"]
+    later = [topic for topic in later if not topic.has_tasks]
+    if not later:
+        later = [Topic(name="results", queue_count=draft.random.choice((1, 2)))]
+        draft.topics += later
+        _add_group(draft, draft.random.choice(("push", "simple")), later[0])
+    output = draft.random.choice(later).name
+    draft.groups[draft.groups.index(group)] = replace(group, output=output)
+
+
+def _start_members(draft: Draft) -> None:
+    for group in draft.groups:
+        for member in range(len(group.members)):
+            at_s = draft.random.choice((0.0, 0.0, draft.random.uniform(0.0, SECONDS)))
+            draft.add(steps.StartMember, at_s=at_s, group=group.name, member=member)
+
+
+def _offline_members(draft: Draft) -> None:
+    random = draft.random
+    for at in draft.some(len(draft.groups)):
+        group = draft.groups[at]
+        for member in draft.some(len(group.members)):
+            names = {"group": group.name, "member": member}
+            at_s = random.uniform(1.0, SECONDS * 0.7)
+            draft.add(steps.StopMember, at_s=at_s, is_killed=random.random() < 0.5, **names)
+            if random.random() < 0.4:
+                draft.add(steps.StartMember, at_s=random.uniform(at_s, SECONDS), **names)
+
+
+# --- Producers ----------------------------------------------------------------------------------
+
+
+def _sends(kind: SendKind, count: int = 3, **values: Sequence[float]) -> Draw:
+    def draw(draft: Draft) -> None:
+        for topic in draft.topics:
+            for _ in range(count if all(_allows(topic, name) for name in values) else 0):
+                drawn = {name: draft.random.choice(choices) for name, choices in values.items()}
+                draft.send(topic, kind=kind, **drawn)
+
+    return draw
+
+
+def _bulk_traffic(draft: Draft) -> None:
+    """Fill segments with a topic that nobody reads, if the seed has a reason to delete them."""
+    cluster = draft.cluster
+    is_limited = cluster.retention_bytes or cluster.disk_bytes
+    if not is_limited and draft.random.random() < 0.5:
+        return
+    topic = draft.random.choice((Topic(name="logs"), *(draft.topics if is_limited else ())))
+    if topic not in draft.topics:
+        draft.topics.append(topic)
+    for _ in range(24 if cluster.disk_bytes else 12 if is_limited else 4):
+        draft.send(topic, count=3, size_bytes=SEGMENT_BYTES // 3)
+
+
+# --- The operator -------------------------------------------------------------------------------
+
+
+def _policy_changes(draft: Draft) -> None:
+    for _ in range(draft.random.choice((1, 2, 4))):
+        topic = draft.random.choice(draft.topics)
+        name = draft.random.choice([name for name in _POLICY_VALUES if _allows(topic, name)])
+        value = draft.random.choice(_POLICY_VALUES[name])
+        if topic.policy.get(name) == value:
+            value = type(value)()  # back to the default
+        draft.add(steps.SetPolicy, topic=topic.name, name=name, value=value)
+
+
+def _resets(draft: Draft) -> None:
+    for group in draft.groups_of(*_STORING)[:3]:
+        topic, to = draft.random.choice(group.topics), draft.random.choice(("earliest", "latest"))
+        draft.add(steps.ResetOffsets, at_s=draft.late_s(), group=group.name, topic=topic, to=to)
+
+
+def _replays(draft: Draft) -> None:
+    draft.change_groups(("push", "ordered", "simple", "lite"), fails=(0.4,), retry_max=(0, 1))
+    for group in draft.groups_of(*_STORING):
+        draft.add(steps.ReplayDeadLetters, at_s=draft.late_s(), group=group.name)
+
+
+def _recreated_topic(draft: Draft) -> None:
+    draft.add(steps.RecreateTopic, topic=draft.random.choice(draft.topics).name)
+
+
+def _removed_group(step_class: type[Step]) -> Draw:
+    def draw(draft: Draft) -> None:
+        if groups := draft.groups_of(*_STORING):
+            group = draft.random.choice(groups)
+            topic = {"topic": group.topics[0]} if step_class is steps.ReleaseGroup else {}
+            draft.add(step_class, at_s=draft.late_s(), group=group.name, **topic)
+
+    return draw
+
+
+def _added_broker_group(draft: Draft) -> None:
+    draft.change_cluster(broker_groups=(1,))
+    draft.add(steps.AddBrokerGroup, at_s=draft.random.uniform(0.0, SECONDS / 2))
+
+
+def _retired_broker_group(draft: Draft) -> None:
+    if not any(isinstance(step, steps.AddBrokerGroup) for step in draft.steps):
+        draft.change_cluster(broker_groups=(2,))
+    has_parent = any(topic.kind == "lite" for topic in draft.topics)  # it cannot be moved
+    name = draft.random.choice(BROKER_NAMES[has_parent:])
+    at_s = draft.random.uniform(SECONDS / 2, SECONDS)
+    draft.add(steps.RetireBrokerGroup, at_s=at_s, broker_name=name)
+
+
+def _broker_name(draft: Draft) -> str:
+    is_added = any(isinstance(step, steps.AddBrokerGroup) for step in draft.steps)
+    return draft.random.choice(BROKER_NAMES[: draft.cluster.broker_groups + is_added])
+
+
+def _replaced_replica(draft: Draft) -> None:
+    draft.change_cluster(replicas=(3,))
+    draft.add(steps.ReplaceReplica, broker_name=_broker_name(draft))
+
+
+def _days_pass(draft: Draft) -> None:
+    for _ in range(draft.random.choice((1, 2))):
+        seconds = draft.random.choice((2 * HOUR_S, 2 * DAY_S, 5 * DAY_S))
+        draft.add(steps.SkipTime, at_s=draft.late_s(), seconds=seconds)
+
+
+def _restore(draft: Draft) -> None:
+    loss_s, until = draft.random.choice((0.5, 4.0)), draft.random.random() < 0.6
+    draft.add(steps.Restore, at_s=draft.random.uniform(1.0, SECONDS), loss_s=loss_s, until=until)
+
+
+def _diagnoses(draft: Draft) -> None:
+    for _ in range(3):
+        draft.add(steps.Diagnose, at_s=draft.late_s())
+
+
+def _faults(name: str) -> Draw:
+    def draw(draft: Draft) -> None:
+        random = draft.random
+        draft.change_cluster(replicas=(3,), snapshot_s=(1.5, 300.0), latency_s=(0.001, 0.01))
+        kinds = random.sample(FAULTS[name], random.choice((1, 2)))
+        for _ in range(random.choice((1, 2, 4))):
+            fault = draft.add(
+                steps.Fault, kind=random.choice(kinds), broker_name=_broker_name(draft)
+            )
+            draft.add(steps.Fault, at_s=fault.at_s + random.uniform(0.3, 4.0), kind="heal")
+
+    return draw
+
+
+# --- The features -------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Feature:
+    """Something that a seed can switch on.
+
+    Attributes:
+        evidence: Finds the topics on which it has acted. None for a part of every scenario.
+        weight: How often it is chosen, compared with other features.
+    """
+
+    name: str
+    draw: Draw
+    evidence: Evidence | None = None
+    weight: float = 1.0
+
+
+def _consumer_feature(kind: ConsumerKind) -> Feature:
+    return Feature(kind, _consumer(kind), evidence.delivered(lambda group, _: group.kind == kind))
+
+
+def _handler_feature(trouble: str, draw: Draw, weight: float = 1.0) -> Feature:
+    found = evidence.delivered(lambda _, delivery: trouble in delivery.troubles)
+    return Feature(f"{trouble}-handler", draw, found, weight)
+
+
+def _policy_feature(name: str, *arguments: str, weight: float = 1.0) -> Feature:
+    found = evidence.topics(lambda topic: arguments[-1] in topic.policy)
+    return Feature(name, _policy(*arguments), found, weight)
+
+
+def _send_feature(kind: SendKind) -> Feature:
+    return Feature(kind, _sends(kind), evidence.stored(lambda sent: sent.kind == kind))
+
+
+FEATURES: Final = (
+    Feature("priorities", _topic("priority"), evidence.topics(lambda t: t.kind == "priority")),
+    Feature("lite-topics", _topic("lite"), evidence.topics(lambda t: t.kind == "lite"), 1.5),
+    Feature("plain-topics", _plain_topics),
+    Feature("task-queue", _task_queue, evidence.topics(lambda topic: topic.has_tasks)),
+    *(_consumer_feature(kind) for kind in _ORDINARY),
+    Feature("own-consumers", _own_consumers),
+    Feature(
+        "split-subscriptions",
+        _split_subscriptions,
+        evidence.delivered(lambda group, _: len(group.topics) > 1),
+    ),
+    Feature("ack-and-send", _ack_and_send, evidence.delivered(lambda group, _: group.output), 2.0),
+    Feature(
+        "filter",
+        lambda draft: draft.change_groups(_ORDINARY, tag=("red",)),
+        evidence.delivered(lambda group, _: group.tag != "*"),
+    ),
+    Feature(
+        "latest",
+        lambda draft: draft.change_groups(("push", "ordered", "simple"), consume_from=("latest",)),
+        evidence.delivered(lambda group, _: group.consume_from == "latest"),
+    ),
+    _handler_feature(
+        "failed",
+        lambda draft: draft.change_groups(_STORING, fails=(0.2, 0.6), retry_max=(-1, 1, 16)),
+        2.0,
+    ),
+    _handler_feature("hung", lambda draft: draft.change_groups(_ALL, hangs=(0.1,))),
+    _handler_feature("crashed", lambda draft: draft.change_groups(_ALL, crashes=(0.1,))),
+    Feature("members", _start_members),
+    Feature("offline-members", _offline_members, evidence.done(steps.StopMember), 3.0),
+    _policy_feature("topic-retention", "retention_s", weight=2.0),
+    _policy_feature("keep-until-consumed", "keep_until_consumed", weight=3.0),
+    Feature("backlog-limit", _policy("backlog_messages_max"), evidence.refused("BACKLOG"), 1.5),
+    _policy_feature("topic-ttl", "ttl_s"),
+    _policy_feature("expired-dead-letters", "ttl_s", "dead_letter_expired"),
+    Feature(
+        "short-retention",
+        lambda draft: draft.change_cluster(retention_s=(1.0, 3.0)),
+        evidence.copies(lambda j, copy: copy.removal and j.scenario.cluster.retention_s < HOUR_S),
+        2.0,
+    ),
+    Feature(
+        "size-limit",
+        lambda draft: draft.change_cluster(retention_bytes=(8 * SEGMENT_BYTES,)),
+        evidence.copies(lambda j, copy: copy.removal and j.scenario.cluster.retention_bytes),
+    ),
+    Feature(
+        "small-disk",
+        lambda draft: draft.change_cluster(disk_bytes=(64 * SEGMENT_BYTES,)),
+        evidence.copies(lambda j, _: j.scenario.cluster.disk_bytes and any(j.short_disks.values())),
+    ),
+    Feature(
+        "two-broker-groups",
+        lambda draft: draft.change_cluster(broker_groups=(2,)),
+        evidence.copies(lambda j, _: all(map(j.has_stored, BROKER_NAMES))),
+        2.0,
+    ),
+    Feature("single", _sends("single", 6)),
+    _send_feature("batch"),
+    Feature(
+        "delay",
+        _sends("single", delay_s=(0.5, 2.0, DAY_S, 4 * DAY_S)),
+        evidence.stored(lambda sent: sent.delay_s),
+    ),
+    Feature(
+        "message-ttl", _sends("single", ttl_s=(1.0, HOUR_S)), evidence.stored(lambda s: s.ttl_s)
+    ),
+    _send_feature("transaction"),
+    _send_feature("dedup-id"),
+    _send_feature("outbox"),
+    Feature("policy-change", _policy_changes, evidence.done(steps.SetPolicy)),
+    Feature("reset", _resets, evidence.done(steps.ResetOffsets)),
+    Feature("replay", _replays, evidence.operated("replay-group", "replay-topic")),
+    Feature("recreate-topic", _recreated_topic, evidence.done(steps.RecreateTopic)),
+    Feature(
+        "recreate-group", _removed_group(steps.RecreateGroup), evidence.operated("delete-group")
+    ),
+    Feature("release-group", _removed_group(steps.ReleaseGroup), evidence.operated("release")),
+    Feature("add-broker-group", _added_broker_group, evidence.done(steps.AddBrokerGroup)),
+    Feature("retire-broker-group", _retired_broker_group, evidence.operated("retire")),
+    Feature("replace-replica", _replaced_replica, evidence.done(steps.ReplaceReplica), 0.5),
+    Feature("restore", _restore, evidence.done(steps.Restore), 1.5),
+    Feature("days-pass", _days_pass, evidence.operated("skip-time"), 3.0),
+    Feature("diagnosis", _diagnoses, evidence.done(steps.Diagnose)),
+    *(
+        Feature(name, _faults(name), evidence.done(steps.Fault, FAULTS[name]), 0.7)
+        for name in FAULTS
+    ),
+    Feature("bulk-traffic", _bulk_traffic),
+)
+# The broker refuses these on one topic. The names are in the order of `FEATURES`.
+REFUSED_PAIRS: Final = frozenset(
+    {
+        ("priorities", "lite-topics"),
+        ("lite-topics", "topic-ttl"),
+        ("lite-topics", "expired-dead-letters"),
+        ("lite-topics", "message-ttl"),
+    }
+)
+
+
+def draw_scenario(seed: int) -> Scenario:
+    """Draw the scenario of a seed."""
+    random = Random(f"application/{seed}")
+    optional = [feature for feature in FEATURES if feature.evidence is not None]
+    # A weighted sample without replacement (Efraimidis and Spirakis, 2006).
+    optional.sort(key=lambda feature: -(random.random() ** (1 / feature.weight)))
+    chosen = optional[: random.choice(_FEATURE_COUNTS)]
+    draft = Draft(random)
+    for feature in FEATURES:
+        if feature.evidence is None or feature in chosen:
+            feature.draw(draft)
+    return Scenario(
+        seed=seed,
+        seconds=SECONDS,
+        cluster=draft.cluster,
+        topics=tuple(draft.topics),
+        groups=tuple(draft.groups),
+        steps=tuple(sorted(draft.steps, key=lambda step: step.at_s)),
+    )

@@ -1,0 +1,10 @@
+"""The ledger, which judges a run by `docs/guarantees.md` and the pages that it links.
+
+    journal    the facts: what was sent, stored, delivered, deleted and configured, and when
+    outcomes   what each consumer group is owed, and the rules that can release it from that
+    rules      all other promises
+    rewind     what a restore voids
+    claims     what the diagnostic tools may say
+
+It imports nothing from the product, so that it cannot share a mistake with it.
+"""

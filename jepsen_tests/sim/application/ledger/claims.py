@@ -1,0 +1,63 @@
+"""The rules for what the diagnostic tools claim. "Unknown" never contradicts the ledger."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from jepsen_tests.sim.application.ledger.journal import DEAD_LETTERS, Explanation, Journal
+
+_UNFINISHED: Final = ("Queued", "In flight", "No consumer", "Failing", "Retry scheduled")
+_SETTLED_S: Final = 2.0  # after this time, every replica shows an acknowledgement
+
+
+def explanations(journal: Journal) -> Iterator[str]:
+    """`message explain` agrees with what has happened to a message."""
+    for claim in journal.explanations:
+        if fact := _contradiction(journal, claim):
+            yield (
+                f"at {claim.end_s:.2f} s, {claim.id} in {claim.group} was explained as "
+                f"{claim.text!r}, but {fact}"
+            )
+
+
+def _contradiction(journal: Journal, claim: Explanation) -> str:
+    group, sent = journal.scenario.group(claim.group), journal.sent[claim.id]
+    deliveries = [d for d in journal.deliveries[group.name, sent.id] if d.begin_s <= claim.end_s]
+    before = 0.0, claim.end_s
+    if journal.find("restore", during=(claim.begin_s, math.inf)):
+        return ""  # the restore has voided the facts
+    if claim.cause == "Acknowledged":
+        # A call of ack-and-send can succeed without the handler learning of it.
+        is_done = any(each.processed_s <= claim.end_s or group.output for each in deliveries)
+        return "" if is_done else "no handler had processed it"
+    if claim.cause == "Dead letter":
+        return "" if journal.copies_in(DEAD_LETTERS + group.name, sent.id) else "it never was one"
+    if claim.cause == "Filtered out":
+        return "" if group.tag not in ("*", sent.tag) else "it matches the filter"
+    if claim.cause == "Skipped by reset":
+        resets = journal.find("reset-latest", "reset-earliest", group=group.name, during=before)
+        return "" if resets else "there was no reset"
+    if claim.cause == "Before start":
+        return "" if group.consume_from == "latest" else "the group starts at the oldest message"
+    if claim.cause in _UNFINISHED and len(journal.copies[sent.id]) == 1:
+        is_done = any(each.acknowledged_s <= claim.begin_s - _SETTLED_S for each in deliveries)
+        moves = journal.find("reset-earliest", "delete-group", "restore", during=before)
+        return (
+            "it was acknowledged" if is_done and not moves and not journal.scenario.faults else ""
+        )
+    return ""
+
+
+def diagnoses(journal: Journal) -> Iterator[str]:
+    """`doctor` reports a problem while a topic refuses sends for its backlog."""
+    if journal.scenario.faults:
+        return  # a new leader does not know what its predecessor has refused
+    for diagnosis in journal.diagnoses:
+        during = diagnosis.begin_s - 1.0, diagnosis.begin_s
+        if diagnosis.problems or any(each.end_s >= during[0] - 3.0 for each in journal.operations):
+            continue
+        for sent in journal.sent.values():
+            if "would exceed backlog" in sent.error and during[0] <= sent.end_s <= during[1]:
+                yield f"doctor found no problem at {diagnosis.begin_s:.2f} s, after: {sent.error}"

@@ -1,0 +1,289 @@
+"""The facts of a run. Times are virtual seconds, without the time that was skipped."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple
+
+from jepsen_tests.sim.application.scenario import Scenario, Step
+
+DEAD_LETTERS: Final = "%DLQ%"
+ABANDONED: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
+
+Action = Literal[
+    "skip-time",
+    "reset-earliest",
+    "reset-latest",
+    "delete-topic",
+    "delete-group",
+    "release",
+    "replay-group",
+    "replay-topic",
+    "retire",
+    "restore",
+]
+
+
+class Position(NamedTuple):
+    """The place of a stored message."""
+
+    broker_name: str
+    topic: str
+    queue_id: int
+    offset: int
+
+    def __str__(self) -> str:
+        return f"{self.topic}/{self.broker_name}/{self.queue_id}@{self.offset}"
+
+
+@dataclass(kw_only=True)
+class Sent:
+    """A message that the application has tried to send.
+
+    Attributes:
+        status: "refused" promises that it is never stored, as does a rollback.
+        end_s: When the last attempt ended.
+        bodies: The content of each attempt.
+        sequence: Messages of one sequence must enter a queue in the order of `Journal.sent`.
+        batch: Messages of one batch must be stored together.
+        copies_max: How often the documented retries may store it.
+        input_id: The message whose output it is.
+        error: The error of the last attempt.
+    """
+
+    id: str
+    topic: str
+    kind: str
+    begin_s: float
+    end_s: float = math.inf
+    status: Literal["unknown", "acknowledged", "refused"] = "unknown"
+    bodies: list[bytes] = field(default_factory=list)
+    key: str = ""
+    tag: str = ""
+    delay_s: float = 0.0
+    ttl_s: float = 0.0
+    sequence: str = ""
+    batch: str = ""
+    copies_max: int = 1
+    input_id: str = ""
+    error: str = ""
+
+
+@dataclass(kw_only=True)
+class Removal:
+    """The deletion of stored messages.
+
+    Attributes:
+        cause: "retention" stands for all deletions that no operator has ordered.
+        offsets: Each consumer group's committed offset in the queue just before.
+        log_bytes: The size of the broker group's log just before.
+        removed_bytes: The size of all messages that the same log entry deletes.
+    """
+
+    at_s: float
+    cause: Literal["retention", "topic-deleted", "retired", "restore"]
+    offsets: dict[str, int] = field(default_factory=dict)
+    log_bytes: int = 0
+    removed_bytes: int = 0
+
+
+@dataclass(kw_only=True)
+class Copy:
+    """A message in a queue: its original, a retry or a dead letter.
+
+    Attributes:
+        seen_s: It was stored at this time or shortly before.
+        passed_s: When each consumer group's committed offset was first seen beyond it.
+    """
+
+    id: str
+    position: Position
+    body: bytes
+    size_bytes: int
+    seen_s: float
+    passed_s: dict[str, float] = field(default_factory=dict)
+    removal: Removal | None = None
+
+
+@dataclass(kw_only=True)
+class Delivery:
+    """One call of a handler.
+
+    Attributes:
+        processed_s: When the handler succeeded.
+        acknowledged_s: When the broker confirmed an explicit acknowledgement.
+        end_s: When the consumer was done with it, unless it was killed before.
+        troubles: Whether the handler "hung", "crashed" or "failed".
+    """
+
+    group: str
+    id: str
+    position: Position
+    body: bytes
+    tag: str
+    begin_s: float
+    processed_s: float = math.inf
+    acknowledged_s: float = math.inf
+    end_s: float = math.inf
+    troubles: set[str] = field(default_factory=set)
+
+
+@dataclass(kw_only=True)
+class Operation:
+    """A command of the operator, which took effect between `begin_s` and `end_s`.
+
+    After an attempt with an unknown outcome, it may take effect again at any time.
+
+    Attributes:
+        done_s: When the command succeeded.
+        letter: The dead letter of a replay.
+    """
+
+    action: Action
+    begin_s: float
+    end_s: float = math.inf
+    done_s: float = math.inf
+    topic: str = ""
+    group: str = ""
+    seconds: float = 0.0
+    letter: Position | None = None
+
+
+@dataclass(kw_only=True)
+class Setting:
+    """A value of a topic's policy, which may be in effect from `begin_s` to `end_s`.
+
+    Attributes:
+        may_recur: An attempt to set it had an unknown outcome, so it never ends for certain.
+    """
+
+    value: float
+    begin_s: float
+    end_s: float = math.inf
+    may_recur: bool = False
+
+
+@dataclass(kw_only=True)
+class Explanation:
+    """What `message explain` has said. `cause` is the label that users see."""
+
+    group: str
+    id: str
+    cause: str
+    text: str
+    begin_s: float
+    end_s: float
+
+
+@dataclass(kw_only=True)
+class Diagnosis:
+    """The checks that `doctor` has failed, each with its finding."""
+
+    begin_s: float
+    problems: list[tuple[str, str]]
+
+
+class Journal:
+    """Everything that the ledger knows about a run.
+
+    Attributes:
+        starts: When each member's `start()` returned, by consumer group and topic.
+        short_disks: When each broker group was seen with disks that allow early deletion.
+        done: The steps that have taken effect, besides sends.
+        drain_s: When the last step had ended.
+    """
+
+    def __init__(self, scenario: Scenario, now: Callable[[], float]) -> None:
+        self.scenario = scenario
+        self.now = now
+        self.sent: dict[str, Sent] = {}
+        self.copies: dict[str, list[Copy]] = defaultdict(list)
+        self.deliveries: dict[tuple[str, str], list[Delivery]] = defaultdict(list)
+        self.operations: list[Operation] = []
+        self.starts: dict[tuple[str, str], list[float]] = defaultdict(list)
+        self.short_disks: dict[str, list[float]] = defaultdict(list)
+        self.explanations: list[Explanation] = []
+        self.diagnoses: list[Diagnosis] = []
+        self.done: list[Step] = []
+        self.drain_s = math.inf
+        self._settings: dict[tuple[str, str], list[Setting]] = {}
+
+    def originals(self, sent: Sent) -> list[Copy]:
+        """Return a message's copies in its own topic."""
+        return self.copies_in(sent.topic, sent.id)
+
+    def copies_in(self, topic: str, message_id: str) -> list[Copy]:
+        """Return a message's copies in a topic."""
+        return [copy for copy in self.copies[message_id] if copy.position.topic == topic]
+
+    def has_stored(self, broker_name: str) -> bool:
+        """Return whether a broker group has ever stored a message."""
+        return any(c.position[0] == broker_name for each in self.copies.values() for c in each)
+
+    def find(
+        self, *actions: Action, topic: str = "", group: str = "", during: tuple[float, float]
+    ) -> list[Operation]:
+        """Return the operations that may have taken effect in a span of time."""
+        return [
+            each
+            for each in self.operations
+            if each.action in actions
+            and (not topic or each.topic in ("", topic))
+            and (not group or each.group in ("", group))
+            and each.begin_s <= during[1]
+            and each.end_s >= during[0]
+        ]
+
+    def elapsed_max(self, begin_s: float, end_s: float) -> float:
+        """Return the most time that can have passed between two moments."""
+        skips = self.find("skip-time", during=(begin_s, end_s))
+        return end_s - begin_s + sum(skip.seconds for skip in skips)
+
+    def elapsed_min(self, begin_s: float, end_s: float) -> float:
+        """Return the least time that has passed between two moments."""
+        skips = self.find("skip-time", during=(begin_s, end_s))
+        within = [skip for skip in skips if begin_s <= skip.begin_s and skip.end_s <= end_s]
+        return end_s - begin_s + sum(skip.seconds for skip in within)
+
+    @property
+    def has_steady_clocks(self) -> bool:
+        """Whether the replicas' wall clocks agree."""
+        return self.scenario.faults.isdisjoint({"clock-jump", "wrong-days"})
+
+    def settings(self, topic: str, name: str) -> list[Setting]:
+        """Return the history of one argument of a topic's policy."""
+        return self._settings.setdefault(
+            (topic, name), [Setting(value=self.default(topic, name), begin_s=-math.inf)]
+        )
+
+    def restore_defaults(self, topic: str) -> list[Setting]:
+        """Record that a topic's policy may be the default from now on. Return its other values."""
+        earlier = []
+        for (owner, name), history in self._settings.items():
+            if owner == topic:
+                earlier += history
+                history.append(Setting(value=self.default(topic, name), begin_s=self.now()))
+        return earlier
+
+    def end(self, settings: Iterable[Setting]) -> None:
+        """Record that other values have replaced these."""
+        for setting in settings:
+            if not setting.may_recur:
+                setting.end_s = min(setting.end_s, self.now())
+
+    def default(self, topic: str, name: str) -> float:
+        """Return the value that an argument of a topic's policy has unless it is set."""
+        if name == "retention_s":
+            return self.scenario.cluster.retention_s
+        if name == "keep_until_consumed":
+            return self.scenario.topic(topic).has_tasks
+        return False if name == "dead_letter_expired" else math.inf
+
+    def values(self, topic: str, name: str, begin_s: float, end_s: float) -> Iterator[float]:
+        """Yield the values that may have been in effect in a span of time."""
+        for setting in self.settings(topic, name):
+            if setting.begin_s <= end_s and setting.end_s >= begin_s:
+                yield setting.value

@@ -1,0 +1,248 @@
+"""The outcome of each message in each consumer group.
+
+A group is owed every acknowledged message of its topics. The debt ends when the handler has
+processed the message, when it waits as a dead letter, or when a rule that the user configured has
+allowed the group to miss it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from enum import Enum
+from typing import Final
+
+from jepsen_tests.sim.application.ledger.journal import (
+    ABANDONED,
+    DEAD_LETTERS,
+    Action,
+    Copy,
+    Journal,
+    Removal,
+    Sent,
+)
+from jepsen_tests.sim.application.scenario import Group
+
+ROUNDING_S: Final = 0.005
+SEEN_WITHIN_S: Final = 0.5  # how late the census sees a copy while a leader serves
+TRANSACTION_CHECKS_S: Final = 30.0  # 15 checks, 2 s apart
+_DELIVERING_ANEW: Final[list[Action]] = [
+    *("replay-group", "replay-topic", "reset-earliest", "retire", "restore")
+]
+_RELEASING: Final[list[Action]] = ["release", "delete-group", "delete-topic"]
+
+
+class Outcome(Enum):
+    """What has become of a message in a consumer group."""
+
+    OWED = "still owed"
+    PROCESSED = "processed"
+    DEAD_LETTER = "a dead letter"
+    FILTERED = "rejected by the filter"
+    EXPIRED = "expired"
+    DELETED = "deleted"
+    SKIPPED = "skipped by the operator, or sent before the group started"
+
+
+def output_id(group: Group, message_id: str) -> str:
+    """Return the id of the message that a group's handler sends for an input."""
+    return f"{message_id}>{group.name}"
+
+
+def debts(journal: Journal) -> Iterator[tuple[Group, Sent]]:
+    """Yield each consumer group with each acknowledged or stored message of its topics."""
+    for group in journal.scenario.groups:
+        topics = group.topics
+        for sent in journal.sent.values():
+            if sent.topic in topics and (sent.status == "acknowledged" or journal.originals(sent)):
+                yield group, sent
+
+
+def owed(journal: Journal) -> Iterator[tuple[Group, Sent]]:
+    """Yield the deliveries that are still owed."""
+    for group, sent in debts(journal):
+        if outcome(journal, group, sent) is Outcome.OWED or _is_owed_again(journal, group, sent):
+            yield group, sent
+
+
+def missing(journal: Journal) -> Iterator[Sent]:
+    """Yield the acknowledged messages that have yet to enter their topics."""
+    for sent in journal.sent.values():
+        if sent.status == "acknowledged" and not journal.originals(sent):
+            is_deleted = journal.find("delete-topic", topic=sent.topic, during=_since(sent))
+            if not is_deleted and not _is_abandoned(journal, sent):
+                yield sent
+
+
+def describe(journal: Journal, group: Group, sent: Sent) -> str:
+    """Return what is known about a message in a consumer group."""
+    facts = [f"{group.name} is owed {sent.id}, sent at {sent.begin_s:.2f} s"]
+    for copy in journal.copies[sent.id]:
+        facts.append(f"stored at {copy.position}")
+        if group.name in copy.passed_s:
+            facts[-1] += f", passed at {copy.passed_s[group.name]:.2f} s"
+        if copy.removal is not None:
+            facts[-1] += f", removed at {copy.removal.at_s:.2f} s ({copy.removal.cause})"
+    facts += [f"delivered at {d.begin_s:.2f} s" for d in journal.deliveries[group.name, sent.id]]
+    return "; ".join(facts)
+
+
+def outcome(journal: Journal, group: Group, sent: Sent) -> Outcome:
+    """Return what has become of a message in a consumer group so far."""
+    if group.tag not in ("*", sent.tag):
+        return Outcome.FILTERED
+    if _is_processed(journal, group, sent):
+        return Outcome.PROCESSED
+    letters = journal.copies_in(DEAD_LETTERS + group.name, sent.id)
+    replays = journal.find("replay-group", "replay-topic", group=group.name, during=_since(sent))
+    replays = [each for each in replays if any(each.letter == c.position for c in letters)]
+    replayed = {each.letter for each in replays if each.done_s < math.inf}
+    if any(copy.removal is None and copy.position not in replayed for copy in letters):
+        return Outcome.DEAD_LETTER
+    if journal.find("delete-topic", topic=sent.topic, during=_since(sent)) and all(
+        copy.removal is not None for copy in journal.originals(sent)
+    ):
+        return Outcome.DELETED
+    # Deleting a group deletes its retries and dead letters.
+    received = [each.begin_s for each in journal.deliveries[group.name, sent.id]]
+    received += [copy.seen_s - SEEN_WITHIN_S for copy in letters]
+    if received and journal.find(
+        "delete-group", group=group.name, during=(min(received), math.inf)
+    ):
+        return Outcome.SKIPPED
+    if _is_before_start(journal, group, sent):
+        return Outcome.SKIPPED
+    copies = journal.originals(sent)
+    if not copies:
+        return Outcome.DELETED if _is_abandoned(journal, sent) else Outcome.OWED
+    if to_topic := [each.begin_s for each in replays if each.action == "replay-topic"]:
+        copies = [copy for copy in copies if copy.seen_s >= max(to_topic)]
+    found = [_outcome_of_copy(journal, group, sent, copy) for copy in copies]
+    return Outcome.OWED if not found or Outcome.OWED in found else found[-1]
+
+
+def may_have_expired(journal: Journal, sent: Sent, by_s: float) -> bool:
+    """Return whether a message's time to live can have ended."""
+    ttl_s = sent.ttl_s or min(journal.values(sent.topic, "ttl_s", sent.begin_s, by_s))
+    return age_max(journal, sent, by_s) >= ttl_s
+
+
+def age_max(journal: Journal, sent: Sent, at_s: float) -> float:
+    """Return the longest time for which a message can have been in its topic."""
+    delay_s = sent.delay_s if journal.has_steady_clocks else 0.0
+    return journal.elapsed_max(sent.begin_s, at_s) - delay_s + ROUNDING_S
+
+
+def is_kept(journal: Journal, topic: str, at_s: float) -> bool:
+    """Return whether a topic was certainly kept until consumed."""
+    return all(journal.values(topic, "keep_until_consumed", at_s, at_s))
+
+
+def _since(sent: Sent) -> tuple[float, float]:
+    return sent.begin_s, math.inf
+
+
+def _is_processed(journal: Journal, group: Group, sent: Sent) -> bool:
+    if group.output and journal.copies_in(group.output, output_id(group, sent.id)):
+        return True  # whatever the call of ack-and-send has returned
+    return any(each.processed_s < math.inf for each in journal.deliveries[group.name, sent.id])
+
+
+def _is_abandoned(journal: Journal, sent: Sent) -> bool:
+    return any(
+        journal.elapsed_max(sent.begin_s, copy.seen_s) >= TRANSACTION_CHECKS_S
+        for copy in journal.copies_in(ABANDONED, sent.id)
+    )
+
+
+def _is_before_start(journal: Journal, group: Group, sent: Sent) -> bool:
+    """Return whether a group that starts from the latest offset may have started after a send."""
+    if group.consume_from != "latest":
+        return False
+    seen_s = max((copy.seen_s for copy in journal.originals(sent)), default=sent.begin_s)
+    deletions = journal.find("delete-group", group=group.name, during=(0.0, math.inf))
+    created_s = max((each.end_s for each in deletions), default=0.0)
+    starts = journal.starts[group.name, sent.topic]
+    if journal.scenario.faults:
+        # Without a leader, the promise depends on how long the first member stays alive.
+        starts = [
+            each.begin_s
+            for (name, _), deliveries in journal.deliveries.items()
+            for each in deliveries
+            if name == group.name
+            and any(each.position[:3] == copy.position[:3] for copy in journal.originals(sent))
+        ]
+    first_s = min((at_s for at_s in starts if at_s >= created_s), default=math.inf)
+    return min(sent.begin_s, seen_s) <= first_s
+
+
+def _outcome_of_copy(journal: Journal, group: Group, sent: Sent, copy: Copy) -> Outcome:
+    is_broadcasting = group.kind == "broadcasting"
+    passed_s = journal.now() if is_broadcasting else copy.passed_s.get(group.name)
+    if passed_s is not None and _expires(journal, group, sent, passed_s):
+        return Outcome.EXPIRED
+    resets = journal.find("reset-latest", topic=sent.topic, group=group.name, during=_since(sent))
+    if resets and passed_s is not None:
+        return Outcome.SKIPPED
+    removal = copy.removal
+    if removal is None:
+        return Outcome.OWED
+    if removal.cause == "topic-deleted":
+        return Outcome.DELETED
+    if removal.cause == "retired" and copy is not journal.originals(sent)[-1]:
+        return Outcome.DELETED  # it was moved, and the group is owed the new copy
+    if removal.offsets.get(group.name, -1) > copy.position.offset:
+        return Outcome.OWED  # the group has skipped it, or waits for its retry
+    must_wait = removal.cause == "retired" or is_kept(journal, sent.topic, removal.at_s)
+    if must_wait and _is_waited_for(journal, group, sent.topic, removal):
+        return Outcome.OWED
+    return Outcome.DELETED
+
+
+def _expires(journal: Journal, group: Group, sent: Sent, passed_s: float) -> bool:
+    """Return whether a group may have passed a message because of its time to live."""
+    if not may_have_expired(journal, sent, passed_s):
+        return False
+    if group.kind == "broadcasting":
+        return True
+    is_leased = group.kind == "simple" and journal.deliveries[group.name, sent.id]
+    if is_leased and not journal.find(*_DELIVERING_ANEW, group=group.name, during=_since(sent)):
+        return False  # the time to live limits only the wait for the first delivery
+    return not all(journal.values(sent.topic, "dead_letter_expired", sent.begin_s, passed_s))
+
+
+def _is_waited_for(journal: Journal, group: Group, topic: str, removal: Removal) -> bool:
+    """Return whether a topic certainly had to wait for a consumer group."""
+    if group.kind == "broadcasting":
+        return False
+    uses = [
+        each.begin_s
+        for (name, message_id), deliveries in journal.deliveries.items()
+        if name == group.name and journal.sent[message_id].topic == topic
+        for each in deliveries
+        if each.begin_s <= removal.at_s and each.position.topic == topic
+    ]
+    if group.name == topic and removal.cause != "retired":
+        uses.append(0.0)  # a task queue waits for the group of its own name
+    if not uses:
+        return False
+    during = max(uses) - group.lease_s, removal.at_s
+    return not journal.find(*_RELEASING, topic=topic, group=group.name, during=during)
+
+
+def _is_owed_again(journal: Journal, group: Group, sent: Sent) -> bool:
+    """Return whether a reset to the earliest offset has yet to deliver a stored message again."""
+    now_s, name = journal.now(), group.name
+    resets = journal.find("reset-earliest", topic=sent.topic, group=name, during=_since(sent))
+    if not resets or group.tag not in ("*", sent.tag) or may_have_expired(journal, sent, now_s):
+        return False
+    reset = resets[-1]
+    during = reset.begin_s, now_s
+    if journal.find("reset-latest", "delete-group", topic=sent.topic, group=name, during=during):
+        return False
+    if not any(c.removal is None and c.seen_s < reset.begin_s for c in journal.originals(sent)):
+        return False
+    letters = journal.copies_in(DEAD_LETTERS + name, sent.id)
+    return not any(copy.seen_s >= reset.begin_s for copy in letters) and not any(
+        each.end_s >= reset.begin_s for each in journal.deliveries[name, sent.id]
+    )

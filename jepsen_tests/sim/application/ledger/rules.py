@@ -1,0 +1,299 @@
+"""The promises besides delivery. Each rule yields a description of every violation."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from jepsen_tests.sim.application.ledger import claims
+from jepsen_tests.sim.application.ledger.journal import (
+    DEAD_LETTERS,
+    Action,
+    Copy,
+    Delivery,
+    Journal,
+    Removal,
+    Sent,
+)
+from jepsen_tests.sim.application.ledger.outcomes import (
+    ROUNDING_S,
+    age_max,
+    describe,
+    is_kept,
+    may_have_expired,
+    missing,
+    owed,
+)
+from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES, Group
+
+DEDUP_WINDOW_S: Final = DAY_S
+_TTL_LATENESS: Final = 1.03
+_SHORT_DISK_S: Final = 10.0  # how long a leader may act on a measurement of the disks
+_BACKLOG_LAG_S: Final = 2.0  # how old the measurement behind a refusal may be
+
+
+def intact(journal: Journal) -> Iterator[str]:
+    """Every stored or delivered message was sent with exactly that content."""
+    for copy in itertools.chain.from_iterable(journal.copies.values()):
+        sent = journal.sent.get(copy.id)
+        if sent is None or copy.body not in sent.bodies:
+            yield f"{copy.position} holds {copy.body[:40]!r}, which nobody has sent"
+    for each in itertools.chain.from_iterable(journal.deliveries.values()):
+        sent, group = journal.sent.get(each.id), journal.scenario.group(each.group)
+        if sent is None or each.body not in sent.bodies or each.tag != sent.tag:
+            yield f"{each.group} got {each.body[:40]!r} with the tag {each.tag!r}: nobody sent that"
+        elif sent.topic not in group.topics or group.tag not in ("*", sent.tag):
+            yield f"{each.group} got {each.id} without subscribing to it"
+
+
+def refused(journal: Journal) -> Iterator[str]:
+    """A send that certainly failed, and a transaction that was rolled back, store nothing."""
+    for sent in journal.sent.values():
+        if sent.status == "refused" and (copies := journal.originals(sent)):
+            yield f"{sent.id} is at {copies[0].position} after: {sent.error}"
+
+
+def stored(journal: Journal) -> Iterator[str]:
+    """An acknowledged message enters its topic, and a batch does so whole or not at all."""
+    for sent in missing(journal):
+        yield f"{sent.id} was acknowledged at {sent.end_s:.2f} s, but is not in {sent.topic}"
+    batches = defaultdict(set)
+    for sent in journal.sent.values():
+        if sent.batch:
+            batches[sent.batch].add(bool(journal.originals(sent)))
+    yield from (f"{name} is stored in part" for name, found in batches.items() if len(found) > 1)
+
+
+def delivered(journal: Journal) -> Iterator[str]:
+    """Every consumer group gets what it is owed."""
+    for group, sent in owed(journal):
+        yield describe(journal, group, sent)
+
+
+def once(journal: Journal) -> Iterator[str]:
+    """Retries, deduplication ids, the outbox and ack-and-send store a message once."""
+    for sent in journal.sent.values():
+        copies = journal.originals(sent)
+        if len(copies) > _copies_max(journal, sent, copies):
+            yield f"{sent.id} is stored at {', '.join(str(copy.position) for copy in copies)}"
+
+
+def _copies_max(journal: Journal, sent: Sent, copies: list[Copy]) -> float:
+    if len(copies) < 2:
+        return 1
+    first = journal.sent.get(sent.input_id, sent)
+    during = sent.begin_s, copies[-1].seen_s
+    if (
+        journal.elapsed_max(*during) >= DEDUP_WINDOW_S
+        or journal.find("retire", during=(first.begin_s, math.inf))
+        or journal.find("delete-topic", topic=sent.topic, during=during)
+        or journal.find("delete-topic", topic=first.topic, during=during)
+    ):
+        return math.inf
+    letters = {copy.position for copy in journal.copies[sent.id]}
+    replays = [
+        each for each in journal.find("replay-topic", during=during) if each.letter in letters
+    ]
+    inputs = len(journal.originals(first)) if sent.input_id else 1
+    return max(inputs, sent.copies_max) + len(replays)
+
+
+def not_early(journal: Journal) -> Iterator[str]:
+    """A delayed message enters its topic only when it is due."""
+    for sent in journal.sent.values():
+        for copy in journal.originals(sent) if sent.delay_s else ():
+            if age_max(journal, sent, copy.seen_s) < 0:
+                yield f"{sent.id} with a delay of {sent.delay_s:g} s came at {copy.seen_s:.2f} s"
+
+
+def not_expired(journal: Journal) -> Iterator[str]:
+    """A group that starts after a message's time to live has ended does not get the message."""
+    if journal.scenario.faults or journal.scenario.cluster.replicas > 1:
+        return  # a replica that has restarted or fallen behind may deliver it
+    if journal.find("restore", during=(0.0, math.inf)):
+        return  # the time since the backup does not count
+    for (name, message_id), deliveries in journal.deliveries.items():
+        sent = journal.sent[message_id]
+        copies = journal.originals(sent)
+        if not deliveries or len(copies) != 1 or deliveries[0].position != copies[0].position:
+            continue
+        start_s = min(journal.starts[name, sent.topic], default=0.0) - 1.0
+        during = sent.begin_s, deliveries[0].begin_s
+        ttl_s = sent.ttl_s or max(journal.values(sent.topic, "ttl_s", *during))
+        if journal.elapsed_min(copies[0].seen_s, start_s) > ttl_s * _TTL_LATENESS:
+            yield f"{name} got {message_id} after its time to live of {ttl_s:g} s"
+
+
+def queue_order(journal: Journal) -> Iterator[str]:
+    """The messages of one sequence enter a queue in the order in which they were sent."""
+    last: dict[tuple[object, ...], Copy] = {}
+    for sent in journal.sent.values():
+        copies = journal.originals(sent)
+        if not sent.sequence or sent.status != "acknowledged" or len(copies) != 1:
+            continue
+        queue = sent.sequence, *copies[0].position[:3]
+        earlier, last[queue] = last.get(queue), copies[0]
+        if earlier is not None and earlier.position.offset > copies[0].position.offset:
+            yield f"{sent.id} at {copies[0].position} overtook {earlier.id} at {earlier.position}"
+
+
+def delivery_order(journal: Journal) -> Iterator[str]:
+    """An ordered or lite consumer gets a message only after it has finished the earlier ones."""
+    sequences: dict[tuple[object, ...], list[Delivery]] = defaultdict(list)
+    for (name, message_id), deliveries in journal.deliveries.items():
+        kind, sent = journal.scenario.group(name).kind, journal.sent[message_id]
+        for each in deliveries if kind in ("ordered", "lite") else ():
+            if each.position.topic == sent.topic:
+                sequences[name, each.position[:3], kind == "lite" and sent.key].append(each)
+    for deliveries in sequences.values():
+        deliveries.sort(key=lambda each: each.begin_s)
+        for later, earlier in itertools.combinations(deliveries, 2):
+            if earlier.position < later.position and _has_overtaken(journal, later, earlier):
+                yield (
+                    f"{later.group} got {later.id} at {later.begin_s:.2f} s, before it had "
+                    f"finished {earlier.id}, which came at {earlier.begin_s:.2f} s"
+                )
+                break
+
+
+def _has_overtaken(journal: Journal, later: Delivery, earlier: Delivery) -> bool:
+    name, sent, at_s = earlier.group, journal.sent[earlier.id], later.begin_s
+    group = journal.scenario.group(name)
+    before = 0.0, earlier.begin_s
+    return not (
+        earlier.begin_s == at_s
+        or any(each.processed_s <= at_s for each in journal.deliveries[name, sent.id])
+        or (
+            group.output and any(each.begin_s <= at_s for each in journal.deliveries[name, sent.id])
+        )
+        or journal.copies_in(DEAD_LETTERS + name, sent.id)
+        or journal.find("reset-earliest", "delete-group", "restore", group=name, during=before)
+        or any(copy.removal for copy in journal.originals(sent))
+        or may_have_expired(journal, sent, at_s)
+    )
+
+
+def dead_letters(journal: Journal) -> Iterator[str]:
+    """A message becomes a dead letter only if it has used up its retries, or has expired."""
+    for group, sent in itertools.product(journal.scenario.groups, journal.sent.values()):
+        letters = journal.copies_in(DEAD_LETTERS + group.name, sent.id)
+        if letters and not _may_be_dead_letter(journal, group, sent, letters[0].seen_s):
+            yield f"{sent.id} became a dead letter of {group.name} at {letters[0].seen_s:.2f} s"
+
+
+def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float) -> bool:
+    is_set = any(journal.values(sent.topic, "dead_letter_expired", sent.begin_s, at_s))
+    if is_set and may_have_expired(journal, sent, at_s):
+        return True
+    if group.retry_max < 0 or group.kind in ("pull", "broadcasting"):
+        return False
+    # A lease counts as an attempt, even if the handler never saw the message.
+    deliveries = journal.deliveries[group.name, sent.id]
+    return group.kind in ("simple", "lite") or len(deliveries) > group.retry_max
+
+
+def retention(journal: Journal) -> Iterator[str]:
+    """The broker deletes a message only when a rule of the user allows that."""
+    for sent in journal.sent.values():
+        for copy in journal.originals(sent):
+            if copy.removal and (reason := _forbids_removal(journal, sent, copy, copy.removal)):
+                at_s = copy.removal.at_s
+                yield f"{sent.id} at {copy.position} was deleted at {at_s:.2f} s: {reason}"
+
+
+def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal) -> str:
+    at_s, cluster = removal.at_s, journal.scenario.cluster
+    if removal.cause == "topic-deleted":
+        is_ordered = journal.find("delete-topic", topic=sent.topic, during=(at_s, at_s))
+        return "" if is_ordered else "its topic was deleted, but not by the operator"
+    if removal.cause != "retention":
+        return "the restore lacks it" if removal.cause == "restore" else ""
+    is_used = copy.passed_s or any(
+        journal.deliveries[group.name, sent.id] for group in journal.scenario.groups
+    )
+    if is_kept(journal, sent.topic, at_s) and not is_used:
+        return "it is kept until consumed, and no consumer group has consumed it"
+    retention_s = min(journal.values(sent.topic, "retention_s", at_s, at_s))
+    if age_max(journal, sent, at_s) >= retention_s:
+        return ""
+    if any(at_s - _SHORT_DISK_S <= t <= at_s for t in journal.short_disks[copy.position[0]]):
+        return ""
+    if not 0 < cluster.retention_bytes < removal.log_bytes:
+        return f"its retention time is {retention_s:g} s"
+    excess_bytes = removal.log_bytes - cluster.retention_bytes
+    if removal.removed_bytes > excess_bytes + 2 * SEGMENT_BYTES:
+        return f"{removal.removed_bytes:,} bytes went for an excess of {excess_bytes:,}"
+    return ""
+
+
+def backlog_refusals(journal: Journal) -> Iterator[str]:
+    """A backlog limit refuses a send only if enough messages may be unacknowledged."""
+    for sent in journal.sent.values():
+        if sent.status != "refused" or "would exceed backlog" not in sent.error:
+            continue
+        limit = min(journal.values(sent.topic, "backlog_messages_max", sent.begin_s, sent.end_s))
+        if (backlog := _backlog_max(journal, sent)) <= limit:
+            yield f"at most {backlog} messages counted at {sent.end_s:.2f} s, but: {sent.error}"
+
+
+def _backlog_max(journal: Journal, refusal: Sent) -> float:
+    """Return the most that a topic's backlog can have been, including the sends in flight."""
+    topic, by_s = refusal.topic, refusal.end_s - _BACKLOG_LAG_S
+    groups = [
+        group
+        for group in journal.scenario.groups
+        if topic in group.topics and group.kind != "broadcasting"
+    ]
+    moves: list[Action] = ["reset-earliest", "delete-group", "replay-topic", "retire", "restore"]
+    if journal.scenario.faults or journal.find(*moves, during=(0.0, math.inf)):
+        return math.inf
+
+    def is_acknowledged(group: Group, sent: Sent) -> bool:
+        return any(each.acknowledged_s <= by_s for each in journal.deliveries[group.name, sent.id])
+
+    return sum(
+        not groups or not all(is_acknowledged(group, sent) for group in groups)
+        for sent in journal.sent.values()
+        if sent.topic == topic
+        and sent.begin_s <= refusal.end_s + ROUNDING_S
+        and (sent.status != "refused" or sent.end_s >= by_s)
+    )
+
+
+def leftovers(journal: Journal) -> Iterator[str]:
+    """Yield the stored messages that no rule keeps once all retention times have passed."""
+    for sent in journal.sent.values():
+        may_be_kept = any(journal.values(sent.topic, "keep_until_consumed", 0.0, math.inf))
+        if may_be_kept and not journal.scenario.is_consumed(sent.topic):
+            continue
+        for copy in journal.originals(sent):
+            if copy.removal is None:
+                yield f"{sent.id} is still at {copy.position}"
+
+
+RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
+    "refused": refused,
+    "retention": retention,
+    "stored": stored,
+    "once": once,
+    "not-early": not_early,
+    "not-expired": not_expired,
+    "queue-order": queue_order,
+    "delivery-order": delivery_order,
+    "dead-letters": dead_letters,
+    "backlog-refusals": backlog_refusals,
+    "delivered": delivered,
+    "explain": claims.explanations,
+    "doctor": claims.diagnoses,
+}
+
+
+def violations(journal: Journal) -> list[tuple[str, str]]:
+    """Return the name and the first violation of each broken rule. Call it after the drain."""
+    if altered := next(intact(journal), ""):
+        return [("intact", altered)]  # the other rules need to know each message
+    found = ((name, next(rule(journal), "")) for name, rule in RULES.items())
+    return [(name, text) for name, text in found if text]

@@ -1,0 +1,302 @@
+"""The consuming side of the application: the members of consumer groups, and their handler."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from random import Random
+from typing import Any, Final
+
+from dledger.client.config import PullConsumerConfig, PushConsumerConfig, SimpleConsumerConfig
+from dledger.client.consumer.lite_consumer import AsyncLiteConsumer
+from dledger.client.consumer.pull_consumer import AsyncPullConsumer
+from dledger.client.consumer.push_consumer import AsyncPushConsumer
+from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
+from dledger.errors import DLedgerError, OffsetOutOfRangeError
+from dledger.message import Message, ReceivedMessage
+from dledger.model import MessageQueue
+from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, OFFSET_FILES, SimulatedCluster
+from jepsen_tests.sim.application.ledger.journal import Delivery, Position, Sent
+from jepsen_tests.sim.application.ledger.outcomes import output_id
+from jepsen_tests.sim.application.payloads import body_of, id_of
+from jepsen_tests.sim.application.scenario import Group
+from jepsen_tests.sim.application.senders import record_result
+from jepsen_tests.sim.loop import Process
+
+_HANG_S: Final = 1.5
+_LEASED_HANG_S: Final = 5.0  # beyond a short lease, and within a long one
+_RESTART_S: Final = 0.5
+_PAUSE_S: Final = 0.3
+_CLOSE_S: Final = 10.0
+_CONCURRENCY: Final = 4
+_FAILURES_MAX: Final = 2  # per message, so that a replayed dead letter can succeed
+
+_Leasing = AsyncSimpleConsumer | AsyncLiteConsumer
+
+
+class HandlerError(Exception):
+    """The handler has failed, as the scenario demands."""
+
+
+class Member:
+    """One member of a consumer group. Each start is a new process."""
+
+    def __init__(self, cluster: SimulatedCluster, group: Group, number: int) -> None:
+        self._cluster = cluster
+        self._journal = cluster.journal
+        self._group = group
+        self._number = number
+        self._name = f"{group.name}/{number}"
+        self._topics = group.members[number]
+        self._starts = 0
+        self._process: Process | None = None
+        self._consumer: Any = None
+        self._task: asyncio.Task[None] | None = None
+        self._is_wanted = False
+        self._holds = 0
+
+    def start(self) -> None:
+        """Start the member, at once or when the operator no longer holds it."""
+        self._is_wanted = True
+        self._start_if_wanted()
+
+    async def stop(self, *, is_killed: bool) -> None:
+        """Close the member, or kill its process."""
+        self._is_wanted = False
+        await self._end(is_killed=is_killed)
+
+    @contextlib.asynccontextmanager
+    async def held(self) -> Any:
+        """Keep the member closed for the duration of the context."""
+        self._holds += 1
+        try:
+            await self._end(is_killed=False)
+            yield
+        finally:
+            self._holds -= 1
+            self._start_if_wanted()
+
+    def _start_if_wanted(self) -> None:
+        if self._is_wanted and not self._holds and self._process is None:
+            self._starts += 1
+            self._cluster.trace.note(self._name, "start")
+            self._process = self._cluster.process(f"consumer-{self._number}")
+            self._task = self._process.spawn(self._run())
+
+    async def _end(self, *, is_killed: bool) -> None:
+        process = self._process
+        if process is not None and self._task is not None and not is_killed:
+            closing = process.spawn(self._close(self._task))
+            await asyncio.wait({closing}, timeout=_CLOSE_S)
+        if self._process is process:
+            self.kill()
+            self._start_if_wanted()
+
+    async def _close(self, task: asyncio.Task[None]) -> None:
+        if not isinstance(self._consumer, AsyncPushConsumer):
+            task.cancel()
+        if self._consumer is not None:
+            await self._consumer.close()
+
+    def kill(self) -> None:
+        """End the member's process."""
+        process, self._process = self._process, None
+        if process is None:
+            return
+        self._cluster.trace.note(self._name, "end")
+        process.kill()
+        self._cluster.network.process_died(process)
+        consumer, self._consumer = self._consumer, None
+        if isinstance(consumer, AsyncPushConsumer):
+            consumer.reader._queues.offsets.close()  # the kernel would unlock the offset file
+
+    async def _run(self) -> None:
+        try:
+            consumer = self._consumer = self._make_consumer()
+            await consumer.start()
+            for topic in self._topics:
+                self._journal.starts[self._group.name, topic].append(self._journal.now())
+            if isinstance(consumer, AsyncPushConsumer):
+                await self._push(consumer)
+            elif isinstance(consumer, AsyncPullConsumer):
+                await self._pull(consumer)
+            else:
+                await self._receive(consumer)
+        except DLedgerError as error:
+            self._cluster.trace.note(self._name, f"failed: {type(error).__name__}: {error}")
+            await self._crash()
+
+    async def _crash(self) -> None:
+        self.kill()
+        self._cluster.network.after(_RESTART_S, self._start_if_wanted)
+        await asyncio.Future()  # a killed process never runs again
+
+    def _make_consumer(self) -> Any:
+        cluster, group = self._cluster, self._group
+        # The client id names a broadcasting consumer's offset file, and an ordered one's locks.
+        start = 0 if group.kind in ("broadcasting", "ordered") else self._starts
+        session = cluster.session(f"{group.name}-{self._number}@{start}")
+        shared: dict[str, Any] = {"nameserver": NAMESERVER_ADDRESS, "clock": cluster.clock}
+        if group.kind == "pull":
+            return AsyncPullConsumer(
+                group.name, config=PullConsumerConfig(session=session), **shared
+            )
+        leasing = SimpleConsumerConfig(session=session)
+        if group.kind == "lite":
+            return AsyncLiteConsumer(
+                group.name, self._topics[0], lite_topics="*", config=leasing, **shared
+            )
+        shared["subscriptions"] = dict.fromkeys(self._topics, group.tag)
+        shared["consume_from"] = group.consume_from
+        if group.kind == "simple":
+            return AsyncSimpleConsumer(group.name, config=leasing, **shared)
+        is_broadcasting = group.kind == "broadcasting"
+        config = PushConsumerConfig(
+            session=session,
+            commit_interval_s=0.5,
+            rebalance_interval_s=3.0,
+            drain_timeout_s=1.0,
+            redelivery_min_s=_PAUSE_S,
+            redelivery_max_s=2.0,
+            offset_directory=str(cluster.directory / OFFSET_FILES) if is_broadcasting else "",
+        )
+        return AsyncPushConsumer(
+            group.name,
+            ordered=group.kind == "ordered",
+            message_model="broadcasting" if is_broadcasting else "clustering",
+            config=config,
+            **shared,
+        )
+
+    # --- The ways to consume ------------------------------------------------------------------
+
+    async def _push(self, consumer: AsyncPushConsumer) -> None:
+        async def handle(message: ReceivedMessage) -> None:
+            delivery = self._record(message)
+            try:
+                await self._handle(consumer, message, delivery)
+            finally:
+                delivery.end_s = self._journal.now()
+
+        await consumer.run(handle, concurrency=_CONCURRENCY)
+
+    async def _pull(self, consumer: AsyncPullConsumer) -> None:
+        while True:
+            with contextlib.suppress(DLedgerError):
+                for queue in await consumer.queues(self._topics[0]):
+                    with contextlib.suppress(DLedgerError):
+                        await self._pull_queue(consumer, queue)
+            await asyncio.sleep(2 * _PAUSE_S)
+
+    async def _pull_queue(self, consumer: AsyncPullConsumer, queue: MessageQueue) -> None:
+        try:
+            messages = await consumer.pull(queue, timeout_s=0, expression=self._group.tag)
+        except OffsetOutOfRangeError:
+            await consumer.seek_to_begin(queue)
+            return
+        for message in messages:
+            delivery = self._record(message)
+            try:
+                await self._handle(consumer, message, delivery)
+            except HandlerError:
+                consumer.seek(queue, message.queue_offset)
+                break
+            finally:
+                delivery.end_s = self._journal.now()
+        await consumer.commit(queue)
+
+    async def _receive(self, consumer: _Leasing) -> None:
+        slots = asyncio.Semaphore(_CONCURRENCY)
+
+        async def work(message: ReceivedMessage, delivery: Delivery) -> None:
+            with contextlib.suppress(DLedgerError):
+                await self._handle_leased(consumer, message, delivery)
+            delivery.end_s = self._journal.now()
+            slots.release()
+
+        async with asyncio.TaskGroup() as workers:
+            while True:
+                async with slots:  # at least one worker is free
+                    pass
+                try:
+                    messages = await consumer.receive(2, invisible_s=self._group.lease_s, wait_s=5)
+                except DLedgerError:
+                    await asyncio.sleep(_PAUSE_S)
+                    continue
+                for message, delivery in [(each, self._record(each)) for each in messages]:
+                    await slots.acquire()
+                    workers.create_task(work(message, delivery))
+
+    async def _handle_leased(
+        self, consumer: _Leasing, message: ReceivedMessage, delivery: Delivery
+    ) -> None:
+        try:
+            await self._handle(consumer, message, delivery)
+        except HandlerError:
+            await consumer.change_invisible_duration(message, _PAUSE_S)
+            return
+        if not self._group.output:
+            await consumer.ack(message)
+        delivery.acknowledged_s = self._journal.now()
+
+    # --- The handler --------------------------------------------------------------------------
+
+    def _record(self, message: ReceivedMessage) -> Delivery:
+        topic = message.source_topic or message.topic
+        delivery = Delivery(
+            group=self._group.name,
+            id=id_of(message.body),
+            position=Position(message.broker_name, topic, message.queue_id, message.queue_offset),
+            body=message.body,
+            tag=message.tags,
+            begin_s=self._journal.now(),
+        )
+        self._journal.deliveries[delivery.group, delivery.id].append(delivery)
+        self._cluster.trace.note(self._name, f"got {delivery.id} from {delivery.position}")
+        return delivery
+
+    async def _handle(self, consumer: Any, message: ReceivedMessage, delivery: Delivery) -> None:
+        """Process a message. What goes wrong depends only on the message and the attempt."""
+        group = self._group
+        deliveries = self._journal.deliveries[group.name, delivery.id]
+        attempt = next(at for at, each in enumerate(deliveries) if each is delivery)
+        random = Random(f"handler/{self._cluster.scenario.seed}/{group.name}/{delivery.id}")
+        crashes, hangs, fails = (
+            random.random() < share for share in (group.crashes, group.hangs, group.fails)
+        )
+        if hangs and not attempt:
+            delivery.troubles.add("hung")
+            await asyncio.sleep(_LEASED_HANG_S if isinstance(consumer, _Leasing) else _HANG_S)
+        if crashes and not attempt:
+            delivery.troubles.add("crashed")
+            await self._crash()
+        if fails and attempt < random.randint(1, _FAILURES_MAX):
+            delivery.troubles.add("failed")
+            self._cluster.trace.note(self._name, f"failed {delivery.id}")
+            raise HandlerError(delivery.id)
+        if group.output and not await self._pass_on(consumer, message, delivery, attempt):
+            return
+        delivery.processed_s = self._journal.now()
+
+    async def _pass_on(
+        self, consumer: Any, message: ReceivedMessage, delivery: Delivery, attempt: int
+    ) -> bool:
+        """Call ack-and-send. Return False if another member has finished the input."""
+        group, journal = self._group, self._journal
+        name = output_id(group, delivery.id)
+        first = Sent(id=name, topic=group.output, kind="ack-and-send", begin_s=journal.now())
+        sent = journal.sent.setdefault(name, first)
+        sent.input_id = delivery.id
+        sent.bodies.append(body_of(name, variant=attempt))
+        if sent.status == "refused":  # this attempt may end without a result
+            sent.status = "unknown"
+        sent.end_s = min(sent.end_s, journal.now() if attempt else math.inf)
+        try:
+            results = await consumer.ack_and_send(message, Message(group.output, sent.bodies[-1]))
+        except DLedgerError as error:
+            record_result(self._cluster, sent, error)
+            raise
+        if results:
+            record_result(self._cluster, sent, None)
+        return bool(results)

@@ -1,0 +1,358 @@
+"""The operator, who runs one command at a time and repeats it until it succeeds."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import singledispatchmethod
+from random import Random
+from typing import Any, Final, TypeVar
+
+from broker.backup.files import BackupError
+from cli.cluster.extend import join
+from cli.cluster.retire import Retirement
+from cli.errors import CommandError
+from dledger.client.admin.client import AsyncAdmin
+from dledger.client.admin.dead_letters import ReplayTarget
+from dledger.client.admin.partial_cluster import PartialAdmin
+from dledger.client.config import AdminConfig
+from dledger.errors import DLedgerError
+from dledger.message import Message
+from dledger.model import GroupConfig, MessageQueue
+from jepsen_tests.sim.application import scenario as steps
+from jepsen_tests.sim.application import tools
+from jepsen_tests.sim.application.backups import Backup
+from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
+from jepsen_tests.sim.application.ledger.journal import Action, Operation, Position, Setting
+from jepsen_tests.sim.application.ledger.rewind import rewind
+from jepsen_tests.sim.application.members import Member
+from jepsen_tests.sim.application.scenario import BROKER_NAMES, Group, Step, Topic, describe
+from jepsen_tests.sim.application.senders import Senders
+from jepsen_tests.sim.broker_membership import BrokerOperator
+from jepsen_tests.sim.world import LivenessError, definite
+
+T = TypeVar("T")
+
+BOUND_S: Final = 90.0
+_RETRY_S: Final = 0.5
+_GRACE_S: Final = 2.5  # the clients refresh their routes every 2 s
+_DRAIN_S: Final = 10.0
+_REBUILD_S: Final = 10.0
+_MARKERS: Final = "markers"
+
+
+class Operator:
+    """The operator of a run. Its coroutines run in `process`."""
+
+    def __init__(
+        self, cluster: SimulatedCluster, senders: Senders, members: Mapping[str, Sequence[Member]]
+    ) -> None:
+        self._cluster = cluster
+        self._scenario = cluster.scenario
+        self._journal = cluster.journal
+        self._senders = senders
+        self._members = members
+        self._rebuilders: list[BrokerOperator] = []
+        self.process = cluster.process("operator")
+        self.admin = self._make_admin(AsyncAdmin)
+        self._step = self._activity = "the set-up"  # the activity includes the last error
+
+    def _make_admin(self, admin_class: type[AsyncAdmin]) -> Any:
+        config = AdminConfig(session=self._cluster.session("operator"))
+        return admin_class(nameserver=NAMESERVER_ADDRESS, config=config, clock=self._cluster.clock)
+
+    async def set_up(self) -> None:
+        """Create the topics and consumer groups."""
+        await self.admin.start()
+
+        async def see_all() -> None:
+            if missing := self._cluster.running.keys() - (await self.admin.cluster()).brokers:
+                raise CommandError(f"{sorted(missing)} have not registered")
+
+        await self._repeat(see_all)
+        for topic in self._scenario.topics:
+            await self._create_topic(topic)
+        for group in self._scenario.groups:
+            await self._create_group(group)
+
+    async def finish(self) -> None:
+        """Add the replicas back that a replacement has left out."""
+        for rebuilder in self._rebuilders:
+            await rebuilder.finish()
+
+    async def wait(self, task: asyncio.Task[T]) -> T:
+        """Wait for work of the operator.
+
+        Raises:
+            LivenessError: It has not succeeded in time.
+        """
+        await asyncio.wait({task}, timeout=BOUND_S)
+        if not task.done():
+            raise LivenessError(f"the operator is stuck at {self._activity}")
+        return task.result()
+
+    async def run(self, step: Step) -> None:
+        """Run a step."""
+        self._step = self._activity = describe(step)
+        self._report(self._step)
+        await self._run(step)
+
+    @singledispatchmethod
+    async def _run(self, step: Step) -> None:
+        raise NotImplementedError(step)
+
+    # --- Topics -------------------------------------------------------------------------------
+
+    async def _create_topic(self, topic: Topic) -> None:
+        admin, is_lite = self.admin, topic.kind == "lite"
+        await self._repeat(
+            lambda: admin.create_topic(
+                topic.name,
+                queue_count=topic.queue_count,
+                lite=is_lite,
+                broker_names=BROKER_NAMES[:1] if is_lite else None,
+            )
+        )
+        if topic.kind == "priority":
+            changes = {"message.type": "PRIORITY"}
+            await self._repeat(lambda: admin.inspector().change_topic(topic.name, changes))
+        for name, value in topic.policy.items():
+            await self._set(topic.name, name, value)
+
+    async def _set(self, topic: str, name: str, value: float) -> None:
+        journal, arguments = self._journal, {name: value}
+        is_default = not value and not isinstance(value, bool)
+        history = journal.settings(topic, name)
+        setting = Setting(
+            value=journal.default(topic, name) if is_default else value, begin_s=journal.now()
+        )
+        history.append(setting)
+        retention: Any = self.admin.retention()
+        is_certain = await self._repeat(lambda: retention.set(topic, **arguments))
+        journal.end(history[:-1])
+        setting.may_recur = not is_certain
+
+    @_run.register
+    async def _set_policy(self, step: steps.SetPolicy) -> None:
+        await self._set(step.topic, step.name, step.value)
+
+    @_run.register
+    async def _recreate_topic(self, step: steps.RecreateTopic) -> None:
+        journal, topic = self._journal, self._scenario.topic(step.topic)
+        earlier = journal.restore_defaults(topic.name)
+        await self._operate(
+            "delete-topic", lambda: self.admin.delete_topic(topic.name), topic=topic.name
+        )
+        journal.end(earlier)
+        await self._create_topic(topic)
+
+    # --- Consumer groups ----------------------------------------------------------------------
+
+    async def _create_group(self, group: Group) -> None:
+        config = GroupConfig(name=group.name, retry_max=group.retry_max)
+        await self._repeat(lambda: self.admin.create_group(config))
+
+    @contextlib.asynccontextmanager
+    async def _without_members(self, *groups: str) -> AsyncIterator[None]:
+        async with contextlib.AsyncExitStack() as stack:
+            for member in (each for group in groups for each in self._members[group]):
+                await stack.enter_async_context(member.held())
+            yield
+
+    @_run.register
+    async def _reset(self, step: steps.ResetOffsets) -> None:
+        # A pull consumer keeps its position until it restarts.
+        is_pulling = self._scenario.group(step.group).kind == "pull"
+        async with self._without_members(step.group) if is_pulling else contextlib.nullcontext():
+            await self._operate(
+                "reset-latest" if step.to == "latest" else "reset-earliest",
+                lambda: self.admin.reset_offsets(step.group, step.topic, step.to),
+                topic=step.topic,
+                group=step.group,
+            )
+
+    @_run.register
+    async def _recreate_group(self, step: steps.RecreateGroup) -> None:
+        async with self._without_members(step.group):
+            await self._operate(
+                "delete-group", lambda: self.admin.delete_group(step.group), group=step.group
+            )
+            await self._create_group(self._scenario.group(step.group))
+
+    @_run.register
+    async def _release(self, step: steps.ReleaseGroup) -> None:
+        for member in self._members[step.group]:
+            await member.stop(is_killed=False)
+        async with self._without_members(step.group):
+            await self._operate(
+                "release",
+                lambda: self.admin.retention().release(step.topic, step.group),
+                topic=step.topic,
+                group=step.group,
+            )
+
+    @_run.register
+    async def _replay(self, step: steps.ReplayDeadLetters) -> None:
+        dead = self.admin.dead_letters()
+        reads_retries = self._scenario.group(step.group).kind not in ("pull", "lite")
+        target = ReplayTarget.GROUP if reads_retries else ReplayTarget.TOPIC
+        action: Action = "replay-group" if reads_retries else "replay-topic"
+
+        async def replay() -> None:
+            for queue in await dead.queues(step.group):
+                async for letter in dead.read(queue, queue.replayed or 0):
+                    offset, (topic, broker_name, queue_id) = (
+                        letter.message.queue_offset,
+                        queue.queue,
+                    )
+                    position = Position(broker_name, topic, queue_id, offset)
+                    operation = self._begin(action, group=step.group, letter=position)
+                    await dead.replay(letter, target)
+                    operation.end_s = operation.done_s = self._journal.now()
+                    await dead.note_replayed(queue, offset + 1)
+
+        await self._repeat(replay)
+
+    # --- The cluster --------------------------------------------------------------------------
+
+    @_run.register
+    async def _add_broker_group(self, _step: steps.AddBrokerGroup) -> None:
+        name = BROKER_NAMES[1]
+        if name in self._cluster.running:
+            return
+        self._cluster.start_broker_group(name)
+
+        async def add() -> None:
+            async with self._command() as admin:
+                await join(admin, name, self._report, topics=True)
+
+        await self._repeat(add)
+
+    @_run.register
+    async def _retire_broker_group(self, step: steps.RetireBrokerGroup) -> None:
+        cluster, name = self._cluster, step.broker_name
+        if len(cluster.running) < 2:
+            return
+
+        async def retire() -> None:
+            async with self._command() as admin:
+                retirement = Retirement(admin, name, self._report)
+                await retirement.run(grace_s=_GRACE_S, timeout_s=_DRAIN_S)
+
+        async def forget() -> None:
+            async with self._command(needs_all=False) as admin:
+                await admin.forget(name)
+
+        await self._operate("retire", retire)
+        await cluster.take_census()
+        cluster.censuses[name].record_retirement()
+        cluster.stop_broker_group(name)
+        await self._repeat(forget)
+
+    @_run.register
+    async def _replace_replica(self, step: steps.ReplaceReplica) -> None:
+        world = self._cluster.running.get(step.broker_name)
+        if world is None or len(world.hosts) == 1:
+            return
+        random = Random(f"replace/{self._scenario.seed}/{step.number}")
+        hosts = list(world.hosts.values())
+        host = next((each for each in hosts if each.damaged), random.choice(hosts))
+        rebuilder = BrokerOperator(world, random)
+        self._rebuilders.append(rebuilder)
+        await rebuilder.rebuild(host, world.loop.time() + _REBUILD_S)
+
+    @_run.register
+    async def _restore(self, step: steps.Restore) -> None:
+        cluster, journal = self._cluster, self._journal
+        while True:
+            backup, until_ms = Backup(cluster, self.admin), None
+            try:
+                whole = instant = await backup.update()
+                if step.until and journal.has_steady_clocks:
+                    await self._date_changes()
+                    earliest_s, until_ms = await cluster.take_census(), cluster.clock.wall_ms() + 1
+                    instant = earliest_s, earliest_s + 0.002
+                await asyncio.sleep(step.loss_s)
+                if until_ms is not None:
+                    whole = await backup.update()
+                break
+            except DLedgerError as error:
+                await self._pause_after(error)
+        async with self._without_members(*self._members):
+            names = cluster.stop()
+            try:
+                ends = {name: backup.restore(name, until_ms) for name in names}
+            except BackupError as error:
+                if until_ms is None:
+                    raise
+                self._report(f"restoring the whole backup instead: {error}")
+                ends, instant = {name: backup.restore(name, None) for name in names}, whole
+            self._begin("restore").end_s = journal.now()
+            rewind(journal, *instant, self._senders.outbox_ids)
+            self._senders.restart()
+            await cluster.start_restored(ends)
+
+    async def _date_changes(self) -> None:
+        """Send a message to each broker group. `--until` may omit the changes after the last."""
+        await self.admin.create_topic(_MARKERS, queue_count=1)
+        for name in self._cluster.running:
+            queue = MessageQueue(_MARKERS, name, 0)
+            await self.admin.interventions().send(Message(_MARKERS, b"now"), queue=queue)
+
+    @_run.register
+    async def _skip_time(self, step: steps.SkipTime) -> None:
+        await self._operate(
+            "skip-time", lambda: self._cluster.skip_time(step.seconds), seconds=step.seconds
+        )
+
+    @_run.register
+    async def _diagnose(self, step: steps.Diagnose) -> None:
+        await tools.run_doctor(self._cluster)
+        random = Random(f"explain/{self._scenario.seed}/{step.number}")
+        await tools.explain_messages(self._cluster, self.admin, random)
+
+    # --- Commands -----------------------------------------------------------------------------
+
+    @contextlib.asynccontextmanager
+    async def _command(self, *, needs_all: bool = True) -> AsyncIterator[PartialAdmin]:
+        """Yield a client like that of a command of the CLI."""
+        async with self._make_admin(PartialAdmin) as admin:
+            if (missing := await admin.find_unavailable()) and needs_all:
+                raise CommandError(f"unavailable: {dict(missing)}")
+            yield admin
+
+    def _report(self, text: str) -> None:
+        self._cluster.trace.note("operator", text)
+
+    def _begin(self, action: Action, **details: Any) -> Operation:
+        operation = Operation(action=action, begin_s=self._journal.now(), **details)
+        self._journal.operations.append(operation)
+        return operation
+
+    async def _operate(
+        self, action: Action, call: Callable[[], Awaitable[object]], **details: Any
+    ) -> None:
+        """Run a command that the ledger must know of."""
+        operation = self._begin(action, **details)
+        is_certain = await self._repeat(call)
+        operation.done_s = self._journal.now()
+        operation.end_s = operation.done_s if is_certain else math.inf
+
+    async def _repeat(self, call: Callable[[], Awaitable[object]]) -> bool:
+        """Repeat a call until it succeeds. Return False if an attempt may still take effect."""
+        is_certain = True
+        while True:
+            try:
+                await call()
+            except (DLedgerError, CommandError) as error:
+                is_certain = is_certain and definite(error)
+                await self._pause_after(error)
+            else:
+                return is_certain
+
+    async def _pause_after(self, error: Exception) -> None:
+        self._activity = f"{self._step}: {type(error).__name__}: {error}"
+        self._report(self._activity)
+        await asyncio.sleep(_RETRY_S)

@@ -1,0 +1,164 @@
+"""The progress that a cluster must make once all faults have ended and all consumers run."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from dledger.errors import DLedgerError
+from jepsen_tests.sim.application import tools
+from jepsen_tests.sim.application.cluster import SimulatedCluster
+from jepsen_tests.sim.application.ledger import outcomes, rules
+from jepsen_tests.sim.application.ledger.journal import Sent
+from jepsen_tests.sim.application.operator import Operator
+from jepsen_tests.sim.application.scenario import (
+    DAY_S,
+    SEGMENT_BYTES,
+    Diagnose,
+    Send,
+    SkipTime,
+    Step,
+)
+from jepsen_tests.sim.application.senders import Senders
+from jepsen_tests.sim.world import LivenessError
+
+DRAIN_BOUND_S: Final = 75.0  # the lock of a killed ordered consumer lasts 60 s
+BOUND_S: Final = 30.0
+_POLL_S: Final = 0.25
+_SLOW_POLL_S: Final = 1.0
+_CLOCK_ERROR_S: Final = 3600.0  # more than all clock jumps of a run
+_BEYOND_RETENTION_S: Final = 40 * DAY_S
+_FIRST_NUMBER: Final = 1000  # above those of the scenario's steps
+
+
+class Progress:
+    """The phases after a scenario's last step. Each raises `LivenessError` if it takes too long."""
+
+    def __init__(self, cluster: SimulatedCluster, senders: Senders, operator: Operator) -> None:
+        self._cluster = cluster
+        self._scenario = cluster.scenario
+        self._journal = cluster.journal
+        self._senders = senders
+        self._operator = operator
+        self._numbers = itertools.count(_FIRST_NUMBER)
+
+    async def drain(self) -> None:
+        """Wait until nothing is owed. Skip to the end of long delays when only those remain.
+
+        The ledger reports what is still owed afterwards.
+        """
+        cluster, journal = self._cluster, self._journal
+        await asyncio.sleep(cluster.network.quiet_at + 1.0 - cluster.loop.time())
+        if not journal.has_steady_clocks:
+            await self._skip_time(_CLOCK_ERROR_S)
+        if await self._is_drained(skips_delays=True):
+            if (delay_s := max(map(self._delay_left_s, journal.sent.values()), default=0)) > 0:
+                await self._skip_time(math.ceil(delay_s))
+            await self._is_drained(skips_delays=False)
+        if rows := self._senders.waiting_rows:
+            raise LivenessError(f"the outbox still has {', '.join(rows)}")
+
+    def _delay_left_s(self, sent: Sent) -> float:
+        journal = self._journal
+        if sent.status == "refused" or not sent.delay_s or journal.originals(sent):
+            return 0.0
+        return sent.delay_s - journal.elapsed_min(sent.end_s, journal.now())
+
+    async def _is_drained(self, *, skips_delays: bool) -> bool:
+        journal = self._journal
+        deadline_s = journal.now() + DRAIN_BOUND_S
+        while journal.now() < deadline_s:
+            waiting = itertools.chain(
+                (sent for _, sent in outcomes.owed(journal)), outcomes.missing(journal)
+            )
+            if not self._senders.waiting_rows and all(
+                skips_delays and self._delay_left_s(sent) > 0 for sent in waiting
+            ):
+                return True
+            await asyncio.sleep(_POLL_S)
+        return False
+
+    async def prove_tools(self) -> None:
+        """Require that `consumer why` finds no lag, and that `doctor` finds no problem."""
+
+        async def backlogs() -> str:
+            for group in self._scenario.groups:
+                if causes := await tools.backlog_causes(self._operator.admin, group.name):
+                    return causes[0]
+            return ""
+
+        async def problems() -> str:
+            found = (await tools.run_doctor(self._cluster)).problems
+            return next((text for check, text in found if not self._is_expected(check)), "")
+
+        await self._require("`consumer why`", backlogs, DRAIN_BOUND_S)
+        await self._require("`doctor`", problems, BOUND_S)
+        await self._operate(Diagnose(at_s=0.0, number=next(self._numbers)))
+
+    def _is_expected(self, check: str) -> bool:
+        """Return whether a problem can outlast the faults."""
+        worlds = self._cluster.running.values()
+        if any(host.refused for world in worlds for host in world.hosts.values()):
+            return True  # a damaged replica has stopped
+        is_split = any(len(group.topics) > 1 for group in self._scenario.groups)
+        return check == "subscriptions" and is_split
+
+    async def prove_sends(self) -> None:
+        """Require that every topic with consumers accepts a send, and delivers it."""
+        topics = [each.name for each in self._scenario.topics]
+        topics = list(filter(self._scenario.is_consumed, topics))
+
+        async def refusal() -> str:
+            steps = [Send(at_s=0.0, number=next(self._numbers), topic=name) for name in topics]
+            records = [sent for step in steps for sent in self._senders.send(step)]
+            await self._senders.wait_idle()
+            failed = [sent for sent in records if sent.status != "acknowledged"]
+            topics[:] = [sent.topic for sent in failed]
+            return next((sent.error for sent in failed), "")
+
+        await self._require("a send", refusal, BOUND_S)
+        await self._is_drained(skips_delays=False)
+
+    async def prove_cleanup(self) -> None:
+        """Require that the logs return to their documented size after all retention times."""
+
+        async def excess() -> str:
+            if text := next(rules.leftovers(self._journal), ""):
+                return text
+            for name, world in self._cluster.running.items():
+                stored_bytes, leader = self._cluster.censuses[name].stored_bytes, world.leader()
+                if leader is None:
+                    return f"{name} has no leader"
+                log_bytes = leader.app.log.offset_end - leader.app.broker.store.retained_offset
+                if log_bytes > 2 * stored_bytes + 3 * SEGMENT_BYTES:  # one segment is active
+                    return f"{name} has {log_bytes:,} bytes of log for {stored_bytes:,} of messages"
+            return ""
+
+        await self._skip_time(_BEYOND_RETENTION_S)
+        await self._require("retention", excess, BOUND_S)
+
+    async def _require(
+        self, what: str, obstacle: Callable[[], Awaitable[str]], bound_s: float
+    ) -> None:
+        """Call a function as the operator until it returns no obstacle."""
+
+        async def attempt() -> str:
+            try:
+                return await obstacle()
+            except DLedgerError as error:
+                return str(error)
+
+        operator, deadline_s = self._operator, self._journal.now() + bound_s
+        while text := await operator.wait(operator.process.spawn(attempt())):
+            if self._journal.now() >= deadline_s:
+                raise LivenessError(f"{what}, {bound_s:g} s after the drain: {text}")
+            await asyncio.sleep(_SLOW_POLL_S)
+
+    async def _skip_time(self, seconds: float) -> None:
+        await self._operate(SkipTime(at_s=0.0, number=next(self._numbers), seconds=seconds))
+
+    async def _operate(self, step: Step) -> None:
+        await self._operator.wait(self._operator.process.spawn(self._operator.run(step)))

@@ -1,0 +1,277 @@
+"""A scenario: the cluster, the application and the steps of one run. Plain data."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import MISSING, dataclass, field, fields
+from typing import Any, Final, Literal
+
+BROKER_NAMES: Final = ("broker-a", "broker-b")
+HOUR_S: Final = 3600.0
+DAY_S: Final = 24 * HOUR_S
+SEGMENT_BYTES: Final = 64 * 1024
+
+TopicKind = Literal["plain", "priority", "lite"]
+ConsumerKind = Literal["push", "ordered", "broadcasting", "pull", "simple", "lite"]
+SendKind = Literal["single", "batch", "transaction", "dedup-id", "outbox"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cluster:
+    """The brokers and their settings. A size of 0 means no limit.
+
+    Attributes:
+        broker_groups: The number of broker groups that run from the start.
+        latency_s: The latency of packets and of disk syncs.
+    """
+
+    broker_groups: int = 1
+    replicas: int = 1
+    retention_s: float = 72 * HOUR_S
+    retention_bytes: int = 0
+    disk_bytes: int = 0
+    snapshot_s: float = 300.0
+    latency_s: float = 0.001
+
+
+@dataclass(frozen=True, kw_only=True)
+class Topic:
+    """A topic.
+
+    Attributes:
+        has_tasks: Its messages are marked as the tasks of a work queue.
+        policy: Arguments of `Admin.retention().set`.
+    """
+
+    name: str
+    kind: TopicKind = "plain"
+    queue_count: int = 1
+    has_tasks: bool = False
+    policy: Mapping[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Group:
+    """A consumer group and its handler.
+
+    Attributes:
+        members: The topics to which each member subscribes.
+        tag: The filter of all subscriptions.
+        output: The topic to which the handler passes each message with ack-and-send.
+        fails, hangs, crashes: The share of the messages for which the handler does that at first.
+    """
+
+    name: str
+    kind: ConsumerKind
+    members: tuple[tuple[str, ...], ...]
+    consume_from: Literal["earliest", "latest"] = "earliest"
+    tag: str = "*"
+    output: str = ""
+    retry_max: int = 16
+    lease_s: float = 2.0
+    fails: float = 0.0
+    hangs: float = 0.0
+    crashes: float = 0.0
+
+    @property
+    def topics(self) -> list[str]:
+        """The topics of all members."""
+        return sorted({topic for topics in self.members for topic in topics})
+
+
+@dataclass(frozen=True, kw_only=True)
+class Step:
+    """Something that happens `at_s` seconds after the start.
+
+    `number` names the step's messages and seeds its random choices, so that a step behaves the same
+    when other steps are removed.
+    """
+
+    at_s: float
+    number: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Send(Step):
+    """Send messages. `key` is their shard key, or their lite topic in a parent topic."""
+
+    topic: str
+    kind: SendKind = "single"
+    count: int = 1
+    size_bytes: int = 0
+    key: str = ""
+    tag: str = ""
+    delay_s: float = 0.0
+    ttl_s: float = 0.0
+    priority: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class StartMember(Step):
+    """Start a member of a consumer group."""
+
+    group: str
+    member: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class StopMember(Step):
+    """Close a member of a consumer group, or kill its process."""
+
+    group: str
+    member: int = 0
+    is_killed: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fault(Step):
+    """Inject one of the faults of `Nemesis` into a broker group."""
+
+    kind: str
+    broker_name: str = BROKER_NAMES[0]
+
+
+@dataclass(frozen=True, kw_only=True)
+class OperatorStep(Step):
+    """A step that waits for the operator's previous step, and is repeated until it succeeds."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SetPolicy(OperatorStep):
+    """Change one argument of a topic's policy."""
+
+    topic: str
+    name: str
+    value: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResetOffsets(OperatorStep):
+    """Reset a consumer group's offsets in a topic."""
+
+    group: str
+    topic: str
+    to: Literal["earliest", "latest"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplayDeadLetters(OperatorStep):
+    """Replay the dead letters of a consumer group."""
+
+    group: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecreateTopic(OperatorStep):
+    """Delete a topic, and create it again with its first policy."""
+
+    topic: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecreateGroup(OperatorStep):
+    """Stop a consumer group's members, delete the group, and create it again."""
+
+    group: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReleaseGroup(OperatorStep):
+    """Stop a consumer group's members, and have a topic stop waiting for the group."""
+
+    group: str
+    topic: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class AddBrokerGroup(OperatorStep):
+    """Start the second broker group, and extend the topics to it."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RetireBrokerGroup(OperatorStep):
+    """Retire a broker group, stop it and forget it, unless it is the only one."""
+
+    broker_name: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReplaceReplica(OperatorStep):
+    """Remove a replica, erase its disk and add it again."""
+
+    broker_name: str = BROKER_NAMES[0]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Restore(OperatorStep):
+    """Take a backup, let `loss_s` seconds pass, and replace the cluster with a restored one.
+
+    With `until`, the backup is updated at the end, and restored to the time before those seconds.
+    """
+
+    loss_s: float = 0.0
+    until: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Diagnose(OperatorStep):
+    """Run `doctor`, and `message explain` for some messages."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SkipTime(OperatorStep):
+    """Move all clocks forward."""
+
+    seconds: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scenario:
+    """One run. After `seconds`, all faults end and all members start."""
+
+    seed: int
+    seconds: float
+    cluster: Cluster
+    topics: tuple[Topic, ...]
+    groups: tuple[Group, ...]
+    steps: tuple[Step, ...]
+
+    def topic(self, name: str) -> Topic:
+        """Return the topic with this name."""
+        return next(topic for topic in self.topics if topic.name == name)
+
+    def group(self, name: str) -> Group:
+        """Return the consumer group with this name."""
+        return next(group for group in self.groups if group.name == name)
+
+    def is_consumed(self, topic: str) -> bool:
+        """Return whether a topic has a consumer group whose offsets the brokers know."""
+        return any(topic in each.topics and each.kind != "broadcasting" for each in self.groups)
+
+    @property
+    def faults(self) -> set[str]:
+        """The kinds of its faults."""
+        return {step.kind for step in self.steps if isinstance(step, Fault)} - {"heal"}
+
+    def describe(self) -> list[str]:
+        """Return one line for each part and step."""
+        return [
+            *(describe(part) for part in (self.cluster, *self.topics, *self.groups)),
+            *(f"{step.at_s:5.2f} s  #{step.number:<3} {describe(step)}" for step in self.steps),
+            f"{self.seconds:5.2f} s  all faults end, and all members start",
+        ]
+
+
+def non_defaults(part: Any) -> dict[str, Any]:
+    """Return the defaults of those fields of a part or step that have another value."""
+    defaults = {
+        each.name: each.default if each.default_factory is MISSING else each.default_factory()
+        for each in fields(part)
+    }
+    return {name: value for name, value in defaults.items() if getattr(part, name) != value}
+
+
+def describe(part: Any) -> str:
+    """Return a part or step as its class name and the fields that differ from their defaults."""
+    names = [name for name in non_defaults(part) if name not in ("at_s", "number")]
+    return " ".join([type(part).__name__, *(f"{name}={getattr(part, name)}" for name in names)])

@@ -1,0 +1,242 @@
+"""The sending side of the application: a producer, transactions and an outbox."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Sequence
+from random import Random
+from typing import Any, Final
+
+import msgspec
+
+from dledger.client.config import ProducerConfig
+from dledger.client.producer.producer import AsyncProducer
+from dledger.client.producer.transactions import AsyncTransactionProducer, TransactionState
+from dledger.codes import TASK_PROPERTY
+from dledger.errors import DLedgerError
+from dledger.message import Message, ReceivedMessage
+from dledger.outbox import envelope
+from dledger.outbox.new_rows import prepare_row
+from dledger.outbox.relay import send_rows
+from dledger.outbox.rows import Row
+from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
+from jepsen_tests.sim.application.ledger.journal import Sent
+from jepsen_tests.sim.application.payloads import body_of, id_of
+from jepsen_tests.sim.application.scenario import SEGMENT_BYTES, Send
+from jepsen_tests.sim.world import definite
+
+_SEND_TIMEOUT_S: Final = 3.0
+_RELAY_POLL_S: Final = 0.3
+_RELAY_DIES: Final = 0.3  # between sending and deleting
+_ROLLED_BACK: Final = 0.3
+_LEFT_OPEN: Final = 0.4
+
+
+class Senders:
+    """The producers, which share one process."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._journal = cluster.journal
+        self._decisions: dict[str, TransactionState] = {}
+        self._row_ids = itertools.count(1)
+        self._outbox: dict[int, Row] = {}
+        self._sends: list[asyncio.Task[None]] = []
+        self._starts = 0
+        self._make_process()
+
+    def _make_process(self) -> None:
+        self._starts += 1
+        self._process = self._cluster.process("producer")
+        self._producer = AsyncProducer("shop", **self._arguments("shop"))
+        self._transactions = AsyncTransactionProducer(
+            "bank", checker=self._check, **self._arguments("bank")
+        )
+
+    def _arguments(self, name: str) -> dict[str, Any]:
+        cluster = self._cluster
+        config = ProducerConfig(
+            send_timeout_s=_SEND_TIMEOUT_S,
+            attempt_timeout_s=1.5,
+            batch_bytes_max=SEGMENT_BYTES // 2,
+            session=cluster.session(f"{name}@{self._starts}"),
+        )
+        return {
+            "nameserver": NAMESERVER_ADDRESS,
+            "config": config,
+            "clock": cluster.clock,
+            "unique_keys": cluster.unique_keys(),
+        }
+
+    def restart(self) -> None:
+        """Replace the process. The outbox and the outcomes of transactions are in a database."""
+        self._process.kill()
+        self._cluster.network.process_died(self._process)
+        self._sends.clear()
+        self._make_process()
+        self.start()
+
+    def start(self) -> None:
+        """Start those clients that the scenario uses."""
+        kinds = {step.kind for step in self._cluster.scenario.steps if isinstance(step, Send)}
+        self._process.spawn(self._producer.start())
+        if "transaction" in kinds:
+            self._process.spawn(self._transactions.start())
+        if "outbox" in kinds:
+            self._process.spawn(self._relay())
+
+    def send(self, step: Send) -> list[Sent]:
+        """Begin the sends of a step, and return their records."""
+        records = [self._record(step, number) for number in range(step.count)]
+        messages = [self._message(step, sent) for sent in records]
+        options = self._options(step)
+        if step.kind == "batch":
+            work = [self._send_batch(records, messages, options)]
+        else:
+            way = {
+                "single": self._send_single,
+                "dedup-id": self._send_twice,
+                "transaction": self._send_transaction,
+                "outbox": self._insert_row,
+            }[step.kind]
+            work = [way(*pair, options) for pair in zip(records, messages, strict=True)]
+        self._sends += map(self._process.spawn, work)
+        return records
+
+    @property
+    def outbox_ids(self) -> set[str]:
+        """The ids of the outbox's messages."""
+        return {row.dedup_id for row in self._outbox.values()}
+
+    @property
+    def waiting_rows(self) -> list[str]:
+        """The ids of the outbox's messages that the relay must still send."""
+        is_consumed = self._cluster.scenario.is_consumed
+        return [row.dedup_id for row in self._outbox.values() if is_consumed(row.topic)]
+
+    async def wait_idle(self) -> None:
+        """Wait until every send has a result."""
+        sends, self._sends = self._sends, []
+        await asyncio.gather(*sends)
+
+    def _record(self, step: Send, number: int) -> Sent:
+        message_id = f"m{step.number}" + (f".{number}" if step.count > 1 else "")
+        is_ordered = step.key and not step.delay_s and step.kind in ("single", "outbox")
+        sent = self._journal.sent[message_id] = Sent(
+            id=message_id,
+            topic=step.topic,
+            kind=step.kind,
+            begin_s=self._journal.now(),
+            bodies=[body_of(message_id, step.size_bytes)],
+            key=step.key,
+            tag=step.tag,
+            delay_s=step.delay_s,
+            ttl_s=step.ttl_s,
+            sequence=f"{step.kind} {step.key}" if is_ordered else "",
+            batch=f"the batch m{step.number}" if step.kind == "batch" else "",
+        )
+        return sent
+
+    def _message(self, step: Send, sent: Sent) -> Message:
+        topic = self._cluster.scenario.topic(step.topic)
+        properties = {TASK_PROPERTY: "1"} if topic.has_tasks else {}
+        message = Message(step.topic, sent.bodies[0], tags=step.tag, properties=properties)
+        if topic.kind == "lite":
+            message = message.with_lite_topic(step.key or "alice")
+        if step.ttl_s:
+            message = message.with_ttl(step.ttl_s)
+        return message.with_delay(step.delay_s) if step.delay_s else message
+
+    def _options(self, step: Send) -> dict[str, Any]:
+        kind = self._cluster.scenario.topic(step.topic).kind
+        if kind == "priority":
+            return {"priority": step.priority}
+        return {"shard_key": step.key} if step.key and kind != "lite" else {}
+
+    async def _attempt(self, records: Sequence[Sent], send: Awaitable[object]) -> None:
+        """Await a send, and record its result."""
+        error = None
+        try:
+            await send
+        except DLedgerError as failure:
+            error = failure
+        for sent in records:
+            record_result(self._cluster, sent, error)
+
+    async def _send_single(self, sent: Sent, message: Message, options: dict[str, Any]) -> None:
+        await self._attempt([sent], self._producer.send(message, **options))
+
+    async def _send_batch(
+        self, records: list[Sent], messages: list[Message], options: dict[str, Any]
+    ) -> None:
+        await self._attempt(records, self._producer.send_batch(messages, **options))
+
+    async def _send_twice(self, sent: Sent, message: Message, options: dict[str, Any]) -> None:
+        """Send a message with an id, and again later, as an application that has restarted."""
+        await self._attempt([sent], self._producer.send(message, dedup_id=sent.id, **options))
+        await asyncio.sleep(self._random(sent).uniform(0.0, 3.0))
+        await self._attempt([sent], self._producer.send(message, dedup_id=sent.id, **options))
+
+    def _random(self, sent: Sent) -> Random:
+        return Random(f"sender/{self._cluster.scenario.seed}/{sent.id}")
+
+    # --- Transactions -------------------------------------------------------------------------
+
+    async def _send_transaction(
+        self, sent: Sent, message: Message, options: dict[str, Any]
+    ) -> None:
+        random = self._random(sent)
+        state = TransactionState.ROLLBACK
+        sent.status, sent.error = "refused", "the transaction was rolled back"
+        try:
+            half = await self._transactions.prepare(message, **options)
+            sent.copies_max += half.outcome_unknown_attempts  # each may have begun a transaction
+            await asyncio.sleep(random.uniform(0.0, 2.0))
+            if random.random() >= _ROLLED_BACK:
+                state = TransactionState.COMMIT
+                sent.status, sent.error = "acknowledged", ""
+            self._decisions[sent.id] = state
+            if random.random() >= _LEFT_OPEN:
+                await self._transactions.finish(half, state)
+        except DLedgerError:
+            self._decisions[sent.id] = state
+        sent.end_s = self._journal.now()
+        self._cluster.trace.note("producer", f"transaction {sent.id}: {state.name}")
+
+    async def _check(self, message: ReceivedMessage) -> TransactionState:
+        return self._decisions.get(id_of(message.body), TransactionState.UNKNOWN)
+
+    # --- The outbox ---------------------------------------------------------------------------
+
+    async def _insert_row(self, sent: Sent, message: Message, options: dict[str, Any]) -> None:
+        new = prepare_row(message, **options)
+        stamped = msgspec.structs.replace(new.envelope, inserted_ms=self._cluster.clock.wall_ms())
+        column = envelope.encode(stamped, needs_new_relay=new.needs_new_relay)
+        row_id = next(self._row_ids)
+        self._outbox[row_id] = Row(row_id, sent.id, sent.topic, new.columns["shard_key"], column, 0)
+        if self._cluster.scenario.is_consumed(sent.topic):  # else a full topic may never take it
+            record_result(self._cluster, sent, None)
+
+    async def _relay(self) -> None:
+        random = Random(f"relay/{self._cluster.scenario.seed}")
+        while True:
+            await asyncio.sleep(_RELAY_POLL_S)
+            sent = await send_rows(self._producer, list(self._outbox.values()))
+            if random.random() >= _RELAY_DIES:
+                for row_id in sent.stored:
+                    del self._outbox[row_id]
+
+
+def record_result(cluster: SimulatedCluster, sent: Sent, error: DLedgerError | None) -> None:
+    """Record the result of one attempt to send a message. An earlier attempt may still count."""
+    is_first = sent.end_s == float("inf")
+    sent.end_s, sent.error = cluster.journal.now(), "" if error is None else str(error)
+    if error is None:
+        sent.status = "acknowledged"
+        for world in cluster.running.values():
+            world.on_acknowledged()
+    elif sent.status != "acknowledged":
+        is_refused = definite(error) and (is_first or sent.status == "refused")
+        sent.status = "refused" if is_refused else "unknown"
+    cluster.trace.note("producer", f"sent {sent.id}: {sent.status} {sent.error}")

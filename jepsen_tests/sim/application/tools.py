@@ -1,0 +1,83 @@
+"""The diagnostic tools, run as their commands do. The ledger judges what they claim."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+from random import Random
+from typing import Final
+
+from cli.diagnosis.causes import Reason, moment
+from cli.diagnosis.checks import Level
+from cli.diagnosis.cluster_status import check_agreement, collect_status
+from cli.diagnosis.outcomes import outcome_of
+from cli.diagnosis.reasons import Reasons
+from dledger.client.admin.client import AsyncAdmin
+from dledger.errors import DLedgerError
+from dledger.model import MessageQueue
+from dledger.remoting.client import RemotingClient
+from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
+from jepsen_tests.sim.application.ledger.journal import Diagnosis, Explanation
+from jepsen_tests.sim.application.ledger.outcomes import debts
+from jepsen_tests.sim.application.payloads import id_of
+
+_EXPLAINED_MAX: Final = 8
+
+
+async def explain_messages(cluster: SimulatedCluster, admin: AsyncAdmin, random: Random) -> None:
+    """Record what `message explain` says about some messages."""
+    journal = cluster.journal
+    stored = [
+        (group, copy)
+        for group, sent in debts(journal)
+        for copy in journal.originals(sent)
+        if copy.removal is None
+    ]
+    for group, copy in random.sample(stored, min(len(stored), _EXPLAINED_MAX)):
+        broker_name, topic, queue_id, offset = copy.position
+        begin_s = journal.now()
+        with contextlib.suppress(DLedgerError):
+            queue = MessageQueue(topic, broker_name, queue_id)
+            if (message := await admin.waiting().message_at(queue, offset)) is None:
+                continue
+            why = (await outcome_of(admin, message, group.name)).why
+            journal.explanations.append(
+                Explanation(
+                    group=group.name,
+                    id=id_of(message.body),
+                    cause=why.cause.value,
+                    text=_text(why),
+                    begin_s=begin_s,
+                    end_s=journal.now(),
+                )
+            )
+
+
+async def backlog_causes(admin: AsyncAdmin, group: str) -> list[str]:
+    """Return what `consumer why` says about each queue in which a consumer group lags."""
+    reasons = Reasons(await admin.waiting().standing(group))
+    return [
+        f"{group} lags by {queue.lag} in {queue.topic}/{name}/{queue.queue_id}: "
+        + _text(reasons.of_queue(name, queue))
+        for name, queue in reasons.lagging_queues()
+    ]
+
+
+async def run_doctor(cluster: SimulatedCluster) -> Diagnosis:
+    """Record and return the problems that `doctor` reports."""
+    journal, remoting = cluster.journal, RemotingClient()
+    begin_s = journal.now()
+    try:
+        status = await collect_status(remoting, [NAMESERVER_ADDRESS], {}, cluster.clock)
+        status = replace(status, agreement=await check_agreement(remoting, status))
+    finally:
+        await remoting.close()
+    problems = [
+        (each.check, each.text) for each in status.findings() if each.level is Level.PROBLEM
+    ]
+    journal.diagnoses.append(Diagnosis(begin_s=begin_s, problems=problems))
+    return journal.diagnoses[-1]
+
+
+def _text(reason: Reason) -> str:
+    return reason.to_text(moment)
