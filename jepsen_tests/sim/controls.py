@@ -15,6 +15,7 @@ from dledger.errors import DLedgerError
 from dledger.raft.engine import Engine
 from dledger.raft.node import RaftNode
 from jepsen_tests.history import Append
+from jepsen_tests.sim.application.controls import APPLICATION_FAULTS
 from jepsen_tests.sim.broker_controls import (
     ForgetsProducers,
     PatchContext,
@@ -48,13 +49,15 @@ from store.log.vote_file import Vote
 class Control:
     """A planted fault. The seed still determines the network and machine faults of a run.
 
-    `aim` adjusts the plan if the fault shows only under rare conditions.
+    `aim` adjusts the plan if the fault shows only under rare conditions. In the application
+    layer, seeds without all features in `needs` are not run.
     """
 
     text: str
     plant: Callable[[Settings], None]
     layer: Layer = "raft"
     aim: Callable[[Plan], Plan] = lambda plan: plan
+    needs: frozenset[str] = frozenset()
 
 
 # --- Engines that break one rule (see dledger.raft.engine) --------------------------------------
@@ -410,8 +413,9 @@ for _name, _fault in {
     **PIPELINE_FAULTS,
     **LITE_FAULTS,
     **TIMER_FAULTS,
+    **APPLICATION_FAULTS,
 }.items():
     _plant = _engine(_fault.engine) if _fault.engine is not None else _around(_fault.patches)
-    CONTROLS[_name] = Control(_fault.text, _plant, _fault.layer, _fault.aim)
+    CONTROLS[_name] = Control(_fault.text, _plant, _fault.layer, _fault.aim, _fault.needs)
 
 __all__ = ["CONTROLS", "QUEUE", "Control", "definite"]

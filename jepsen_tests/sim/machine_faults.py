@@ -121,14 +121,25 @@ class MachineFaults:
 
         self._world.loop.call_later(seconds, set_right)
 
-    def _bit_flip(self, host: Host) -> None:
-        """Kill a process and corrupt its log, on at most a minority of hosts."""
+    def _may_damage(self, host: Host) -> bool:
+        """Damage hits at most a minority of hosts, and none while a replica is being rebuilt."""
         world = self._world
         damaged = [other for other in world.hosts.values() if other.damaged]
-        if not host.damaged and 2 * (len(damaged) + 1) >= len(world.hosts):
+        is_minority = host.damaged or 2 * (len(damaged) + 1) < len(world.hosts)
+        return bool(is_minority) and not world.outside
+
+    def _bit_rot(self, host: Host) -> None:
+        """Corrupt the log of a running process, preferably the leader's, in several places."""
+        host = self._world.leader() or host
+        for _ in range(self._random.choice((1, 8)) if self._may_damage(host) else 0):
+            if where := host.flip_bit(self._random):
+                self._fault("bit-rot", f"{host.name} {where}")
+
+    def _bit_flip(self, host: Host) -> None:
+        """Kill a process and corrupt its log."""
+        world = self._world
+        if not self._may_damage(host):
             return
-        if world.outside:
-            return  # another replica is already being rebuilt
         if host.is_running:
             world.kill(host)
             world.restart_later(host, 0.3)

@@ -140,6 +140,7 @@ class Regression:
     engine: type[Engine] | None = None
     patches: PatchContext = nullcontext
     aim: Callable[[Plan], Plan] = lambda plan: plan
+    needs: frozenset[str] = frozenset()
 
 
 def aimed(**changes: Any) -> Callable[[Plan], Plan]:

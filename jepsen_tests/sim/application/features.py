@@ -40,6 +40,7 @@ _POLICY_VALUES: Final[dict[str, tuple[float, ...]]] = {
     "backlog_messages_max": (3, 8),
     "ttl_s": (1.0, 3.0, HOUR_S, 4 * DAY_S),
     "dead_letter_expired": (True,),
+    "dedup_window_s": (7 * DAY_S,),
 }
 FAULTS: Final = {
     "crashes": (
@@ -51,7 +52,7 @@ FAULTS: Final = {
         *("isolate", "isolate-leader", "one-way", "halves", "bridge", "ring", "pile-up", "return"),
         *("slow-link", "narrow-link", "reset"),
     ),
-    "disk-faults": ("fail-sync", "disk-full", "bit-flip"),
+    "disk-faults": ("fail-sync", "disk-full", "bit-flip", "bit-rot"),
     "clock-faults": ("clock-jump", "wrong-days"),
 }
 
@@ -109,6 +110,8 @@ class Draft:
             drawn["priority"] = random.randrange(PRIORITIES)
         elif topic.kind == "lite" or random.random() < 0.5:
             drawn["key"] = random.choice(("alice", "bob"))
+        if topic.has_tasks:
+            drawn["is_task"] = random.random() < 0.7
         if any(group.tag != "*" for group in self.groups):
             drawn["tag"] = random.choice(("red", "blue"))
         self.add(Send, topic=topic.name, **(drawn | values))
@@ -245,16 +248,19 @@ def _sends(kind: SendKind, count: int = 3, **values: Sequence[float]) -> Draw:
 
 
 def _bulk_traffic(draft: Draft) -> None:
-    """Fill segments with a topic that nobody reads, if the seed has a reason to delete them."""
-    cluster = draft.cluster
+    """Fill segments, with a topic that nobody reads or with more sends like an earlier one."""
+    cluster, random = draft.cluster, draft.random
     is_limited = cluster.retention_bytes or cluster.disk_bytes
-    if not is_limited and draft.random.random() < 0.5:
+    if not is_limited and random.random() < 0.5:
         return
-    topic = draft.random.choice((Topic(name="logs"), *(draft.topics if is_limited else ())))
-    if topic not in draft.topics:
+    model = random.choice([step for step in draft.steps if isinstance(step, Send)])
+    topic = next(each for each in draft.topics if each.name == model.topic)
+    values = {"kind": model.kind, "delay_s": model.delay_s}
+    if random.random() < (0.3 if is_limited else 0.7):
+        topic, values = Topic(name="logs"), {}
         draft.topics.append(topic)
     for _ in range(24 if cluster.disk_bytes else 12 if is_limited else 4):
-        draft.send(topic, count=3, size_bytes=SEGMENT_BYTES // 3)
+        draft.send(topic, count=3, size_bytes=SEGMENT_BYTES // 3, **values)
 
 
 # --- The operator -------------------------------------------------------------------------------
@@ -265,7 +271,7 @@ def _policy_changes(draft: Draft) -> None:
         topic = draft.random.choice(draft.topics)
         name = draft.random.choice([name for name in _POLICY_VALUES if _allows(topic, name)])
         value = draft.random.choice(_POLICY_VALUES[name])
-        if topic.policy.get(name) == value:
+        if topic.policy.get(name) == value and name != "dedup_window_s":
             value = type(value)()  # back to the default
         draft.add(steps.SetPolicy, topic=topic.name, name=name, value=value)
 
@@ -423,6 +429,7 @@ FEATURES: Final = (
     Feature("backlog-limit", _policy("backlog_messages_max"), evidence.refused("BACKLOG"), 1.5),
     _policy_feature("topic-ttl", "ttl_s"),
     _policy_feature("expired-dead-letters", "ttl_s", "dead_letter_expired"),
+    _policy_feature("dedup-window", "dedup_window_s"),
     Feature(
         "short-retention",
         lambda draft: draft.change_cluster(retention_s=(1.0, 3.0)),
@@ -489,16 +496,20 @@ REFUSED_PAIRS: Final = frozenset(
 )
 
 
-def draw_scenario(seed: int) -> Scenario:
-    """Draw the scenario of a seed."""
-    random = Random(f"application/{seed}")
+def chosen_features(seed: int) -> set[str]:
+    """Return the names of the features that a seed switches on."""
+    random = Random(f"features/{seed}")
     optional = [feature for feature in FEATURES if feature.evidence is not None]
     # A weighted sample without replacement (Efraimidis and Spirakis, 2006).
     optional.sort(key=lambda feature: -(random.random() ** (1 / feature.weight)))
-    chosen = optional[: random.choice(_FEATURE_COUNTS)]
-    draft = Draft(random)
+    return {feature.name for feature in optional[: random.choice(_FEATURE_COUNTS)]}
+
+
+def draw_scenario(seed: int) -> Scenario:
+    """Draw the scenario of a seed."""
+    chosen, draft = chosen_features(seed), Draft(Random(f"application/{seed}"))
     for feature in FEATURES:
-        if feature.evidence is None or feature in chosen:
+        if feature.evidence is None or feature.name in chosen:
             feature.draw(draft)
     return Scenario(
         seed=seed,

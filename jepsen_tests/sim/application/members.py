@@ -236,8 +236,8 @@ class Member:
         except HandlerError:
             await consumer.change_invisible_duration(message, _PAUSE_S)
             return
-        if not self._group.output:
-            await consumer.ack(message)
+        if not self._group.output or delivery.processed_s == math.inf:
+            await consumer.ack(message)  # refused after a failed ack-and-send
         delivery.acknowledged_s = self._journal.now()
 
     # --- The handler --------------------------------------------------------------------------
@@ -282,7 +282,7 @@ class Member:
     async def _pass_on(
         self, consumer: Any, message: ReceivedMessage, delivery: Delivery, attempt: int
     ) -> bool:
-        """Call ack-and-send. Return False if another member has finished the input."""
+        """Call ack-and-send. Return False if it has failed, or another member has the input."""
         group, journal = self._group, self._journal
         name = output_id(group, delivery.id)
         first = Sent(id=name, topic=group.output, kind="ack-and-send", begin_s=journal.now())
@@ -292,11 +292,18 @@ class Member:
         if sent.status == "refused":  # this attempt may end without a result
             sent.status = "unknown"
         sent.end_s = min(sent.end_s, journal.now() if attempt else math.inf)
+        random = Random(f"output/{self._cluster.scenario.seed}/{name}/{attempt}")
+        output = Message(group.output, sent.bodies[-1])
+        if random.random() < 0.5:  # another queue and id with each attempt
+            output = output.with_shard_key(str(random.random())).with_dedup_id(f"{name} {attempt}")
         try:
-            results = await consumer.ack_and_send(message, Message(group.output, sent.bodies[-1]))
+            results = await consumer.ack_and_send(message, output)
         except DLedgerError as error:
             record_result(self._cluster, sent, error)
-            raise
+            delivery.troubles.add(type(error).__name__)
+            if random.random() < 0.5:
+                raise
+            return False  # the handler ignores the error
         if results:
             record_result(self._cluster, sent, None)
         return bool(results)

@@ -39,7 +39,7 @@ class Topic:
     """A topic.
 
     Attributes:
-        has_tasks: Its messages are marked as the tasks of a work queue.
+        has_tasks: It is a work queue, with a consumer group of its own name.
         policy: Arguments of `Admin.retention().set`.
     """
 
@@ -104,6 +104,7 @@ class Send(Step):
     delay_s: float = 0.0
     ttl_s: float = 0.0
     priority: int = 0
+    is_task: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
-from jepsen_tests.sim.application.scenario import Scenario, Step
+from jepsen_tests.sim.application.scenario import DAY_S, Scenario, Step
 
 DEAD_LETTERS: Final = "%DLQ%"
+TASKS_ONLY: Final = 0.5  # an unset `keep_until_consumed`: certain only for tasks
 ABANDONED: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 
 Action = Literal[
@@ -63,6 +64,7 @@ class Sent:
     bodies: list[bytes] = field(default_factory=list)
     key: str = ""
     tag: str = ""
+    is_task: bool = False
     delay_s: float = 0.0
     ttl_s: float = 0.0
     sequence: str = ""
@@ -116,7 +118,8 @@ class Delivery:
         processed_s: When the handler succeeded.
         acknowledged_s: When the broker confirmed an explicit acknowledgement.
         end_s: When the consumer was done with it, unless it was killed before.
-        troubles: Whether the handler "hung", "crashed" or "failed".
+        troubles: Whether the handler "hung", "crashed" or "failed", and the types of the errors
+            that ack-and-send raised.
     """
 
     group: str
@@ -276,11 +279,13 @@ class Journal:
 
     def default(self, topic: str, name: str) -> float:
         """Return the value that an argument of a topic's policy has unless it is set."""
-        if name == "retention_s":
-            return self.scenario.cluster.retention_s
-        if name == "keep_until_consumed":
-            return self.scenario.topic(topic).has_tasks
-        return False if name == "dead_letter_expired" else math.inf
+        defaults = {
+            "retention_s": self.scenario.cluster.retention_s,
+            "keep_until_consumed": TASKS_ONLY if self.scenario.topic(topic).has_tasks else False,
+            "dead_letter_expired": False,
+            "dedup_window_s": DAY_S,
+        }
+        return defaults.get(name, math.inf)
 
     def values(self, topic: str, name: str, begin_s: float, end_s: float) -> Iterator[float]:
         """Yield the values that may have been in effect in a span of time."""

@@ -15,6 +15,7 @@ from typing import Final
 from jepsen_tests.sim.application.ledger.journal import (
     ABANDONED,
     DEAD_LETTERS,
+    TASKS_ONLY,
     Action,
     Copy,
     Journal,
@@ -133,9 +134,10 @@ def age_max(journal: Journal, sent: Sent, at_s: float) -> float:
     return journal.elapsed_max(sent.begin_s, at_s) - delay_s + ROUNDING_S
 
 
-def is_kept(journal: Journal, topic: str, at_s: float) -> bool:
-    """Return whether a topic was certainly kept until consumed."""
-    return all(journal.values(topic, "keep_until_consumed", at_s, at_s))
+def is_kept(journal: Journal, sent: Sent, at_s: float) -> bool:
+    """Return whether a message was certainly kept until consumed."""
+    least = min(journal.values(sent.topic, "keep_until_consumed", at_s, at_s))
+    return least >= (TASKS_ONLY if sent.is_task else True)
 
 
 def _since(sent: Sent) -> tuple[float, float]:
@@ -193,8 +195,8 @@ def _outcome_of_copy(journal: Journal, group: Group, sent: Sent, copy: Copy) -> 
         return Outcome.DELETED  # it was moved, and the group is owed the new copy
     if removal.offsets.get(group.name, -1) > copy.position.offset:
         return Outcome.OWED  # the group has skipped it, or waits for its retry
-    must_wait = removal.cause == "retired" or is_kept(journal, sent.topic, removal.at_s)
-    if must_wait and _is_waited_for(journal, group, sent.topic, removal):
+    must_wait = removal.cause == "retired" or is_kept(journal, sent, removal.at_s)
+    if must_wait and _is_waited_for(journal, group, sent, removal):
         return Outcome.OWED
     return Outcome.DELETED
 
@@ -211,8 +213,9 @@ def _expires(journal: Journal, group: Group, sent: Sent, passed_s: float) -> boo
     return not all(journal.values(sent.topic, "dead_letter_expired", sent.begin_s, passed_s))
 
 
-def _is_waited_for(journal: Journal, group: Group, topic: str, removal: Removal) -> bool:
-    """Return whether a topic certainly had to wait for a consumer group."""
+def _is_waited_for(journal: Journal, group: Group, sent: Sent, removal: Removal) -> bool:
+    """Return whether a message's topic certainly had to wait for a consumer group."""
+    topic = sent.topic
     if group.kind == "broadcasting":
         return False
     uses = [
@@ -222,7 +225,7 @@ def _is_waited_for(journal: Journal, group: Group, topic: str, removal: Removal)
         for each in deliveries
         if each.begin_s <= removal.at_s and each.position.topic == topic
     ]
-    if group.name == topic and removal.cause != "retired":
+    if sent.is_task and group.name == topic and removal.cause != "retired":
         uses.append(0.0)  # a task queue waits for the group of its own name
     if not uses:
         return False

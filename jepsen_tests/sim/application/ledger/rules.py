@@ -29,7 +29,6 @@ from jepsen_tests.sim.application.ledger.outcomes import (
 )
 from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES, Group
 
-DEDUP_WINDOW_S: Final = DAY_S
 _TTL_LATENESS: Final = 1.03
 _SHORT_DISK_S: Final = 10.0  # how long a leader may act on a measurement of the disks
 _BACKLOG_LAG_S: Final = 2.0  # how old the measurement behind a refusal may be
@@ -86,8 +85,11 @@ def _copies_max(journal: Journal, sent: Sent, copies: list[Copy]) -> float:
         return 1
     first = journal.sent.get(sent.input_id, sent)
     during = sent.begin_s, copies[-1].seen_s
+    window_s = min(journal.values(first.topic, "dedup_window_s", *during))
+    if sent.kind in ("single", "batch"):
+        window_s = DAY_S  # of the producer's own retries
     if (
-        journal.elapsed_max(*during) >= DEDUP_WINDOW_S
+        journal.elapsed_max(*during) >= window_s
         or journal.find("retire", during=(first.begin_s, math.inf))
         or journal.find("delete-topic", topic=sent.topic, during=during)
         or journal.find("delete-topic", topic=first.topic, during=during)
@@ -195,6 +197,14 @@ def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float)
     return group.kind in ("simple", "lite") or len(deliveries) > group.retry_max
 
 
+def survives_rebalance(journal: Journal) -> Iterator[str]:
+    """A push consumer's ack-and-send raises no error when another member takes the queue."""
+    for each in itertools.chain.from_iterable(journal.deliveries.values()):
+        is_lost = any(name.endswith(("QueueLostError", "TakenOverError")) for name in each.troubles)
+        if is_lost and not journal.scenario.faults:
+            yield f"ack-and-send of {each.id} in {each.group} raised {sorted(each.troubles)}"
+
+
 def retention(journal: Journal) -> Iterator[str]:
     """The broker deletes a message only when a rule of the user allows that."""
     for sent in journal.sent.values():
@@ -214,7 +224,7 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
     is_used = copy.passed_s or any(
         journal.deliveries[group.name, sent.id] for group in journal.scenario.groups
     )
-    if is_kept(journal, sent.topic, at_s) and not is_used:
+    if is_kept(journal, sent, at_s) and not is_used:
         return "it is kept until consumed, and no consumer group has consumed it"
     retention_s = min(journal.values(sent.topic, "retention_s", at_s, at_s))
     if age_max(journal, sent, at_s) >= retention_s:
@@ -284,6 +294,7 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "queue-order": queue_order,
     "delivery-order": delivery_order,
     "dead-letters": dead_letters,
+    "rebalance": survives_rebalance,
     "backlog-refusals": backlog_refusals,
     "delivered": delivered,
     "explain": claims.explanations,

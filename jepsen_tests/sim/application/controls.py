@@ -1,0 +1,274 @@
+"""Faults of released versions that needed several features, planted again as positive controls.
+
+Each undoes one fix. No scenario is written for one: the seeds are the regular ones, and `needs`
+only saves the time of those that lack a feature without which the fault cannot show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence, Set
+from typing import Any
+
+import msgspec
+
+from broker.ack_and_send.forwarder import OutputForwarder
+from broker.ack_and_send.handler import AckAndSendProcessor
+from broker.ack_and_send.writer import OutputWriter
+from broker.admin.deletion_guard import DeletionGuard
+from broker.append.disk_space import GroupSpace
+from broker.append.task_arrivals import TaskArrivals
+from broker.append.write_gate import WriteGate
+from broker.backup import create, restore
+from broker.disk.compaction import Compactor
+from broker.disk.segment_age import SegmentAges
+from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
+from broker.lite import sweeper
+from broker.other_groups import OlderVersionError
+from broker.repair.scrubber import Scrubber
+from broker.runtime.timer_bodies import TimerBodies
+from broker.send import unacknowledged
+from broker.topics.consumption import Consumption, implicit_groups
+from broker.topics.task_queues import TaskQueues
+from cli.diagnosis.reasons import Reasons
+from dledger.client.consumer.pulled_inputs import PulledInputs
+from dledger.client.consumer.unsent_inputs import UnsentInputs
+from dledger.outbox import new_rows
+from jepsen_tests.sim.regression_controls import Regression, patched
+from store.log.segment import Segment
+
+_load: Any = Consumption.load
+_visit: Any = sweeper._Pass._visit
+_extended: Any = create._extended
+_check_messages: Any = WriteGate.check_messages
+_messages_before: Any = Compactor._messages_before
+_from_log: Any = TimerBodies._from_log
+_complete: Any = PulledInputs._complete
+_unverified = patched((Segment, "_check", lambda *_: None))
+
+
+# --- Deletion follows a guess -------------------------------------------------------------------
+
+
+async def _load_without_absent_members(context: Any) -> Consumption:
+    """Forget a group whose online members all read other topics."""
+    consumption: Any = await _load(context)
+    subscribed = set(context.clients.shared_subscriptions())
+    online, groups_of = {group for group, _ in subscribed}, consumption.groups_of
+    consumption.groups_of = lambda topic: (
+        implicit_groups(topic)
+        | {
+            group
+            for group in groups_of(topic)
+            if group not in online or (group, topic) in subscribed
+        }
+    )
+    return consumption  # type: ignore[no-any-return]
+
+
+def _own_groups(self: Consumption, topic: str) -> Set[str]:
+    return {*self.own_groups_of(topic), *implicit_groups(topic)}
+
+
+async def _consumed_here(
+    self: DeletionGuard, topic: Any, queues: dict[int, range], *_: Any
+) -> dict[tuple[int, int], int]:
+    return {(topic.topic_id, queue_id): offsets.stop for queue_id, offsets in queues.items()}
+
+
+def _visit_for_followers(self: Any, *arguments: Any) -> Any:
+    is_kept, self.is_kept = self.is_kept, False
+    try:
+        return _visit(self, *arguments)
+    finally:
+        self.is_kept = is_kept
+
+
+async def _inspect_nothing(
+    self: TaskQueues, topic: Any, queue_id: int, offsets: range, _deadline_s: float
+) -> None:
+    self._inspected[topic.topic_id, queue_id] = offsets
+
+
+def _own_shortage(self: GroupSpace) -> int:
+    return max(0, self._shortage(self.own_id, self.own))
+
+
+# --- Log position is taken for age --------------------------------------------------------------
+
+
+async def _evict_by_position(
+    self: SpaceReclaimer,
+    ends: Sequence[int],
+    deletable_before: Mapping[tuple[int, int], int],
+    needed_bytes: int,
+    **_: Any,
+) -> Eviction:
+    """Delete each queue up to its last message in the first segments, wherever the others lie."""
+    start = self._context.store.retained_offset
+    count = 1 + sum(end - start < needed_bytes for end in ends[:-1])
+    minimums = []
+    for queue, limit in deletable_before.items():
+        stops = [extent.stop for extent in self._positions.extents_before(queue, ends[count - 1])]
+        if (minimum := min(limit, max(stops, default=0))) > self._context.store.queues[queue][0]:
+            minimums.append((queue, minimum))
+    return Eviction(minimums, ends[:count], 0)
+
+
+def _extended_without_messages(log: Any, target: Any, previous: Any, index: int, facts: Any) -> Any:
+    facts = msgspec.structs.replace(facts, retained_offset=None)
+    return _extended(log, target, previous, index, facts)
+
+
+# --- Others -------------------------------------------------------------------------------------
+
+
+def _check_like_new_data(self: WriteGate, size_bytes: int, is_owed: bool = False) -> None:
+    self.check_new_data()
+    _check_messages(self, size_bytes, is_owed)
+
+
+def _from_committed_offset(
+    store: Any, group: str, topic: Any, queue_id: int, _in_flight_max: int
+) -> unacknowledged.Unacknowledged:
+    low, high = store.queue_bounds(topic.topic_id, queue_id)
+    start = min(max(low, store.consumer_offset(group, topic.name, queue_id) or 0), high)
+    return unacknowledged.Unacknowledged(start, high - start)
+
+
+def _unverified_messages(self: Compactor, queue: tuple[int, int], end: int) -> Iterator[Any]:
+    with _unverified():
+        return iter(list(_messages_before(self, queue, end)))
+
+
+def _unverified_timer(self: TimerBodies, timer: Any, location: Any) -> Any:
+    with _unverified():
+        return _from_log(self, timer, location)
+
+
+async def _nothing(*_: Any) -> None:
+    pass
+
+
+async def _cannot_forward(*_: Any) -> None:
+    raise OlderVersionError("no forwarding")
+
+
+async def _raise_lost_queues(self: PulledInputs, call: Any, sender: Any) -> Any:
+    is_manual, self._is_manual = self._is_manual, True
+    try:
+        return await _complete(self, call, sender)
+    finally:
+        self._is_manual = is_manual
+
+
+def _lagging_even_if_broadcasting(self: Reasons) -> Iterator[tuple[str, Any]]:
+    for name, backlog in self._status.backlogs.found.items():
+        yield from ((name, queue) for queue in backlog.queues if queue.lag)
+
+
+def _fault(text: str, needs: str, *parts: tuple[Any, str, Any]) -> Regression:
+    return Regression(
+        text=text, layer="application", patches=patched(*parts), needs=frozenset(needs.split())
+    )
+
+
+APPLICATION_FAULTS: dict[str, Regression] = {
+    "kept-lost-while-member-is-down": _fault(
+        "a kept topic forgets a group whose online members read other topics",
+        "split-subscriptions offline-members",
+        (Consumption, "load", staticmethod(_load_without_absent_members)),
+    ),
+    "kept-lost-in-added-broker-group": _fault(
+        "a kept topic waits only for the groups that have used it in its own broker group",
+        "add-broker-group offline-members keep-until-consumed",
+        (Consumption, "groups_of", _own_groups),
+        (DeletionGuard, "_consumed", _consumed_here),
+    ),
+    "lite-peek-voids-keeping": _fault(
+        "a kept parent waits only for the groups that have read a lite topic",
+        "lite-topics offline-members keep-until-consumed",
+        (sweeper._Pass, "_visit", _visit_for_followers),
+    ),
+    "task-queue-never-recognized": _fault(
+        "a topic that began with other messages is never found to be a task queue",
+        "task-queue",
+        (TaskArrivals, "observe", lambda *_: None),
+        (TaskQueues, "inspect", _inspect_nothing),
+    ),
+    "one-short-disk-deletes-everywhere": _fault(
+        "a leader with a short disk deletes early instead of handing over",
+        "disk-faults",
+        (GroupSpace, "bytes_short", _own_shortage),
+        (GroupSpace, "successors", lambda _self: []),
+    ),
+    "size-limit-wipes-history": _fault(
+        "the size limit takes a message's position in the log for its age",
+        "size-limit",
+        (SpaceReclaimer, "plan", _evict_by_position),
+    ),
+    "restore-until-omits-kept": _fault(
+        "a backup drops the log in which kept messages lay before compaction moved them",
+        "restore",
+        (create, "_extended", _extended_without_messages),
+        (restore, "complete", lambda *_: None),
+    ),
+    "ttl-longer-than-retention": _fault(
+        "the age of a message is unknown beyond the retention time",
+        "days-pass",
+        (SegmentAges, "_thins_marks", False),
+    ),
+    "full-disk-refuses-deliveries": _fault(
+        "delayed messages may fill the disk, and their delivery has no reserve",
+        "small-disk delay",
+        (WriteGate, "check_kept_data", lambda *_, **__: None),
+        (WriteGate, "check_messages", _check_like_new_data),
+    ),
+    "one-slow-task-fills-backlog": _fault(
+        "acknowledged messages count as backlog while an older one is in flight",
+        "backlog-limit hung-handler",
+        (unacknowledged, "of_group", _from_committed_offset),
+    ),
+    "compaction-spreads-damage": _fault(
+        "compaction copies damaged messages under a fresh checksum",
+        "disk-faults",
+        (Compactor, "_messages_before", _unverified_messages),
+        (Scrubber, "run", _nothing),
+    ),
+    "delayed-damage-is-delivered": _fault(
+        "a delayed message is not verified before its delivery",
+        "disk-faults delay",
+        (TimerBodies, "_from_log", _unverified_timer),
+        (Scrubber, "run", _nothing),
+    ),
+    "failed-input-is-acknowledged": _fault(
+        "a push consumer acknowledges an input although its handler caught a failed ack-and-send",
+        "ack-and-send",
+        (UnsentInputs, "awaits_outputs", lambda _self, _message: False),
+    ),
+    "rebalance-ends-documented-loop": _fault(
+        "ack-and-send raises an error when another member has taken the queue",
+        "ack-and-send",
+        (PulledInputs, "_complete", _raise_lost_queues),
+    ),
+    "second-outputs-in-other-group": _fault(
+        "outputs for another broker group are sent without regard to the input's record",
+        "ack-and-send two-broker-groups",
+        (OutputWriter, "is_completed", _nothing),
+        (OutputForwarder, "check", _cannot_forward),
+    ),
+    "retried-input-has-short-window": _fault(
+        "an input that succeeds on a retry is remembered only for the default window",
+        "ack-and-send dedup-window days-pass reset",
+        (AckAndSendProcessor, "_origin", lambda _self, topic, _request: topic),
+    ),
+    "outbox-lite-order": _fault(
+        "the outbox does not keep the rows of a lite topic in order",
+        "outbox lite-topics",
+        (new_rows, "_key", lambda envelope: envelope.shard_key),
+    ),
+    "why-broadcast-false-lag": _fault(
+        "`consumer why` reports a lag for a broadcasting group",
+        "broadcasting",
+        (Reasons, "lagging_queues", _lagging_even_if_broadcasting),
+    ),
+}
