@@ -46,7 +46,6 @@ from broker.runtime.statistics import Counters
 from broker.tasks import Tasks
 from broker.time_skipping import TimeSkipper
 from broker.topics.catalog import Catalog
-from broker.topics.task_queues import TaskQueues
 from broker.wiring import (
     BrokerNotReadyError,
     Services,
@@ -714,7 +713,7 @@ class Broker:
         interval_s = self.config.store.snapshot_interval_s
         self._tasks.spawn(snapshotter.run(interval_s, self._tasks.health), "snapshots")
         self._tasks.spawn(services.peer_groups.run(), "exchange-topic-groups")
-        task_queues = TaskQueues(services.context)
+        task_queues = services.task_queues
         guard = DeletionGuard(
             services.context, task_queues, services.peer_groups, services.lite_sweeper
         )

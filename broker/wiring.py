@@ -94,6 +94,7 @@ from broker.topics.group_handlers import GroupProcessor
 from broker.topics.queue_changes import TopicChanges
 from broker.topics.release_handlers import ReleaseProcessor
 from broker.topics.subscribers import Subscribers
+from broker.topics.task_queues import TaskQueues
 from broker.topics.topic_handlers import TopicProcessor
 from broker.transactions.service import TransactionProcessor, TransactionService
 from dledger.clock import Clock
@@ -127,6 +128,7 @@ class Services:
     topics: TopicChanges
     subscribers: Subscribers
     peer_groups: PeerGroups
+    task_queues: TaskQueues
     commits: OffsetCommits
     encoder: MessageEncoder
     timers: TimerDelivery
@@ -323,6 +325,7 @@ def make_services(
         other_groups,
         lambda topic_id, queue: exchanges.add(topic_id, queue),
     )
+    task_queues = TaskQueues(context)
     creations = CreationGuard(context, peer_groups.owners, peer_groups.creations, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
@@ -354,7 +357,9 @@ def make_services(
         producers,
         offsets,
         clients,
-        TopicProcessor(context, reader, topics, creations.check),
+        TopicProcessor(
+            context, reader, topics, creations.check, peer_groups.owners.has_silent_owner
+        ),
         GroupProcessor(context),
         ReleaseProcessor(context),
         subscribers,
@@ -379,7 +384,7 @@ def make_services(
         MetadataProcessor(context),
         FenceProcessor(context),
         UserCopyProcessor(context, other_groups),
-        RemainingMessagesProcessor(context),
+        RemainingMessagesProcessor(context, task_queues),
         ExportProcessor(context, timers, other_groups),
         ImportProcessor(context, catalog, delays, store_host=store_host),
         pops,
@@ -413,6 +418,7 @@ def make_services(
         topics=topics,
         subscribers=subscribers,
         peer_groups=peer_groups,
+        task_queues=task_queues,
         commits=commits,
         encoder=encoder,
         timers=timers,

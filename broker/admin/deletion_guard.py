@@ -24,7 +24,6 @@ from broker.disk.queue_trimmer import Minimums
 from broker.disk.queue_walk import paced
 from broker.lite.sweeper import LiteSweeper
 from broker.messages.retention_policy import policy_of
-from broker.replicated import bindings
 from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import QUEUE_ID
 from broker.topics.automatic_attributes import is_undecided
@@ -105,16 +104,15 @@ class DeletionGuard:
         return is_kept or is_undecided(self._context, topic)
 
     async def _inspect(self, wanted: dict[int, dict[int, range]]) -> None:
-        """Look for tasks among the unconsumed messages that unmarked topics are about to lose."""
+        """Look for tasks among the messages that are about to be deleted."""
         context, consumption = self._context, await Consumption.load(self._context)
         deadline_s = context.clock.monotonic() + INSPECTION_S
         for topic_id, queues in wanted.items():
             async for queue_id, expired in paced(queues.items()):
-                topic = context.store.topic_by_id(topic_id)
-                if topic is not None and is_undecided(context, topic):
+                if (topic := context.store.topic_by_id(topic_id)) is not None:
                     with skip_topic_on_error(context, TASK, topic.name):
-                        offsets = self._unconsumed(consumption, topic, queue_id, expired)
-                        await self._task_queues.inspect(topic, queue_id, offsets, deadline_s)
+                        queue = topic_id, queue_id
+                        await self._task_queues.inspect(consumption, queue, expired, deadline_s)
             await asyncio.sleep(0)
 
     async def _limits(
@@ -124,14 +122,16 @@ class DeletionGuard:
         if topic.name in heard.unknown:
             return {}
         if policy_of(topic).keep_until_consumed:
-            return await self._consumed(topic, queues, heard, consumption)
-        if topic.name in heard.kept:
+            limits = await self._consumed(topic, queues, heard, consumption)
+        elif topic.name in heard.kept:
             return {}
-        limits = {}
-        async for queue_id, expired in paced(queues.items()):
-            queue = topic.topic_id, queue_id
-            start = self._unconsumed(consumption, topic, queue_id, expired).start
-            limits[queue] = self._task_queues.first_uninspected(queue, start)
+        else:
+            limits = {(topic.topic_id, at): expired.stop for at, expired in queues.items()}
+        async for queue, limit in paced(limits.items()):
+            first = self._task_queues.first_uninspected(
+                consumption, topic, queue[1], queues[queue[1]]
+            )
+            limits[queue] = min(limit, first)
         return limits
 
     async def _consumed(
@@ -146,12 +146,3 @@ class DeletionGuard:
             offset = min([consumption.first_unconsumed(topic, queue_id).offset, *others])
             limits[topic.topic_id, queue_id] = max(expired.start, offset)
         return limits
-
-    def _unconsumed(
-        self, consumption: Consumption, topic: TopicConfig, queue_id: int, offsets: range
-    ) -> range:
-        """Routing consumes a message for the bound queues, but not for the topic's own queue."""
-        first = consumption.first_unconsumed(topic, queue_id).offset
-        if bindings.queues_of(self._context.store.rows, topic.topic_id):
-            first = min(first, consumption.position(topic.name, topic, queue_id))
-        return range(max(offsets.start, first), offsets.stop)

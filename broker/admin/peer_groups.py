@@ -55,8 +55,8 @@ from broker.topics.queue_changes import TopicChanges
 from dledger.codes import DEAD_LETTER_PREFIX, EXCHANGE_AWAITS
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
-from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
+from dledger.remoting.bodies.bindings import BindingChange
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.topic_groups import Binding, TopicGroups, TopicQuery
 from dledger.remoting.commands import Command
@@ -134,6 +134,8 @@ class PeerGroups:
         now_s = self._context.clock.monotonic()
         for binding in query.new_bindings:
             self.owners.record_binding(query.source, binding, now_s)
+        for binding in query.removed_bindings:
+            self.owners.record_binding(query.source, binding, now_s, is_removal=True)
         for name in query.topics if query.is_creating else ():
             self.owners.record_announcement(query.source, name, now_s, is_lite=query.is_lite)
         await self._context.raft.read_barrier()
@@ -155,10 +157,10 @@ class PeerGroups:
                 await self.ask()
                 due_s = now_s + INTERVAL_S
 
-    async def ask(self, new_bindings: Sequence[Binding] = ()) -> Heard:
+    async def ask(self, added: Sequence[Binding] = (), removed: Sequence[Binding] = ()) -> Heard:
         """Ask all other broker groups about the kept topics, and store what they say.
 
-        This also announces `new_bindings`. The result does not depend on whether storing succeeds.
+        This also announces changed bindings. The result does not depend on whether storing works.
         """
         context, health = self._context, self._context.tasks.health
         own = context.config.broker_name
@@ -182,7 +184,9 @@ class PeerGroups:
             wanted = kept | provisional | context.config.named_topics
             heard = Heard(defaultdict(set), set(), kept | self._maybe_kept(unmarked), set())
             with health.attempt(TASK):
-                query = TopicQuery(own, sorted(wanted), new_bindings=[*new_bindings])
+                query = TopicQuery(
+                    own, sorted(wanted), new_bindings=[*added], removed_bindings=[*removed]
+                )
                 answers = await self._ask_all(query)
                 heard.unknown.clear()
                 known = self._kept = {name: (self._kept or {}).get(name) for name in answers}
@@ -217,10 +221,12 @@ class PeerGroups:
             return heard
 
     async def peer_bindings(
-        self, topic: str, queue: str, added: Sequence[BindingRule]
+        self, topic: str, queue: str, change: BindingChange
     ) -> dict[str, PeerBinding]:
-        """Announce a task queue's new rules. Return its rules in the broker groups that matter."""
-        silent = (await self.ask([Binding(topic, queue, rule) for rule in added])).silent
+        """Announce a change of a queue's rules. Return its rules in the groups that matter."""
+        added = [Binding(topic, queue, rule) for rule in change.add]
+        removed = [Binding(topic, queue, rule) for rule in change.remove]
+        silent = (await self.ask(added, removed)).silent
         found = dict[str, PeerBinding]()
         for name in sorted({*silent, *self._answers}):
             if name not in self._answers:
@@ -241,6 +247,9 @@ class PeerGroups:
             return dict.fromkeys(routed)
         for each in self.owners.recent_bindings(name, topic):
             routed[each.queue] = changed(routed.get(each.queue) or (), [each.rule], ())
+        for each in self.owners.recent_bindings(name, topic, is_removal=True):
+            if rules := routed.get(each.queue):
+                routed[each.queue] = changed(rules, (), [each.rule])
         return routed
 
     async def _complete_exchanges(self, names: Collection[str], silent: Set[str]) -> None:
@@ -276,7 +285,10 @@ class PeerGroups:
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            self.owners.responsive.discard(name)
+            if isinstance(error, OlderVersionError):
+                self.owners.responsive.add(name)
+            else:
+                self.owners.responsive.discard(name)
             return error
         self.owners.record_report(name, report, requested_s)
         self._terms[name] = term

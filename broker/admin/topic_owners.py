@@ -1,7 +1,7 @@
 """Which other broker groups may have a topic, by what they last told this replica. No I/O.
 
-A broker group reports all its topics periodically, and announces each topic and binding before
-it adds it.
+A broker group reports all its topics periodically, and announces each new topic and each change
+of a binding in advance.
 """
 
 from __future__ import annotations
@@ -21,6 +21,11 @@ class _Announcement(NamedTuple):
     is_lite: bool
 
 
+class _BindingChange(NamedTuple):
+    received_s: float
+    is_removal: bool
+
+
 class TopicOwners:
     """The topics of the other broker groups.
 
@@ -33,7 +38,7 @@ class TopicOwners:
         self._listed: set[str] | None = None
         self._reports: dict[str, TopicReport] = {}
         self._announced: dict[str, dict[str, _Announcement]] = {}  # by broker group, then by topic
-        self._bindings: dict[str, dict[Binding, float]] = {}  # when each was announced
+        self._bindings: dict[str, dict[Binding, _BindingChange]] = {}
 
     @property
     def has_listed_groups(self) -> bool:
@@ -62,21 +67,27 @@ class TopicOwners:
             if each.received_s + CREATION_S > requested_s
         }
         self._bindings[name] = {
-            binding: received_s
-            for binding, received_s in self._bindings.get(name, {}).items()
-            if received_s + CREATION_S > requested_s
+            binding: each
+            for binding, each in self._bindings.get(name, {}).items()
+            if each.received_s + CREATION_S > requested_s
         }
 
-    def record_binding(self, name: str, binding: Binding, now_s: float) -> None:
-        """Record that a broker group is about to add a binding."""
+    def record_binding(
+        self, name: str, binding: Binding, now_s: float, *, is_removal: bool = False
+    ) -> None:
+        """Record that a broker group is about to add or remove a binding."""
         announced = self._bindings.setdefault(name, {})
-        announced[binding] = now_s
+        announced[binding] = _BindingChange(now_s, is_removal)
         if len(announced) > ANNOUNCEMENTS_MAX:
             del announced[next(iter(announced))]
 
-    def recent_bindings(self, name: str, topic: str) -> list[Binding]:
-        """Return the bindings to an exchange that a broker group's last report may lack."""
-        return [each for each in self._bindings.get(name, ()) if each.topic == topic]
+    def recent_bindings(self, name: str, topic: str, *, is_removal: bool = False) -> list[Binding]:
+        """Return the additions to an exchange, or the removals, that a last report may lack."""
+        return [
+            binding
+            for binding, change in self._bindings.get(name, {}).items()
+            if binding.topic == topic and change.is_removal == is_removal
+        ]
 
     def record_announcement(self, name: str, topic: str, now_s: float, *, is_lite: bool) -> None:
         """Record that a broker group is about to create a topic."""
@@ -93,6 +104,10 @@ class TopicOwners:
             *(name for name, report in self._reports.items() if topic in report.names),
             *(name for name, announced in self._announced.items() if topic in announced),
         }
+
+    def has_silent_owner(self, topic: str) -> bool:
+        """Return whether a broker group that may have a topic has failed to respond."""
+        return not self.possible_owners(topic) <= self.responsive
 
     def former_groups(self, topic: str, ignored: Collection[str] = ()) -> set[str]:
         """Return a deleted topic's consumer groups, by the reports of all but `ignored`."""

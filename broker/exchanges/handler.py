@@ -55,7 +55,7 @@ class BindingProcessor:
         self,
         context: BrokerContext,
         router: ExchangeRouter,
-        peer_bindings: Callable[[str, str, list[BindingRule]], Awaitable[dict[str, PeerBinding]]],
+        peer_bindings: Callable[[str, str, BindingChange], Awaitable[dict[str, PeerBinding]]],
     ) -> None:
         """For the last argument, see `broker.admin.peer_groups.PeerGroups`."""
         self._peer_bindings = peer_bindings
@@ -136,7 +136,7 @@ class BindingProcessor:
         is_copy = change.from_start  # of rules that were bound earlier
         # A report with a rule that is missing here may be older than the rule's removal.
         adds_rule = known is not None and not set(known).issuperset(change.add)
-        peers = await self._peer_bindings(source.name, queue, change.add)
+        peers = await self._peer_bindings(source.name, queue, change)
         for name, (rules, is_silent) in peers.items():
             if not is_silent:
                 if known is None and rules:  # one rule alone would skip the tasks of the others

@@ -9,6 +9,7 @@ from typing import Final
 
 from broker.access.permissions import GET, on_cluster
 from broker.context import BrokerContext
+from broker.disk.queue_walk import paced
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.migration.kept_room import delayed_room_bytes
@@ -17,6 +18,7 @@ from broker.replicated.bindings import queues_of
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, transactions_before
 from broker.system_topics import group_of_retry_topic, is_system_topic, is_tool_group
 from broker.topics.consumption import Consumption
+from broker.topics.task_queues import TaskQueues
 from dledger.codes import REPLAY_GROUP
 from dledger.codes import RequestCode as Code
 from dledger.model import TopicConfig
@@ -33,6 +35,7 @@ from store.state.state_store import StateStore
 
 TRANSACTIONS_COUNTED_MAX: Final = 1000
 QUEUES_PER_ITERATION: Final = 100
+INSPECTION_S: Final = 1.0  # per request
 OWN_TOPIC_READER: Final = "DEFAULT_CONSUMER"  # stands in until the topic has a consumer group
 _ALL: Final = 1 << 62
 
@@ -40,8 +43,9 @@ _ALL: Final = 1 << 62
 class RemainingMessagesProcessor:
     """Handler that counts the messages whose processing is not finished."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, task_queues: TaskQueues) -> None:
         self._context = context
+        self._task_queues = task_queues
 
     @handles(Code.GET_REMAINING_MESSAGES, at=HandledBy.LEADER, requires=[on_cluster(GET)])
     async def remaining(self, connection: Connection, command: Command) -> None:
@@ -53,6 +57,7 @@ class RemainingMessagesProcessor:
         elsewhere = decode_body(command.body, RemainingQuery).consumers
         context, store = self._context, self._context.store
         await context.raft.read_barrier()
+        is_inspected = await self._inspect_exchanges()
         consumption = await Consumption.load(context)
         unconsumed: Counter[tuple[str, str]] = Counter()
         unread: Counter[str] = Counter()
@@ -83,12 +88,27 @@ class RemainingMessagesProcessor:
             transactions=len(transactions_before(store.rows, _ALL, limit=TRANSACTIONS_COUNTED_MAX)),
             unconsumed=[Unconsumed(*key, count) for key, count in (+unconsumed).most_common()],
             unread=dict(+unread),
-            is_writing=context.appender.statistics().pending_bytes > 0
+            is_writing=not is_inspected
+            or context.appender.statistics().pending_bytes > 0
             or any(pending_outputs.destinations(store.rows)),
             kept_bytes=dict(+kept_bytes),
             delayed_bytes=delayed_room_bytes(store.timers.log_bytes_before(context.log.offset_end)),
         )
         connection.reply(command, body=encode_body(body))
+
+    async def _inspect_exchanges(self) -> bool:
+        """Look for tasks that only routing has consumed. Return False if that needs more time."""
+        context, store = self._context, self._context.store
+        consumption, is_done = await Consumption.load(context), True
+        deadline_s = context.clock.monotonic() + INSPECTION_S
+        async for queue, (low, high) in paced(list(store.queues.items())):
+            if queues_of(store.rows, queue[0]):
+                offsets = range(low, high)
+                await self._task_queues.inspect(consumption, queue, offsets, deadline_s)
+                if (topic := store.topic_by_id(queue[0])) is not None:
+                    at = self._task_queues.first_uninspected(consumption, topic, queue[1], offsets)
+                    is_done = is_done and at >= high
+        return is_done
 
     def _without_consumers(self, topic: str) -> set[str]:
         """Return the groups that a topic may wait for in vain, so that its messages are moved."""

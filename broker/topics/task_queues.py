@@ -5,13 +5,13 @@ permission beyond sending. The appender notices it, and the next pass marks the 
 
 Adapters of earlier releases set no property, and a leader can fail before its next pass. Stored
 messages are therefore inspected, also by their body: the newest ones of a topic once per term, and
-all unconsumed ones when retention is about to delete them.
+all unconsumed ones when retention or a retirement is about to give them up.
 
 That last inspection is what makes deletion safe, however a task entered its topic and at no cost
 to sends: an unconsumed message of an unmarked topic is deleted only after it has been inspected.
 
 A topic with `keep.until.consumed=false` is never inspected. One that is kept already is inspected
-only by the passes, so that it also waits for its workers.
+until it also waits for its workers.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ import msgspec
 
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
-from broker.replicated import topic_groups
+from broker.replicated import bindings, topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.topics.automatic_attributes import (
@@ -33,7 +33,7 @@ from broker.topics.automatic_attributes import (
     is_undecided,
     keep_until_consumed,
 )
-from broker.topics.consumption import awaited_groups, has_group_table
+from broker.topics.consumption import Consumption, awaited_groups, has_group_table
 from broker.topics.provisional_exchanges import is_provisional
 from dledger.codes import EXCHANGE_SUFFIX, OWN_GROUP_DECIDED, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
@@ -137,20 +137,21 @@ class TaskQueues:
                 await self._pace()
 
     async def inspect(
-        self, topic: TopicConfig, queue_id: int, offsets: range, deadline_s: float
+        self, consumption: Consumption, queue: Queue, offsets: range, deadline_s: float
     ) -> None:
-        """Mark an unmarked topic if one of these messages is a task. Skip those already inspected.
+        """Mark a topic if a task is among those of these messages that its workers would need.
 
-        Take at least one step, and stop at the monotonic time `deadline_s`.
+        Skip the messages already inspected. Take at least one step, and stop at the monotonic time
+        `deadline_s`.
 
         Raises:
             DLedgerError: A message is unreadable, or the topic could not be marked.
         """
-        queue = topic.topic_id, queue_id
-        at = self.first_uninspected(queue, offsets.start)
-        if at < offsets.stop and not self._may_hold_tasks(topic):
-            self._inspected[queue] = offsets
+        topic = self._context.store.topic_by_id(queue[0])
+        if topic is None:
             return
+        at = self.first_uninspected(consumption, topic, queue[1], offsets)
+        offsets = range(self._first_needed(consumption, topic, queue[1], offsets), offsets.stop)
         while at < offsets.stop:
             messages = decode_stored_batch(self._read(queue, range(at, offsets.stop)), packed=[])
             if await self._has_task(messages):
@@ -162,10 +163,24 @@ class TaskQueues:
             if not messages or self._context.clock.monotonic() >= deadline_s:
                 return
 
-    def first_uninspected(self, queue: Queue, start: int) -> int:
-        """Return the lowest offset from `start` on that may hold a task."""
-        done = self._inspected.get(queue, range(0))
+    def first_uninspected(
+        self, consumption: Consumption, topic: TopicConfig, queue_id: int, offsets: range
+    ) -> int:
+        """Return the first of these offsets that may hold an unnoticed task, or else their end."""
+        if not self._may_hold_tasks(topic):
+            return offsets.stop
+        start = self._first_needed(consumption, topic, queue_id, offsets)
+        done = self._inspected.get((topic.topic_id, queue_id), range(0))
         return done.stop if start in done else start
+
+    def _first_needed(
+        self, consumption: Consumption, topic: TopicConfig, queue_id: int, offsets: range
+    ) -> int:
+        """Routing consumes a message for the bound queues, but not for the topic's own queue."""
+        first = consumption.first_unconsumed(topic, queue_id).offset
+        if bindings.queues_of(self._context.store.rows, topic.topic_id):
+            first = min(first, consumption.position(topic.name, topic, queue_id))
+        return max(offsets.start, first)
 
     async def _inspect_newest(self, topic: TopicConfig) -> None:
         """Inspect one step of each queue. An empty topic is inspected again in the next pass."""

@@ -37,16 +37,19 @@ from broker.runtime.quotas import parse_quotas
 from broker.topics.attributes import change_attributes, check_retention
 from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
-from broker.topics.consumption import awaited_groups, groups_for_copy
+from broker.topics.consumption import awaited_groups, groups_for_copy, waits_for
 from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import (
+    BINDINGS_UNKNOWN,
     EXCHANGE_AWAITS,
     EXCHANGE_SUFFIX,
     EXT_HAS_BINDINGS,
+    EXT_IS_RELEASED,
     EXT_NO_FORWARD,
+    OWN_GROUP_DECIDED,
     Permission,
 )
 from dledger.codes import RequestCode as Code
@@ -110,8 +113,10 @@ class TopicProcessor:
         reader: MessageReader,
         changes: TopicChanges,
         check_creation: Callable[[str, bool, bool], Awaitable[Clearance]],
+        has_silent_owner: Callable[[str], bool],
     ) -> None:
-        """`check_creation` is `CreationGuard.check`."""
+        """`check_creation` is `CreationGuard.check`, and `has_silent_owner` is of `TopicOwners`."""
+        self._has_silent_owner = has_silent_owner
         self._check_creation = check_creation
         self._context = context
         self._reader = reader
@@ -201,8 +206,12 @@ class TopicProcessor:
         if command.ext.get(EXT_NO_FORWARD):
             await self._context.raft.read_barrier()
         topic = self._topic(command.header(GetTopicConfigHeader).topic)
-        is_exchange = has_bindings(self._context.store.rows, topic.topic_id)
-        ext = {EXT_HAS_BINDINGS: str(int(is_exchange))}
+        store = self._context.store
+        # A broker group that is down may be the only one that knows the bindings.
+        without = BINDINGS_UNKNOWN if self._has_silent_owner(topic.name) else "0"
+        ext = {EXT_HAS_BINDINGS: "1" if has_bindings(store.rows, topic.topic_id) else without}
+        if OWN_GROUP_DECIDED in topic.attributes and not waits_for(store, topic.name, topic.name):
+            ext[EXT_IS_RELEASED] = "1"
         connection.reply(command, 0, ext, body=encode_topic_config(topic))
 
     @handles(

@@ -100,7 +100,8 @@ class ExchangeBindings:
         afterwards: a broker group that appears later copies the changed rules from the others.
         """
         results: dict[str, list[BindingRule] | None] = {}
-        names = await self._broker_names()
+        # A broker group that an outdated route lacks must get a rule before the others drop it.
+        names = await self._broker_names(refresh=bool(change.remove))
         while missing := [name for name in names if name not in results]:
             if len(names) > 1:
                 await self._spread(names, ())

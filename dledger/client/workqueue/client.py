@@ -23,14 +23,18 @@ from dledger.client.results import QueueProgress
 from dledger.client.workqueue.fetcher import DELIVERY_LIMIT
 from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
 from dledger.codes import (
+    BINDINGS_UNKNOWN,
     EXT_HAS_BINDINGS,
     EXT_HAS_HIDDEN_TOPICS,
+    EXT_IS_RELEASED,
     RETRY_PREFIX,
     RequestCode,
     ResponseCode,
 )
 from dledger.errors import (
     BrokerResponseError,
+    ConnectFailedError,
+    DLedgerError,
     NotPermittedError,
     PartlyDoneError,
     RouteNotFoundError,
@@ -46,6 +50,7 @@ logger = logging.getLogger(__name__)
 SEND_TIMEOUT_S: Final = 10.0
 PRIORITY_MAX: Final = 255  # as in RabbitMQ
 _HEARTBEAT_S: Final = 10.0
+_RELEASE_CHECK_S: Final = 2.0
 _PURGE_LEASE_S: Final = 30.0
 
 
@@ -160,6 +165,33 @@ class WorkQueueClient:
                 raise
             return None
 
+    async def undo_release(self, queue: str) -> None:
+        """Have a topic that was released from the group of its own name wait for that again.
+
+        A failure is only logged: it must not stop sends during an outage, or by a user who may
+        only send.
+        """
+        try:
+            async with asyncio.timeout(_RELEASE_CHECK_S):
+                names = (await self.session.route(queue)).groups
+                await asyncio.gather(*(self._undo_release_in(name, queue) for name in names))
+        except (DLedgerError, TimeoutError) as error:
+            logger.warning(
+                "cannot check that a queue keeps its tasks until its first worker starts: "
+                "queue=%s error=%r",
+                queue,
+                error,
+            )
+
+    async def _undo_release_in(self, broker_name: str, queue: str) -> None:
+        response = await self._topic_config(broker_name, queue)
+        if response is None or EXT_IS_RELEASED not in response.ext:
+            return
+        for each in await self.admin.queues(queue):
+            if each.broker_name == broker_name:  # a commit counts as a use of the topic
+                offset = await self.admin.committed(queue, each)
+                await self.admin.set_committed(queue, each, offset or 0)
+
     def has_priorities(self, queue: str) -> bool:
         """Return whether `prioritize` was called for a queue. Thread-safe."""
         return queue in self._priorities
@@ -209,9 +241,12 @@ class WorkQueueClient:
         self._topics.discard(queue)
         self._priorities.pop(queue, None)
         self._delivery_limits.pop(queue, None)
-        if await self._is_exchange(queue):
+        if (is_exchange := await self._is_exchange(queue)) is not False:
             await self._empty(queue)
-            return
+            if is_exchange:
+                return
+            cause = ConnectFailedError(f"it may know of bindings, so {queue} was only emptied")
+            raise PartlyDoneError(["the running broker groups"], {"a silent broker group": cause})
         try:
             await self.admin.delete_topic(queue)
         except PartlyDoneError:
@@ -220,18 +255,19 @@ class WorkQueueClient:
         await self.admin.delete_group(queue)
         self.session.routes.forget(queue)
 
-    async def _is_exchange(self, topic: str) -> bool:
-        """Return whether another queue is, or may be, bound to a queue's topic."""
+    async def _is_exchange(self, topic: str) -> bool | None:
+        """Return whether another queue may be bound to a queue's topic; None during an outage."""
         try:
             route = await self.session.route(topic, refresh=True)
         except RouteNotFoundError:
             return False
         if await self.session.missing_groups((await self.admin.cluster()).brokers):
-            return True  # only a broker group that is down may know the bindings
+            return None  # only a broker group that is down may know the bindings
         for name in route.groups:
             response = await self._topic_config(name, topic)
-            if response is not None and response.ext.get(EXT_HAS_BINDINGS) == "1":
-                return True
+            found = "0" if response is None else response.ext.get(EXT_HAS_BINDINGS, "0")
+            if found != "0":
+                return None if found == BINDINGS_UNKNOWN else True
         # Brokers have no binding of a queue whose workers read the topic themselves.
         readers = {*await self.admin.topic_consumers(topic)} - {topic}
         return any([await self._is_unrouted(reader, topic, route.groups) for reader in readers])

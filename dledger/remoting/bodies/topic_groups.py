@@ -54,7 +54,7 @@ class TopicQuery(Struct, frozen=True):
             the consumer groups that are known from other broker groups.
         is_lite: The source creates it as a parent of lite topics.
         is_narrow: Report no other topic.
-        new_bindings: The bindings that the source is about to add.
+        new_bindings, removed_bindings: The bindings that the source is about to add or remove.
     """
 
     source: str
@@ -63,6 +63,7 @@ class TopicQuery(Struct, frozen=True):
     is_lite: bool = False
     is_narrow: bool = False
     new_bindings: list[Binding] = []
+    removed_bindings: list[Binding] = []
 
 
 class TopicReport(Struct, frozen=True):

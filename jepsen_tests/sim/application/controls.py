@@ -83,12 +83,6 @@ def _visit_for_followers(self: Any, *arguments: Any) -> Any:
         self.is_kept = is_kept
 
 
-async def _inspect_nothing(
-    self: TaskQueues, topic: Any, queue_id: int, offsets: range, _deadline_s: float
-) -> None:
-    self._inspected[topic.topic_id, queue_id] = offsets
-
-
 def _own_shortage(self: GroupSpace) -> int:
     return max(0, self._shortage(self.own_id, self.own))
 
@@ -193,7 +187,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "a topic that began with other messages is never found to be a task queue",
         "task-queue",
         (TaskArrivals, "observe", lambda *_: None),
-        (TaskQueues, "inspect", _inspect_nothing),
+        (TaskQueues, "first_uninspected", lambda *arguments: arguments[-1].stop),
     ),
     "one-short-disk-deletes-everywhere": _fault(
         "a leader with a short disk deletes early instead of handing over",

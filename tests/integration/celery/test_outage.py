@@ -10,9 +10,11 @@ from kombu.exceptions import OperationalError
 
 from broker.replicated import bindings
 from cli.main import run
-from dledger import Admin
+from dledger import Admin, Message, MessageQueue, Producer
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode
+from dledger.remoting.bodies.bindings import BindingChange
 from dledger.testing import LocalCluster
 from tests.integration.celery.test_worker import waiting
 from tests.support.waiting import wait_until
@@ -324,13 +326,14 @@ def test_a_new_leader_does_not_trust_the_bindings_that_it_heard_of_as_a_follower
         peers = host._broker._services.peer_groups
         host._loop.run(peers.ask())
         cluster.stop("broker-a-0")
-        question = "events%exchange", "mail", []
+        question = "events%exchange", "mail", BindingChange()
         assert host._loop.run(peers.peer_bindings(*question))["broker-a"].rules
         peers._terms["broker-a"] = 0  # as a follower records it
         assert host._loop.run(peers.peer_bindings(*question))["broker-a"] == (None, True)
 
 
-def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatch):
+@pytest.mark.parametrize("groups", [["broker-a", "broker-b"], ["broker-b"]])
+def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatch, groups):
     kept, removed = (Queue("mail", Exchange("shop", "topic"), key) for key in ("order", "refund"))
     peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
     monkeypatch.setattr(peer_groups, "INTERVAL_S", 3600)
@@ -338,10 +341,12 @@ def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatc
         LocalCluster(replicas=1, groups=2) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
     ):
-        cluster.create_topic("shop%exchange")
+        cluster.create_topic("shop%exchange", groups=groups)
         with Connection(f"dledger://{cluster.nameserver}") as connection:
             kept(connection).declare()
             removed(connection).declare()
+            host = cluster._hosts["broker-a-0"]
+            host._loop.run(host._broker._services.peer_groups.ask())
             removed(connection).unbind_from(removed.exchange, "refund")
         cluster.stop("broker-b-0")
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
@@ -367,3 +372,40 @@ def test_a_queue_is_only_emptied_while_a_broker_group_may_know_of_bindings_to_it
         ):
             Queue("orders")(connection).delete()
         assert list(admin.topic("orders")) == ["broker-b"]
+
+
+def test_a_queue_is_only_emptied_even_if_the_nameserver_has_forgotten_the_outage(monkeypatch):
+    async def no_groups(*_):
+        return {}
+
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        cluster.create_topic("orders")
+        host = cluster._hosts["broker-b-0"]
+        host._loop.run(host._broker._services.peer_groups.ask())
+        cluster.stop("broker-a-0")
+        host._loop.run(host._broker._services.peer_groups.ask())
+        monkeypatch.setattr(ClientSession, "missing_groups", no_groups)
+        with (
+            Connection(f"dledger://{cluster.nameserver}") as connection,
+            pytest.raises(Exception, match="orders was only emptied"),
+        ):
+            Queue("orders")(connection).delete()
+        assert host._broker.store.topic("orders") is not None
+
+
+def test_an_unbind_with_an_outdated_route_leaves_no_task_in_an_extended_exchange():
+    shop = Exchange("shop", "topic")
+    orders = Queue("mail", shop, "order")
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Connection(f"dledger://{cluster.nameserver}") as connection,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        cluster.create_topic("mail", groups=["broker-a"])
+        orders(connection).declare()
+        cluster.create_topic("shop%exchange", queue_count=1)
+        with Producer("shop", nameserver=cluster.nameserver) as producer:
+            task = Message("shop%exchange", b"task", tags="order")
+            producer.send(task, queue=MessageQueue(task.topic, "broker-b", 0))
+        orders(connection).unbind_from(shop, "order")
+        assert sum(each.offset_max for each in admin.bounds("mail")) == 1

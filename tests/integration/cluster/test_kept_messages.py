@@ -384,6 +384,52 @@ def test_a_queue_that_shares_its_direct_exchange_waits_for_its_first_worker(scen
     assert sum(scene.left("carts")) == 1
 
 
+def _publish_to_shared_exchange(connection, name):
+    """Bind two queues to a direct exchange, and send what a leader's first sample then finds."""
+    queues = [Queue(each, Exchange(name), routing_key=name) for each in (name, f"{name}-2")]
+    connection.Producer().publish("no task", exchange=name, routing_key=name, declare=queues)
+
+
+def test_a_kept_direct_exchange_is_inspected_before_it_loses_a_task_of_an_earlier_release(scene):
+    scene.create("bins")
+    scene.admin.retention().set("bins", keep_until_consumed=True)
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        _publish_to_shared_exchange(connection, "bins")
+    scene.cluster.advance(minutes=1)
+    scene.producer.send(Message("bins", OLD_TASK))
+    wait_until(
+        lambda: not any(each.lag for each in scene.admin.consumer_progress("bins-2", "bins"))
+    )
+    for _ in range(2):
+        scene.cluster.advance(days=4)
+    assert sum(scene.left("bins")) == 2
+
+
+def test_a_retirement_waits_for_tasks_of_an_earlier_release_that_were_only_routed(scene):
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        _publish_to_shared_exchange(connection, "crates")
+    scene.cluster.advance(minutes=1)
+    [queue] = [each.queue for each in scene.admin.bounds("crates") if each.offset_max]
+    scene.producer.send(Message("crates", OLD_TASK), queue=queue)
+    progress = partial(scene.admin.consumer_progress, "crates-2", "crates")
+    wait_until(lambda: not any(each.lag for each in progress()))
+
+    async def unconsumed():
+        async with AsyncAdmin(nameserver=scene.cluster.nameserver) as admin:
+            return (await admin.migration().remaining(queue.broker_name, {})).unconsumed
+
+    assert ("crates", "crates") in [(each.group, each.topic) for each in asyncio.run(unconsumed())]
+
+
+def test_binding_a_queue_to_the_exchange_of_its_name_ends_a_release(scene):
+    scene.create("late-queue")
+    scene.admin.retention().release("late-queue", "late-queue")
+    own = Queue("late-queue", Exchange("late-queue"), routing_key="late-queue")
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        own(connection).declare()
+    assert all(scene.admin.retention().waiting_for("late-queue").values())
+
+
 def test_deleting_a_queue_spares_the_others_that_share_its_direct_exchange(scene):
     own, other = (Queue(name, Exchange("pair"), routing_key="pair") for name in ("pair", "pair-2"))
     with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
