@@ -48,6 +48,7 @@ class Census:
         self._removals: dict[_Queue, list[tuple[int, Removal]]] = {}  # with their end offsets
         self._applied_index = 0
         self._deleting_index = 0
+        self._restored_index = 0  # the end of a restored log
         self.count = 0  # of deleted messages
 
     @property
@@ -78,6 +79,8 @@ class Census:
     def record_deletions(self, entries: Sequence[Any], store: Any, log: Any) -> None:
         """Record what the entries delete, before the first replica applies them."""
         for entry in filter(self.drops, entries):
+            if entry.index <= self._restored_index:
+                continue
             if entry.index >= self._deleting_index:  # another replica may have a damaged log
                 self._update(store, log)
             if entry.index <= self._deleting_index:
@@ -115,7 +118,7 @@ class Census:
     def restart(self, last_index: int) -> None:
         """Look for all messages again, in a restored log that ends at an index."""
         self._copies, self._ends, self._removals = {}, {}, {}
-        self._applied_index, self._deleting_index = 0, last_index
+        self._applied_index, self._deleting_index, self._restored_index = 0, 0, last_index
 
     def _update(self, store: Any, log: Any) -> None:
         for queue, (low, high) in list(store.queues.items()):

@@ -236,16 +236,28 @@ class Operator:
         if len(cluster.running) < 2:
             return
 
+        is_cancelled = False
+
         async def retire() -> None:
+            nonlocal is_cancelled
             async with self._command() as admin:
-                retirement = Retirement(admin, name, self._report)
-                await retirement.run(grace_s=_GRACE_S, timeout_s=_DRAIN_S)
+                try:
+                    if not is_cancelled:
+                        retirement = Retirement(admin, name, self._report)
+                        await retirement.run(grace_s=_GRACE_S, timeout_s=_DRAIN_S)
+                except CommandError as error:
+                    is_cancelled = "kept share" in str(error) or "must stay" in str(error)
+                    raise
+                if is_cancelled:  # the other broker group's disks are too small
+                    await join(admin, name, self._report, topics=True)
 
         async def forget() -> None:
             async with self._command(needs_all=False) as admin:
                 await admin.forget(name)
 
         await self._operate("retire", retire)
+        if is_cancelled:
+            return
         await cluster.take_census()
         cluster.censuses[name].record_retirement()
         cluster.stop_broker_group(name)

@@ -23,7 +23,6 @@ from jepsen_tests.sim.application.scenario import (
     Step,
 )
 from jepsen_tests.sim.application.senders import Senders
-from jepsen_tests.sim.world import LivenessError
 
 DRAIN_BOUND_S: Final = 75.0  # the lock of a killed ordered consumer lasts 60 s
 BOUND_S: Final = 30.0
@@ -34,8 +33,12 @@ _BEYOND_RETENTION_S: Final = 40 * DAY_S
 _FIRST_NUMBER: Final = 1000  # above those of the scenario's steps
 
 
+class ProgressError(Exception):
+    """A phase has taken too long. The arguments are the rule's name and the obstacle."""
+
+
 class Progress:
-    """The phases after a scenario's last step. Each raises `LivenessError` if it takes too long."""
+    """The phases after a scenario's last step. Each raises `ProgressError` if it takes too long."""
 
     def __init__(self, cluster: SimulatedCluster, senders: Senders, operator: Operator) -> None:
         self._cluster = cluster
@@ -59,7 +62,7 @@ class Progress:
                 await self._skip_time(math.ceil(delay_s))
             await self._is_drained(skips_delays=False)
         if rows := self._senders.waiting_rows:
-            raise LivenessError(f"the outbox still has {', '.join(rows)}")
+            raise ProgressError("outbox", f"the outbox still has {', '.join(rows)}")
 
     def _delay_left_s(self, sent: Sent) -> float:
         journal = self._journal
@@ -94,8 +97,8 @@ class Progress:
             found = (await tools.run_doctor(self._cluster)).problems
             return next((text for check, text in found if not self._is_expected(check)), "")
 
-        await self._require("`consumer why`", backlogs, DRAIN_BOUND_S)
-        await self._require("`doctor`", problems, BOUND_S)
+        await self._require("no-lag", backlogs, DRAIN_BOUND_S)
+        await self._require("healthy", problems, BOUND_S)
         await self._operate(Diagnose(at_s=0.0, number=next(self._numbers)))
 
     def _is_expected(self, check: str) -> bool:
@@ -119,7 +122,7 @@ class Progress:
             topics[:] = [sent.topic for sent in failed]
             return next((sent.error for sent in failed), "")
 
-        await self._require("a send", refusal, BOUND_S)
+        await self._require("sends-accepted", refusal, BOUND_S)
         await self._is_drained(skips_delays=False)
 
     async def prove_cleanup(self) -> None:
@@ -138,10 +141,10 @@ class Progress:
             return ""
 
         await self._skip_time(_BEYOND_RETENTION_S)
-        await self._require("retention", excess, BOUND_S)
+        await self._require("disk-use", excess, BOUND_S)
 
     async def _require(
-        self, what: str, obstacle: Callable[[], Awaitable[str]], bound_s: float
+        self, rule: str, obstacle: Callable[[], Awaitable[str]], bound_s: float
     ) -> None:
         """Call a function as the operator until it returns no obstacle."""
 
@@ -154,7 +157,7 @@ class Progress:
         operator, deadline_s = self._operator, self._journal.now() + bound_s
         while text := await operator.wait(operator.process.spawn(attempt())):
             if self._journal.now() >= deadline_s:
-                raise LivenessError(f"{what}, {bound_s:g} s after the drain: {text}")
+                raise ProgressError(rule, f"{bound_s:g} s after the drain: {text}")
             await asyncio.sleep(_SLOW_POLL_S)
 
     async def _skip_time(self, seconds: float) -> None:

@@ -13,7 +13,7 @@ from jepsen_tests.sim.application.ledger import rules
 from jepsen_tests.sim.application.members import Member
 from jepsen_tests.sim.application.operator import Operator
 from jepsen_tests.sim.application.pairs import Pair, exercised_pairs
-from jepsen_tests.sim.application.progress import Progress
+from jepsen_tests.sim.application.progress import Progress, ProgressError
 from jepsen_tests.sim.application.scenario import BROKER_NAMES, Scenario
 from jepsen_tests.sim.application.senders import Senders
 from jepsen_tests.sim.loop import SimulationStuckError, VirtualLoop
@@ -53,7 +53,9 @@ class Run:
             try:
                 await self._phases()
             except LivenessError as error:
-                self._violated("progress", str(error))
+                self._violated("liveness", str(error))
+            except ProgressError as error:
+                self._violated(*error.args)
             except SimulationStuckError:
                 raise
             except Exception as error:  # a harness or client failure invalidates the run

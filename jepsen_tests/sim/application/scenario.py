@@ -246,8 +246,11 @@ class Scenario:
         return next(group for group in self.groups if group.name == name)
 
     def is_consumed(self, topic: str) -> bool:
-        """Return whether a topic has a consumer group whose offsets the brokers know."""
-        return any(topic in each.topics and each.kind != "broadcasting" for each in self.groups)
+        """Return whether a topic has the consumer groups that it needs to empty its backlog."""
+        groups = [each for each in self.groups if topic in each.topics]
+        if self.topic(topic).has_tasks:
+            return any(group.name == topic for group in groups)
+        return any(group.kind != "broadcasting" for group in groups)
 
     @property
     def faults(self) -> set[str]:

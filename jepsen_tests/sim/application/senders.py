@@ -131,7 +131,7 @@ class Senders:
             bodies=[body_of(message_id, step.size_bytes)],
             key=step.key,
             tag=step.tag,
-            is_task=step.is_task,
+            is_task=step.is_task and self._cluster.scenario.topic(step.topic).has_tasks,
             delay_s=step.delay_s,
             ttl_s=step.ttl_s,
             sequence=f"{step.kind} {step.key}" if is_ordered else "",
@@ -141,7 +141,7 @@ class Senders:
 
     def _message(self, step: Send, sent: Sent) -> Message:
         topic = self._cluster.scenario.topic(step.topic)
-        properties = {TASK_PROPERTY: "1"} if step.is_task else {}
+        properties = {TASK_PROPERTY: "1"} if sent.is_task else {}
         message = Message(step.topic, sent.bodies[0], tags=step.tag, properties=properties)
         if topic.kind == "lite":
             message = message.with_lite_topic(step.key or "alice")
