@@ -69,7 +69,8 @@ class Census:
         """Return whether the leader may find no majority of replicas that have space."""
         hosts = self._world.hosts.values()
         short = sum(_is_short(host) for host in hosts)
-        may_be_unavailable = self._journal.scenario.faults - {"disk-full"} or self._world.outside
+        faults = self._journal.scenario.faults - {"disk-full", "disk-full-leader", "clock-jump"}
+        may_be_unavailable = faults or self._world.outside
         return 2 * short > len(hosts) or bool(short and may_be_unavailable)
 
     def drops(self, entry: Any) -> bool:

@@ -169,7 +169,7 @@ def _fault(text: str, needs: str, *parts: tuple[Any, str, Any]) -> Regression:
 APPLICATION_FAULTS: dict[str, Regression] = {
     "kept-lost-while-member-is-down": _fault(
         "a kept topic forgets a group whose online members read other topics",
-        "split-subscriptions offline-members",
+        "split-subscriptions offline-members keep-until-consumed",
         (Consumption, "load", staticmethod(_load_without_absent_members)),
     ),
     "kept-lost-in-added-broker-group": _fault(
@@ -185,30 +185,30 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     ),
     "task-queue-never-recognized": _fault(
         "a topic that began with other messages is never found to be a task queue",
-        "task-queue",
+        "task-queue offline-members",
         (TaskArrivals, "observe", lambda *_: None),
         (TaskQueues, "first_uninspected", lambda *arguments: arguments[-1].stop),
     ),
     "one-short-disk-deletes-everywhere": _fault(
         "a leader with a short disk deletes early instead of handing over",
-        "disk-faults",
+        "full-disk",
         (GroupSpace, "bytes_short", _own_shortage),
         (GroupSpace, "successors", lambda _self: []),
     ),
     "size-limit-wipes-history": _fault(
         "the size limit takes a message's position in the log for its age",
-        "size-limit",
+        "size-limit short-retention topic-retention",
         (SpaceReclaimer, "plan", _evict_by_position),
     ),
     "restore-until-omits-kept": _fault(
         "a backup drops the log in which kept messages lay before compaction moved them",
-        "restore",
+        "restore keep-until-consumed short-retention",
         (create, "_extended", _extended_without_messages),
         (restore, "complete", lambda *_: None),
     ),
     "ttl-longer-than-retention": _fault(
         "the age of a message is unknown beyond the retention time",
-        "days-pass",
+        "topic-ttl keep-until-consumed offline-members",
         (SegmentAges, "_thins_marks", False),
     ),
     "full-disk-refuses-deliveries": _fault(
@@ -224,29 +224,29 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     ),
     "compaction-spreads-damage": _fault(
         "compaction copies damaged messages under a fresh checksum",
-        "disk-faults",
+        "damage keep-until-consumed offline-members",
         (Compactor, "_messages_before", _unverified_messages),
         (Scrubber, "run", _nothing),
     ),
     "delayed-damage-is-delivered": _fault(
         "a delayed message is not verified before its delivery",
-        "disk-faults delay",
+        "damage delay",
         (TimerBodies, "_from_log", _unverified_timer),
         (Scrubber, "run", _nothing),
     ),
     "failed-input-is-acknowledged": _fault(
         "a push consumer acknowledges an input although its handler caught a failed ack-and-send",
-        "ack-and-send",
+        "ack-and-send backlog-limit",
         (UnsentInputs, "awaits_outputs", lambda _self, _message: False),
     ),
     "rebalance-ends-documented-loop": _fault(
         "ack-and-send raises an error when another member has taken the queue",
-        "ack-and-send",
+        "ack-and-send hung-handler",
         (PulledInputs, "_complete", _raise_lost_queues),
     ),
     "second-outputs-in-other-group": _fault(
         "outputs for another broker group are sent without regard to the input's record",
-        "ack-and-send two-broker-groups",
+        "ack-and-send two-broker-groups reset",
         (OutputWriter, "is_completed", _nothing),
         (OutputForwarder, "check", _cannot_forward),
     ),
@@ -257,7 +257,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     ),
     "outbox-lite-order": _fault(
         "the outbox does not keep the rows of a lite topic in order",
-        "outbox lite-topics",
+        "outbox lite-topics backlog-limit",
         (new_rows, "_key", lambda envelope: envelope.shard_key),
     ),
     "why-broadcast-false-lag": _fault(

@@ -46,13 +46,15 @@ FAULTS: Final = {
     "crashes": (
         *("kill", "kill-leader", "power", "power-leader", "power-all", "power-majority"),
         *("bad-start", "crash-point", "crash-sealing", "crash-deleting", "absence", "transfer"),
+        "fail-sync",
     ),
     "pauses": ("pause", "pause-leader", "hold-up", "slow-disk", "stall"),
     "partitions": (
         *("isolate", "isolate-leader", "one-way", "halves", "bridge", "ring", "pile-up", "return"),
         *("slow-link", "narrow-link", "reset"),
     ),
-    "disk-faults": ("fail-sync", "disk-full", "bit-flip", "bit-rot"),
+    "full-disk": ("disk-full", "disk-full-leader"),
+    "damage": ("bit-flip", "bit-rot"),
     "clock-faults": ("clock-jump", "wrong-days"),
 }
 
@@ -230,8 +232,10 @@ def _offline_members(draft: Draft) -> None:
             names = {"group": group.name, "member": member}
             at_s = random.uniform(1.0, SECONDS * 0.7)
             draft.add(steps.StopMember, at_s=at_s, is_killed=random.random() < 0.5, **names)
-            if random.random() < 0.4:
+            if random.random() < 0.3:
                 draft.add(steps.StartMember, at_s=random.uniform(at_s, SECONDS), **names)
+    if random.random() < 0.7:  # they stay away for days
+        draft.add(steps.SkipTime, at_s=SECONDS - 0.5, seconds=5 * DAY_S)
 
 
 # --- Producers ----------------------------------------------------------------------------------
@@ -480,7 +484,7 @@ FEATURES: Final = (
     Feature("days-pass", _days_pass, evidence.operated("skip-time"), 3.0),
     Feature("diagnosis", _diagnoses, evidence.done(steps.Diagnose)),
     *(
-        Feature(name, _faults(name), evidence.done(steps.Fault, FAULTS[name]), 0.7)
+        Feature(name, _faults(name), evidence.done(steps.Fault, FAULTS[name]), 0.6)
         for name in FAULTS
     ),
     Feature("bulk-traffic", _bulk_traffic),

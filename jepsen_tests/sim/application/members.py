@@ -50,6 +50,7 @@ class Member:
         self._name = f"{group.name}/{number}"
         self._topics = group.members[number]
         self._starts = 0
+        self._started_s = 0.0
         self._process: Process | None = None
         self._consumer: Any = None
         self._task: asyncio.Task[None] | None = None
@@ -80,6 +81,7 @@ class Member:
     def _start_if_wanted(self) -> None:
         if self._is_wanted and not self._holds and self._process is None:
             self._starts += 1
+            self._started_s = self._journal.now()
             self._cluster.trace.note(self._name, "start")
             self._process = self._cluster.process(f"consumer-{self._number}")
             self._task = self._process.spawn(self._run())
@@ -251,6 +253,7 @@ class Member:
             body=message.body,
             tag=message.tags,
             begin_s=self._journal.now(),
+            started_s=self._started_s,
         )
         self._journal.deliveries[delivery.group, delivery.id].append(delivery)
         self._cluster.trace.note(self._name, f"got {delivery.id} from {delivery.position}")

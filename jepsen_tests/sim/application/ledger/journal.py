@@ -115,6 +115,7 @@ class Delivery:
     """One call of a handler.
 
     Attributes:
+        started_s: When the member's process had started.
         processed_s: When the handler succeeded.
         acknowledged_s: When the broker confirmed an explicit acknowledgement.
         end_s: When the consumer was done with it, unless it was killed before.
@@ -128,6 +129,7 @@ class Delivery:
     body: bytes
     tag: str
     begin_s: float
+    started_s: float = 0.0
     processed_s: float = math.inf
     acknowledged_s: float = math.inf
     end_s: float = math.inf

@@ -112,7 +112,7 @@ def not_early(journal: Journal) -> Iterator[str]:
 
 
 def not_expired(journal: Journal) -> Iterator[str]:
-    """A group that starts after a message's time to live has ended does not get the message."""
+    """A member that starts after a message's time to live has ended does not get the message."""
     if journal.scenario.faults or journal.scenario.cluster.replicas > 1:
         return  # a replica that has restarted or fallen behind may deliver it
     if journal.find("restore", during=(0.0, math.inf)):
@@ -122,7 +122,9 @@ def not_expired(journal: Journal) -> Iterator[str]:
         copies = journal.originals(sent)
         if not deliveries or len(copies) != 1 or deliveries[0].position != copies[0].position:
             continue
-        start_s = min(journal.starts[name, sent.topic], default=0.0) - 1.0
+        start_s = deliveries[0].started_s
+        if journal.scenario.group(name).kind == "simple":  # an earlier member may have leased it
+            start_s = min(journal.starts[name, sent.topic], default=0.0) - 1.0
         during = sent.begin_s, deliveries[0].begin_s
         ttl_s = sent.ttl_s or max(journal.values(sent.topic, "ttl_s", *during))
         if journal.elapsed_min(copies[0].seen_s, start_s) > ttl_s * _TTL_LATENESS:

@@ -1,0 +1,241 @@
+"""The ledger accepts what the guarantees allow, and each of its rules can fail."""
+
+import math
+
+import pytest
+
+from jepsen_tests.sim.application.ledger.journal import (
+    Copy,
+    Delivery,
+    Diagnosis,
+    Explanation,
+    Journal,
+    Operation,
+    Position,
+    Removal,
+    Sent,
+    Setting,
+)
+from jepsen_tests.sim.application.ledger.rewind import rewind
+from jepsen_tests.sim.application.ledger.rules import violations
+from jepsen_tests.sim.application.scenario import Cluster, Group, Scenario, Topic
+
+BACKLOG_ERROR = "its backlog of 2 plus 1 would exceed backlog.messages.max = 2"
+
+
+class Story:
+    """A journal for the topic `t` with a retention of 10 s, and the consumer group `g`."""
+
+    def __init__(self, kind="push", policy=(), has_tasks=False, retention_bytes=0, **group):
+        scenario = Scenario(
+            seed=0,
+            seconds=1.0,
+            cluster=Cluster(retention_s=10.0, retention_bytes=retention_bytes),
+            topics=(Topic(name="t", has_tasks=has_tasks),),
+            groups=(Group(name="g", kind=kind, members=(("t",),), **group),),
+            steps=(),
+        )
+        self.journal = Journal(scenario, lambda: 100.0)
+        for name, value in dict(policy).items():
+            self.journal.settings("t", name)[:] = [Setting(value=value, begin_s=-math.inf)]
+
+    def send(self, name, at_s=1.0, *, offset=None, **details):
+        details = {"kind": "single", "status": "acknowledged", "end_s": at_s} | details
+        self.journal.sent[name] = Sent(id=name, topic="t", begin_s=at_s, bodies=[b"x"], **details)
+        return None if offset is None else self.store(name, offset, at_s)
+
+    def store(self, name, offset, at_s, topic="t"):
+        position = Position("broker-a", topic, 0, offset)
+        copy = Copy(id=name, position=position, body=b"x", size_bytes=1, seen_s=at_s)
+        self.journal.copies[name].append(copy)
+        return copy
+
+    def deliver(self, copy, at_s=2.0, **details):
+        details = {"body": b"x", "tag": "", "processed_s": at_s, "end_s": at_s} | details
+        self.journal.deliveries["g", copy.id].append(
+            Delivery(group="g", id=copy.id, position=copy.position, begin_s=at_s, **details)
+        )
+
+    def operate(self, action, at_s, **details):
+        operation = Operation(action=action, begin_s=at_s, end_s=at_s, done_s=at_s, **details)
+        self.journal.operations.append(operation)
+
+    @property
+    def broken(self):
+        return [rule for rule, _ in violations(self.journal)]
+
+
+def deleted(at_s, **details):
+    return Removal(at_s=at_s, cause="retention", **details)
+
+
+def test_a_message_is_owed_until_it_is_processed():
+    story = Story()
+    copy = story.send("m", offset=0)
+    story.deliver(copy, processed_s=math.inf)
+    assert story.broken == ["delivered"]
+    story.deliver(copy, 3.0)
+    assert story.broken == []
+
+
+def test_an_acknowledged_message_must_be_stored_and_a_refused_one_must_not():
+    story = Story()
+    story.send("lost")
+    story.deliver(story.send("invented", offset=0, status="refused"))
+    assert story.broken == ["refused", "stored", "delivered"]
+
+
+def test_an_altered_body_is_found():
+    story = Story()
+    story.deliver(story.send("m", offset=0), body=b"y")
+    assert story.broken == ["intact"]
+
+
+@pytest.mark.parametrize(("at_s", "broken"), [(10.0, ["retention"]), (11.0, [])])
+def test_retention_excuses_only_a_message_that_is_old_enough(at_s, broken):
+    story = Story()
+    story.send("m", offset=0).removal = deleted(at_s)
+    assert story.broken == broken
+
+
+def test_skipped_time_counts_toward_the_age():
+    story = Story()
+    story.send("m", offset=0).removal = deleted(3.0)
+    story.operate("skip-time", 2.0, seconds=3600.0)
+    assert story.broken == []
+
+
+def test_retention_does_not_excuse_a_message_that_the_group_had_skipped():
+    story = Story()
+    story.send("m", offset=0).removal = deleted(20.0, offsets={"g": 1})
+    assert story.broken == ["delivered"]
+
+
+@pytest.mark.parametrize(("removed_bytes", "broken"), [(100_000, []), (900_000, ["retention"])])
+def test_the_size_limit_deletes_only_its_excess(removed_bytes, broken):
+    story = Story(retention_bytes=1_000_000)
+    removal = deleted(2.0, log_bytes=1_050_000, removed_bytes=removed_bytes)
+    story.send("m", offset=0).removal = removal
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("is_released", "broken"), [(False, ["delivered"]), (True, [])])
+def test_a_kept_topic_waits_for_a_group_until_it_is_released(is_released, broken):
+    story = Story(policy={"keep_until_consumed": True})
+    story.deliver(story.send("first", offset=0))
+    copy = story.send("second", 3.0, offset=1)
+    copy.passed_s["another group"], copy.removal = 4.0, deleted(50.0)
+    if is_released:
+        story.operate("release", 30.0, topic="t", group="g")
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("is_task", "broken"), [(True, ["retention"]), (False, [])])
+def test_a_task_is_kept_without_a_setting(is_task, broken):
+    story = Story(has_tasks=True)
+    story.send("m", offset=0, is_task=is_task).removal = deleted(50.0)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("passed_s", "broken"), [(5.0, ["delivered"]), (6.0, [])])
+def test_a_group_may_pass_a_message_only_after_its_time_to_live(passed_s, broken):
+    story = Story()
+    story.send("m", offset=0, ttl_s=5.0).passed_s["g"] = passed_s
+    assert story.broken == broken
+
+
+def test_an_expired_message_must_become_a_dead_letter_if_the_topic_says_so():
+    story = Story(policy={"ttl_s": 5.0, "dead_letter_expired": True})
+    story.send("m", offset=0).passed_s["g"] = 9.0
+    assert story.broken == ["delivered"]
+    story.store("m", 0, 9.0, "%DLQ%g")
+    assert story.broken == []
+
+
+def test_a_group_that_starts_late_must_not_get_an_expired_message():
+    story = Story()
+    story.deliver(story.send("m", offset=0, ttl_s=5.0), 20.0, started_s=19.0)
+    assert story.broken == ["not-expired"]
+
+
+def test_a_dead_letter_needs_its_failures_and_is_owed_again_after_a_replay():
+    story = Story(retry_max=0)
+    copy, letter = story.send("m", offset=0), story.store("m", 0, 3.0, "%DLQ%g")
+    assert story.broken == ["dead-letters"]
+    story.deliver(copy, processed_s=math.inf)
+    assert story.broken == []
+    story.operate("replay-group", 4.0, group="g", letter=letter.position)
+    assert story.broken == ["delivered"]
+
+
+def test_a_reset_to_the_earliest_offset_must_deliver_again():
+    story = Story()
+    story.deliver(story.send("m", offset=0))
+    story.operate("reset-earliest", 3.0, topic="t", group="g")
+    assert story.broken == ["delivered"]
+
+
+@pytest.mark.parametrize(("skipped_s", "broken"), [(3600.0, ["once"]), (86_400.0, [])])
+def test_an_id_is_stored_once_within_its_window(skipped_s, broken):
+    story = Story()
+    story.deliver(story.send("m", offset=0, kind="dedup-id"))
+    story.operate("skip-time", 3.0, seconds=skipped_s)
+    story.store("m", 1, 4.0)
+    assert story.broken == broken
+
+
+def test_a_delayed_message_must_not_come_early():
+    story = Story()
+    story.send("m", delay_s=5.0)
+    story.deliver(story.store("m", 0, 5.9), 6.0)
+    assert story.broken == ["not-early"]
+
+
+def test_messages_of_one_key_must_be_stored_and_processed_in_order():
+    story = Story("ordered")
+    first = story.send("first", offset=1, sequence="key")
+    second = story.send("second", offset=0, sequence="key")
+    story.deliver(first, 2.0)
+    story.deliver(second, 3.0)
+    assert story.broken == ["queue-order", "delivery-order"]
+
+
+@pytest.mark.parametrize(("acknowledged_s", "broken"), [(2.0, ["backlog-refusals"]), (9.5, [])])
+def test_acknowledged_messages_do_not_count_as_backlog(acknowledged_s, broken):
+    story = Story("simple", policy={"backlog_messages_max": 2})
+    for offset in range(2):
+        story.deliver(story.send(f"m{offset}", offset=offset), acknowledged_s=acknowledged_s)
+    story.send("refused", 10.0, status="refused", error=BACKLOG_ERROR)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(
+    ("cause", "broken"),
+    [("Dead letter", ["explain"]), ("Filtered out", ["explain"]), ("Acknowledged", [])],
+)
+def test_an_explanation_must_agree_with_the_facts(cause, broken):
+    story = Story()
+    story.deliver(story.send("m", offset=0))
+    claim = Explanation(group="g", id="m", cause=cause, text="", begin_s=5.0, end_s=5.0)
+    story.journal.explanations.append(claim)
+    assert story.broken == broken
+
+
+def test_doctor_must_report_a_topic_that_refuses_sends():
+    story = Story(policy={"backlog_messages_max": 0})
+    story.send("refused", 10.0, status="refused", error=BACKLOG_ERROR)
+    story.journal.diagnoses.append(Diagnosis(begin_s=10.5, problems=[]))
+    assert story.broken == ["doctor"]
+
+
+def test_a_restore_must_bring_back_what_was_stored_and_voids_what_came_later():
+    story = Story()
+    early = story.send("early", offset=0)
+    story.deliver(early, 6.0)
+    story.send("late", 7.0, offset=1)
+    rewind(story.journal, 5.0, 5.0, outbox=())
+    assert story.broken == ["retention"]
+    early.removal = None  # the census has found it
+    assert story.broken == ["delivered"]
+    story.deliver(early, 9.0)
+    assert story.broken == []

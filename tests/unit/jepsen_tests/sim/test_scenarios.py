@@ -1,0 +1,52 @@
+"""Scenarios are drawn with few features each, and shrink to the steps that matter."""
+
+from collections import Counter
+
+from jepsen_tests.sim.application.features import (
+    FEATURES,
+    REFUSED_PAIRS,
+    chosen_features,
+    draw_scenario,
+)
+from jepsen_tests.sim.application.pairs import all_pairs, missing_pairs
+from jepsen_tests.sim.application.scenario import ResetOffsets, Send
+from jepsen_tests.sim.application.shrink import shrink
+from jepsen_tests.sim.controls import CONTROLS
+from jepsen_tests.sim.oracle import Violation
+from jepsen_tests.sim.scenario import Result
+
+OPTIONAL = {feature.name for feature in FEATURES if feature.evidence is not None}
+
+
+def test_each_seed_switches_most_features_off_and_all_features_occur():
+    chosen = [chosen_features(seed) for seed in range(300)]
+    assert max(map(len, chosen)) < len(OPTIONAL) / 2
+    counts = Counter(name for names in chosen for name in names)
+    assert counts.keys() == OPTIONAL
+    assert min(counts.values()) >= 10
+
+
+def test_controls_and_refused_pairs_name_features_that_exist():
+    assert {name for control in CONTROLS.values() for name in control.needs} <= OPTIONAL
+    assert len(all_pairs()) == len(OPTIONAL) * (len(OPTIONAL) - 1) // 2 - len(REFUSED_PAIRS)
+
+
+def test_the_report_lists_the_pairs_that_were_not_exercised():
+    first, *others = all_pairs()
+    assert missing_pairs(set(others)) == [first]
+
+
+def test_a_failing_scenario_shrinks_to_the_steps_and_settings_that_matter():
+    def run(scenario):
+        has_reset = any(isinstance(step, ResetOffsets) for step in scenario.steps)
+        has_batch = any(isinstance(step, Send) and step.kind == "batch" for step in scenario.steps)
+        rule = "planted" if has_reset and has_batch else "another"
+        return Result(seed=0, layer="application", violations=[Violation(rule, 0.0, "")])
+
+    scenarios = map(draw_scenario, range(1000))
+    whole = next(each for each in scenarios if run(each).violations[0].rule == "planted")
+    small = shrink(whole, run)
+    assert len(whole.steps) > 10
+    assert sorted(type(step).__name__ for step in small.steps) == ["ResetOffsets", "Send"]
+    assert small.describe()[0] == "Cluster"
+    assert len(small.groups) == 1
