@@ -19,7 +19,7 @@ from pathlib import Path
 from jepsen_tests.sim.controls import CONTROLS
 from jepsen_tests.sim.explorer import Job, run_seed
 
-SEEDS_MAX = {"raft": 400, "broker": 60, "application": 3000}
+SEEDS_MAX = {"raft": 400, "broker": 60, "application": 20_000}
 TABLE = Path(__file__).with_name("controls.md")
 HEAD = "| control | planted | found by | seeds | CPU s |\n| --- | --- | --- | --- | --- |\n"
 

@@ -50,7 +50,7 @@ class Control:
     """A planted fault. The seed still determines the network and machine faults of a run.
 
     `aim` adjusts the plan if the fault shows only under rare conditions. In the application
-    layer, seeds without all features in `needs` are not run.
+    layer, seeds run only if they have the features in `needs`, and no other faults.
     """
 
     text: str

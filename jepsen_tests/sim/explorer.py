@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from jepsen_tests.history import HistoryWriter, Meta
-from jepsen_tests.sim.application.features import chosen_features, draw_scenario
+from jepsen_tests.sim.application.features import draw_scenario, is_focused
 from jepsen_tests.sim.application.pairs import Pair, missing_pairs
 from jepsen_tests.sim.application.run import run_scenario
 from jepsen_tests.sim.application.scenario import Scenario
@@ -247,7 +247,7 @@ def run_seed(job: Job, seed: int, write_trace: Callable[[str], None] | None = No
     """Run one seed."""
     settings = _settings(job, write_trace)
     if job.layer == "application":
-        if job.control is not None and not CONTROLS[job.control].needs <= chosen_features(seed):
+        if job.control is not None and not is_focused(seed, CONTROLS[job.control].needs):
             return Result(seed=seed, layer=job.layer)
         return run_scenario(draw_scenario(seed), settings)
     plan = plan_for(job.layer, make_plan(seed))

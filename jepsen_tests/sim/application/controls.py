@@ -1,7 +1,8 @@
 """Faults of released versions that needed several features, planted again as positive controls.
 
 Each undoes one fix. No scenario is written for one: the seeds are the regular ones, and `needs`
-only saves the time of those that lack a feature without which the fault cannot show.
+only saves the time of those that lack a feature without which the fault cannot show, or that
+have unrelated faults.
 """
 
 from __future__ import annotations

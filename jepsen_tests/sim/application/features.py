@@ -6,7 +6,7 @@ Each seed switches most features off, so that the rest interact strongly ("Swarm
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, Final
@@ -18,6 +18,7 @@ from jepsen_tests.sim.application.scenario import (
     BROKER_NAMES,
     DAY_S,
     HOUR_S,
+    KEYS,
     SEGMENT_BYTES,
     Cluster,
     ConsumerKind,
@@ -110,8 +111,10 @@ class Draft:
         }
         if topic.kind == "priority":
             drawn["priority"] = random.randrange(PRIORITIES)
-        elif topic.kind == "lite" or random.random() < 0.5:
-            drawn["key"] = random.choice(("alice", "bob"))
+        elif topic.kind == "lite":
+            drawn["key"] = random.choice(KEYS)
+        elif random.random() < 0.5:
+            drawn["key"] = random.choice(KEYS[:2])
         if topic.has_tasks:
             drawn["is_task"] = random.random() < 0.7
         if any(group.tag != "*" for group in self.groups):
@@ -173,7 +176,10 @@ def _add_group(draft: Draft, kind: ConsumerKind, topic: Topic, name: str = "") -
     name = name or f"{kind}-{len(draft.groups) + 1}"
     lease_s = draft.random.choice((2.0, 8.0)) if kind in ("simple", "lite") else 2.0
     members = ((topic.name,),) * count
-    draft.groups.append(Group(name=name, kind=kind, members=members, lease_s=lease_s))
+    by_name = kind == "lite" and draft.random.random() < 0.6
+    draft.groups.append(
+        Group(name=name, kind=kind, members=members, lease_s=lease_s, by_name=by_name)
+    )
 
 
 def _consumer(kind: ConsumerKind) -> Draw:
@@ -308,7 +314,7 @@ def _removed_group(step_class: type[Step]) -> Draw:
 
 def _added_broker_group(draft: Draft) -> None:
     draft.change_cluster(broker_groups=(1,))
-    draft.add(steps.AddBrokerGroup, at_s=draft.random.uniform(0.0, SECONDS / 2))
+    draft.add(steps.AddBrokerGroup, at_s=draft.random.uniform(0.0, SECONDS * 0.7))
 
 
 def _retired_broker_group(draft: Draft) -> None:
@@ -316,7 +322,7 @@ def _retired_broker_group(draft: Draft) -> None:
         draft.change_cluster(broker_groups=(2,))
     has_parent = any(topic.kind == "lite" for topic in draft.topics)  # it cannot be moved
     name = draft.random.choice(BROKER_NAMES[has_parent:])
-    at_s = draft.random.uniform(SECONDS / 2, SECONDS)
+    at_s = draft.random.uniform(SECONDS * 0.7, SECONDS)
     draft.add(steps.RetireBrokerGroup, at_s=at_s, broker_name=name)
 
 
@@ -507,6 +513,12 @@ def chosen_features(seed: int) -> set[str]:
     # A weighted sample without replacement (Efraimidis and Spirakis, 2006).
     optional.sort(key=lambda feature: -(random.random() ** (1 / feature.weight)))
     return {feature.name for feature in optional[: random.choice(_FEATURE_COUNTS)]}
+
+
+def is_focused(seed: int, needs: Set[str]) -> bool:
+    """Return whether a seed has some features, and no others that need three replicas."""
+    chosen = chosen_features(seed)
+    return needs <= chosen and (chosen - needs).isdisjoint({*FAULTS, "replace-replica"})
 
 
 def draw_scenario(seed: int) -> Scenario:

@@ -20,7 +20,7 @@ from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, OFFSET_FILE
 from jepsen_tests.sim.application.ledger.journal import Delivery, Position, Sent
 from jepsen_tests.sim.application.ledger.outcomes import output_id
 from jepsen_tests.sim.application.payloads import body_of, id_of
-from jepsen_tests.sim.application.scenario import Group
+from jepsen_tests.sim.application.scenario import KEYS, Group
 from jepsen_tests.sim.application.senders import record_result
 from jepsen_tests.sim.loop import Process
 
@@ -147,7 +147,11 @@ class Member:
         leasing = SimpleConsumerConfig(session=session)
         if group.kind == "lite":
             return AsyncLiteConsumer(
-                group.name, self._topics[0], lite_topics="*", config=leasing, **shared
+                group.name,
+                self._topics[0],
+                lite_topics=KEYS if group.by_name else "*",
+                config=leasing,
+                **shared,
             )
         shared["subscriptions"] = dict.fromkeys(self._topics, group.tag)
         shared["consume_from"] = group.consume_from

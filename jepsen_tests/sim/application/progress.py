@@ -128,8 +128,15 @@ class Progress:
     async def prove_cleanup(self) -> None:
         """Require that the logs return to their documented size after all retention times."""
 
+        journal, skipped_s = self._journal, -math.inf
+
         async def excess() -> str:
-            if text := next(rules.leftovers(self._journal), ""):
+            nonlocal skipped_s
+            # A send with an unknown outcome may still arrive.
+            if any(copy.seen_s > skipped_s for each in journal.copies.values() for copy in each):
+                skipped_s = journal.now()
+                await self._skip_time(_BEYOND_RETENTION_S)
+            if text := next(rules.leftovers(journal), ""):
                 return text
             for name, world in self._cluster.running.items():
                 stored_bytes, leader = self._cluster.censuses[name].stored_bytes, world.leader()
@@ -140,7 +147,6 @@ class Progress:
                     return f"{name} has {log_bytes:,} bytes of log for {stored_bytes:,} of messages"
             return ""
 
-        await self._skip_time(_BEYOND_RETENTION_S)
         await self._require("disk-use", excess, BOUND_S)
 
     async def _require(

@@ -168,4 +168,5 @@ class Run:
         result.held_back = cluster.network.held_back
         result.delivered = cluster.network.delivered
         result.pairs = self._pairs
-        result.digest = cluster.trace.digest(cluster.network.checksum)
+        # Not the bytes themselves: `doctor` reads real paths and memory sizes.
+        result.digest = cluster.trace.digest(cluster.network.delivered)

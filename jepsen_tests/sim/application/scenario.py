@@ -9,6 +9,7 @@ from typing import Any, Final, Literal
 BROKER_NAMES: Final = ("broker-a", "broker-b")
 HOUR_S: Final = 3600.0
 DAY_S: Final = 24 * HOUR_S
+KEYS: Final = ("alice", "bob", "carol", "dave")  # shard keys and lite topics
 SEGMENT_BYTES: Final = 64 * 1024
 
 TopicKind = Literal["plain", "priority", "lite"]
@@ -57,6 +58,7 @@ class Group:
     Attributes:
         members: The topics to which each member subscribes.
         tag: The filter of all subscriptions.
+        by_name: Lite consumers subscribe to each lite topic, not with a wildcard.
         output: The topic to which the handler passes each message with ack-and-send.
         fails, hangs, crashes: The share of the messages for which the handler does that at first.
     """
@@ -66,6 +68,7 @@ class Group:
     members: tuple[tuple[str, ...], ...]
     consume_from: Literal["earliest", "latest"] = "earliest"
     tag: str = "*"
+    by_name: bool = False
     output: str = ""
     retry_max: int = 16
     lease_s: float = 2.0

@@ -23,7 +23,7 @@ from dledger.outbox.rows import Row
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Sent
 from jepsen_tests.sim.application.payloads import body_of, id_of
-from jepsen_tests.sim.application.scenario import SEGMENT_BYTES, Send
+from jepsen_tests.sim.application.scenario import KEYS, SEGMENT_BYTES, Send
 from jepsen_tests.sim.world import definite
 
 _SEND_TIMEOUT_S: Final = 3.0
@@ -144,7 +144,7 @@ class Senders:
         properties = {TASK_PROPERTY: "1"} if sent.is_task else {}
         message = Message(step.topic, sent.bodies[0], tags=step.tag, properties=properties)
         if topic.kind == "lite":
-            message = message.with_lite_topic(step.key or "alice")
+            message = message.with_lite_topic(step.key or KEYS[0])
         if step.ttl_s:
             message = message.with_ttl(step.ttl_s)
         return message.with_delay(step.delay_s) if step.delay_s else message

@@ -7,7 +7,16 @@ import pytest
 from typer.testing import CliRunner
 
 from cli.main import app
-from dledger import Admin, AsyncAdmin, Message, Producer, PullConsumer, PushConsumer, SimpleConsumer
+from dledger import (
+    Admin,
+    AsyncAdmin,
+    Message,
+    Producer,
+    PullConsumer,
+    PushConsumer,
+    PushConsumerConfig,
+    SimpleConsumer,
+)
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
 
@@ -87,3 +96,17 @@ def test_queues_that_no_pop_has_reached_count(cluster):
     with fill(cluster, "wide", queues=4, count=8) as consumer:
         consumer.receive(1, invisible_s=600)
         assert lag_and_unacked(cluster, "wide") == (8, 1)
+
+
+def test_no_lag_is_claimed_for_a_broadcasting_group(cluster, tmp_path):
+    fill(cluster, "news", queues=1, count=3).close()
+    with PushConsumer(
+        "caches",
+        subscriptions={"news": "*"},
+        nameserver=cluster.nameserver,
+        message_model="broadcasting",
+        config=PushConsumerConfig(offset_directory=str(tmp_path)),
+    ):
+        words = ["consumer", "why", "--group", "caches", "--nameserver", cluster.nameserver]
+        assert "the lag of caches is unknown" in CliRunner().invoke(app, words).stdout
+        assert json.loads(CliRunner().invoke(app, [*words, "--json"]).stdout)["queues"] == []

@@ -3,8 +3,16 @@
 To run many more: `dledger jepsen sim --layer application --first 1000 --seeds 3000 --jobs 2`.
 """
 
+import itertools
+import json
+import os
+import subprocess
+import sys
+
 import pytest
 
+from jepsen_tests.sim.application.features import chosen_features, draw_scenario
+from jepsen_tests.sim.application.pairs import all_pairs
 from jepsen_tests.sim.explorer import Job, run_seed
 
 CHUNK = 10
@@ -18,3 +26,49 @@ def test_seeds_of_the_application_layer(first):
         assert not result.violations, again
     assert sum(result.acknowledged for result in results) > 200
     assert len(set().union(*(result.pairs for result in results))) > 100
+
+
+def digests(seeds, hash_seed):
+    program = (
+        "import sys; from jepsen_tests.sim.explorer import Job, run_seed; "
+        "print(*sorted(run_seed(Job(layer='application'), int(s)).digest for s in sys.argv[1:]))"
+    )
+    return subprocess.check_output(
+        [sys.executable, "-c", program, *map(str, seeds)],
+        env={**os.environ, "PYTHONHASHSEED": hash_seed},
+        text=True,
+        timeout=200,
+    ).split()
+
+
+def test_a_seed_fully_determines_the_run():
+    def first_with(*features):
+        return next(seed for seed in itertools.count() if chosen_features(seed) >= {*features})
+
+    seeds = [first_with("restore", "outbox"), first_with("retire-broker-group", "ack-and-send")]
+    assert digests(seeds, "0") == digests(seeds[::-1], "4711")
+
+
+def sim(*words):
+    command = [sys.executable, "-m", "cli", "jepsen", "sim", "--layer", "application", *words]
+    return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+
+
+def test_the_summary_lists_the_pairs_that_were_not_exercised():
+    summary = json.loads(sim("--seeds", "1", "--json").stdout)
+    assert summary["exercisedPairs"] + len(summary["missingPairs"]) == len(all_pairs())
+    assert summary["exercisedPairs"] > 0
+
+
+def test_a_failing_seed_shrinks_to_a_readable_scenario():
+    def cost(seed):
+        scenario = draw_scenario(seed)
+        return scenario.cluster.replicas * scenario.cluster.broker_groups, len(scenario.steps)
+
+    seed = min((seed for seed in range(200) if "broadcasting" in chosen_features(seed)), key=cost)
+    ended = sim("--control", "why-broadcast-false-lag", "--first", str(seed), "--shrink")
+    assert ended.returncode == 4, ended.stderr
+    parts = [line.split()[0] for line in ended.stdout.splitlines() if line[0].isupper()]
+    assert parts == ["Cluster", "Topic", "Group"]
+    assert "kind=broadcasting" in ended.stdout
+    assert ended.stdout.count(" s  #") <= 1
