@@ -115,8 +115,7 @@ class Draft:
             drawn["key"] = random.choice(KEYS)
         elif random.random() < 0.5:
             drawn["key"] = random.choice(KEYS[:2])
-        if topic.has_tasks:
-            drawn["is_task"] = random.random() < 0.7
+        drawn["is_task"] = topic.has_tasks and random.random() < 0.5
         if any(group.tag != "*" for group in self.groups):
             drawn["tag"] = random.choice(("red", "blue"))
         self.add(Send, topic=topic.name, **(drawn | values))
@@ -187,21 +186,23 @@ def _consumer(kind: ConsumerKind) -> Draw:
 
 
 def _own_consumers(draft: Draft) -> None:
-    """Give each topic the consumers that its kind is made for, or else any."""
+    """Give each topic the consumers that its kind is made for, and often a second group."""
     for topic in draft.topics:
         if topic.has_tasks:
             _add_group(draft, "lite" if topic.kind == "lite" else "simple", topic, name=topic.name)
         elif topic.kind == "lite":
-            for _ in range(draft.random.choice((1, 2))):
-                _add_group(draft, "lite", topic)
-        elif not any(topic.name in group.topics for group in draft.groups):
-            _add_group(draft, draft.random.choice(("push", "simple")), topic)
+            _add_group(draft, "lite", topic)
+        kinds: list[ConsumerKind] = ["lite"] if topic.kind == "lite" else ["push", "simple"]
+        count = sum(topic.name in group.topics for group in draft.groups_of(*_STORING))
+        for _ in range(count, draft.random.choice((1, 2))):
+            _add_group(draft, draft.random.choice(kinds), topic)
 
 
 def _split_subscriptions(draft: Draft) -> None:
     """Add a consumer group whose members read different topics."""
     if len(draft.topics) == 1:
         draft.topics.append(Topic(name="notices"))
+        _add_group(draft, "push", draft.topics[-1])
     members = tuple((topic.name,) for topic in draft.random.sample(draft.topics, 2))
     draft.groups.append(Group(name="split", kind="simple", members=members))
 
@@ -226,17 +227,17 @@ def _ack_and_send(draft: Draft) -> None:
 def _start_members(draft: Draft) -> None:
     for group in draft.groups:
         for member in range(len(group.members)):
-            at_s = draft.random.choice((0.0, 0.0, draft.random.uniform(0.0, SECONDS)))
+            at_s = draft.random.choice((0.0, 0.0, 0.0, 0.0, draft.random.uniform(0.0, SECONDS)))
             draft.add(steps.StartMember, at_s=at_s, group=group.name, member=member)
 
 
 def _offline_members(draft: Draft) -> None:
     random = draft.random
-    for at in draft.some(len(draft.groups)):
-        group = draft.groups[at]
-        for member in draft.some(len(group.members)):
+    for group in random.sample(draft.groups, min(len(draft.groups), random.choice((1, 1, 2)))):
+        count = len(group.members)
+        for member in random.sample(range(count), 1 if len(group.topics) > 1 else count):
             names = {"group": group.name, "member": member}
-            at_s = random.uniform(1.0, SECONDS * 0.7)
+            at_s = random.uniform(0.5, SECONDS / 2)
             draft.add(steps.StopMember, at_s=at_s, is_killed=random.random() < 0.5, **names)
             if random.random() < 0.3:
                 draft.add(steps.StartMember, at_s=random.uniform(at_s, SECONDS), **names)

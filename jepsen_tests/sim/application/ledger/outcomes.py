@@ -162,7 +162,8 @@ def _is_before_start(journal: Journal, group: Group, sent: Sent) -> bool:
     if group.consume_from != "latest":
         return False
     seen_s = max((copy.seen_s for copy in journal.originals(sent)), default=sent.begin_s)
-    deletions = journal.find("delete-group", group=group.name, during=(0.0, math.inf))
+    # A released group is new to a topic that is created again.
+    deletions = journal.find("delete-group", "release", group=group.name, during=(0.0, math.inf))
     created_s = max((each.end_s for each in deletions), default=0.0)
     starts = journal.starts[group.name, sent.topic]
     if journal.scenario.faults:
