@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence, Set
 from typing import Any
 
-import msgspec
-
 from broker.ack_and_send.forwarder import OutputForwarder
 from broker.ack_and_send.handler import AckAndSendProcessor
 from broker.ack_and_send.writer import OutputWriter
@@ -19,13 +17,12 @@ from broker.admin.deletion_guard import DeletionGuard
 from broker.append.disk_space import GroupSpace
 from broker.append.task_arrivals import TaskArrivals
 from broker.append.write_gate import WriteGate
-from broker.backup import create, restore
 from broker.disk.compaction import Compactor
-from broker.disk.segment_age import SegmentAges
 from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
 from broker.lite import sweeper
 from broker.other_groups import OlderVersionError
 from broker.repair.scrubber import Scrubber
+from broker.replicated import group_clock
 from broker.runtime.timer_bodies import TimerBodies
 from broker.send import unacknowledged
 from broker.topics.consumption import Consumption, implicit_groups
@@ -36,10 +33,10 @@ from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.outbox import new_rows
 from jepsen_tests.sim.regression_controls import Regression, patched
 from store.log.segment import Segment
+from store.state.feature_tables import GROUP_TIME
 
 _load: Any = Consumption.load
 _visit: Any = sweeper._Pass._visit
-_extended: Any = create._extended
 _check_messages: Any = WriteGate.check_messages
 _messages_before: Any = Compactor._messages_before
 _from_log: Any = TimerBodies._from_log
@@ -109,9 +106,9 @@ async def _evict_by_position(
     return Eviction(minimums, ends[:count], 0)
 
 
-def _extended_without_messages(log: Any, target: Any, previous: Any, index: int, facts: Any) -> Any:
-    facts = msgspec.structs.replace(facts, retained_offset=None)
-    return _extended(log, target, previous, index, facts)
+def _drop_old_marks(rows: Any, last: int, _now_ms: int) -> None:
+    for offset, _ in group_clock._old_marks(rows, 0, last + 1):
+        rows.delete(GROUP_TIME, group_clock._MARK + group_clock._NUMBER.pack(offset))
 
 
 # --- Others -------------------------------------------------------------------------------------
@@ -201,16 +198,10 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "size-limit short-retention topic-retention",
         (SpaceReclaimer, "plan", _evict_by_position),
     ),
-    "restore-until-omits-kept": _fault(
-        "a backup drops the log in which kept messages lay before compaction moved them",
-        "restore keep-until-consumed short-retention",
-        (create, "_extended", _extended_without_messages),
-        (restore, "complete", lambda *_: None),
-    ),
     "ttl-longer-than-retention": _fault(
         "the age of a message is unknown beyond the retention time",
         "topic-ttl keep-until-consumed offline-members",
-        (SegmentAges, "_thins_marks", False),
+        (group_clock, "_thin_marks", _drop_old_marks),
     ),
     "full-disk-refuses-deliveries": _fault(
         "delayed messages may fill the disk, and their delivery has no reserve",
@@ -220,7 +211,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     ),
     "one-slow-task-fills-backlog": _fault(
         "acknowledged messages count as backlog while an older one is in flight",
-        "backlog-limit hung-handler",
+        "backlog-limit hung-handler simple",
         (unacknowledged, "of_group", _from_committed_offset),
     ),
     "compaction-spreads-damage": _fault(

@@ -431,7 +431,7 @@ FEATURES: Final = (
         lambda draft: draft.change_groups(_STORING, fails=(0.2, 0.6), retry_max=(-1, 1, 16)),
         2.0,
     ),
-    _handler_feature("hung", lambda draft: draft.change_groups(_ALL, hangs=(0.1,))),
+    _handler_feature("hung", lambda draft: draft.change_groups(_ALL, hangs=(0.1, 0.3))),
     _handler_feature("crashed", lambda draft: draft.change_groups(_ALL, crashes=(0.1,))),
     Feature("members", _start_members),
     Feature("offline-members", _offline_members, evidence.done(steps.StopMember), 3.0),

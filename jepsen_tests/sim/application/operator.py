@@ -40,6 +40,7 @@ _RETRY_S: Final = 0.5
 _GRACE_S: Final = 2.5  # the clients refresh their routes every 2 s
 _DRAIN_S: Final = 10.0
 _REBUILD_S: Final = 10.0
+_UPDATES: Final = 3  # of a backup that is restored to an earlier time
 _MARKERS: Final = "markers"
 
 
@@ -286,9 +287,10 @@ class Operator:
                     await self._date_changes()
                     earliest_s, until_ms = await cluster.take_census(), cluster.clock.wall_ms() + 1
                     instant = earliest_s, earliest_s + 0.002
-                await asyncio.sleep(step.loss_s)
-                if until_ms is not None:
-                    whole = await backup.update()
+                for _ in range(_UPDATES):
+                    await asyncio.sleep(step.loss_s / _UPDATES)
+                    if until_ms is not None:
+                        whole = await backup.update()
                 break
             except DLedgerError as error:
                 await self._pause_after(error)

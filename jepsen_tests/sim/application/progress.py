@@ -68,7 +68,7 @@ class Progress:
         journal = self._journal
         if sent.status == "refused" or not sent.delay_s or journal.originals(sent):
             return 0.0
-        return sent.delay_s - journal.elapsed_min(sent.end_s, journal.now())
+        return sent.delay_s - journal.elapsed_min(min(sent.end_s, journal.now()), journal.now())
 
     async def _is_drained(self, *, skips_delays: bool) -> bool:
         journal = self._journal

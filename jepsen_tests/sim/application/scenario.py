@@ -210,7 +210,7 @@ class ReplaceReplica(OperatorStep):
 class Restore(OperatorStep):
     """Take a backup, let `loss_s` seconds pass, and replace the cluster with a restored one.
 
-    With `until`, the backup is updated at the end, and restored to the time before those seconds.
+    With `until`, the backup is updated meanwhile, and restored to the time before those seconds.
     """
 
     loss_s: float = 0.0

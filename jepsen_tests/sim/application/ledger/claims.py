@@ -59,5 +59,13 @@ def diagnoses(journal: Journal) -> Iterator[str]:
         if diagnosis.problems or any(each.end_s >= during[0] - 3.0 for each in journal.operations):
             continue
         for sent in journal.sent.values():
-            if "would exceed backlog" in sent.error and during[0] <= sent.end_s <= during[1]:
+            is_refused = (
+                "would exceed backlog" in sent.error and during[0] <= sent.end_s <= during[1]
+            )
+            if is_refused and not _has_accepted(journal, sent.topic, during[0], during[1] + 1.0):
                 yield f"doctor found no problem at {diagnosis.begin_s:.2f} s, after: {sent.error}"
+
+
+def _has_accepted(journal: Journal, topic: str, begin_s: float, end_s: float) -> bool:
+    copies = (copy for each in journal.copies.values() for copy in each)
+    return any(copy.position.topic == topic and begin_s <= copy.seen_s <= end_s for copy in copies)

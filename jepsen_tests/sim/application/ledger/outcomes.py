@@ -194,7 +194,8 @@ def _outcome_of_copy(journal: Journal, group: Group, sent: Sent, copy: Copy) -> 
         return Outcome.DELETED
     if removal.cause == "retired" and copy is not journal.originals(sent)[-1]:
         return Outcome.DELETED  # it was moved, and the group is owed the new copy
-    if removal.offsets.get(group.name, -1) > copy.position.offset:
+    # The offset in a parent does not cover the lite topics that only other groups read.
+    if group.kind != "lite" and removal.offsets.get(group.name, -1) > copy.position.offset:
         return Outcome.OWED  # the group has skipped it, or waits for its retry
     must_wait = removal.cause == "retired" or is_kept(journal, sent, removal.at_s)
     if must_wait and _is_waited_for(journal, group, sent, removal):
