@@ -360,7 +360,7 @@ def make_services(
         TopicProcessor(
             context, reader, topics, creations.check, peer_groups.owners.has_silent_owner
         ),
-        GroupProcessor(context),
+        GroupProcessor(context, peer_groups.queue_deleted),
         ReleaseProcessor(context),
         subscribers,
         peer_groups,
@@ -394,7 +394,7 @@ def make_services(
         lite_subscriptions,
         lite,
         LiteTools(context, reader, lite_subscriptions, lite),
-        BindingProcessor(context, exchanges, peer_groups.peer_bindings),
+        BindingProcessor(context, exchanges, peer_groups),
         DedupProcessor(context, ids, peers, admission, other_groups),
         AckAndSendProcessor(
             context,

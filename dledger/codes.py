@@ -297,7 +297,6 @@ EXT_EXTEND_IF_BLOCKED = "dlExtendIfBlocked"
 EXT_OUTPUT = "dlOutput"
 EXT_HAS_BINDINGS = "dlHasBindings"  # with a topic's configuration: whether a queue is bound
 BINDINGS_UNKNOWN = "?"  # its value besides 1 and 0
-EXT_IS_RELEASED = "dlIsReleased"  # there too: the topic does not wait for the group of its name
 EXT_HAS_HIDDEN_TOPICS = "dlHasHiddenTopics"  # a group's progress omits topics, for lack of rights
 # The user and client address on whose behalf a replica forwards a request. Trusted only if the
 # sender is one of the cluster's own servers.

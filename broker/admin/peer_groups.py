@@ -55,6 +55,7 @@ from broker.topics.queue_changes import TopicChanges
 from dledger.codes import DEAD_LETTER_PREFIX, EXCHANGE_AWAITS
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
+from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.bindings import BindingChange
 from dledger.remoting.bodies.migration import decode_body, encode_body
@@ -237,6 +238,22 @@ class PeerGroups:
                 found[name] = PeerBinding([], is_silent=True)
         return found
 
+    def may_have_removed(self, topic: str, queue: str, rules: Collection[BindingRule]) -> set[str]:
+        """Return the broker groups that may have removed one of these rules since their report."""
+        return self.owners.removers([Binding(topic, queue, rule) for rule in rules])
+
+    def queue_deleted(self, queue: str) -> None:
+        """Record that the other broker groups delete a task queue's bindings too."""
+        now_s = self._context.clock.monotonic()
+        for name, answer in self._answers.items():
+            reported = [
+                Binding(topic, queue, rule)
+                for topic, found in answer.items()
+                for rule in found.bindings.get(queue) or ()
+            ]
+            for binding in (*reported, *self.owners.announced_for(name, queue)):
+                self.owners.record_binding(name, binding, now_s, is_removal=True)
+
     def _routed(self, name: str, topic: str, silent: Set[str]) -> Routed:
         """Return an exchange's rules in a broker group, with the announced ones if it is silent."""
         found = self._answers.get(name, {}).get(topic)
@@ -247,9 +264,6 @@ class PeerGroups:
             return dict.fromkeys(routed)
         for each in self.owners.recent_bindings(name, topic):
             routed[each.queue] = changed(routed.get(each.queue) or (), [each.rule], ())
-        for each in self.owners.recent_bindings(name, topic, is_removal=True):
-            if rules := routed.get(each.queue):
-                routed[each.queue] = changed(rules, (), [each.rule])
         return routed
 
     async def _complete_exchanges(self, names: Collection[str], silent: Set[str]) -> None:

@@ -24,6 +24,7 @@ class _Announcement(NamedTuple):
 class _BindingChange(NamedTuple):
     received_s: float
     is_removal: bool
+    was_added: bool  # by this or an earlier change
 
 
 class TopicOwners:
@@ -77,17 +78,30 @@ class TopicOwners:
     ) -> None:
         """Record that a broker group is about to add or remove a binding."""
         announced = self._bindings.setdefault(name, {})
-        announced[binding] = _BindingChange(now_s, is_removal)
+        was_added = not is_removal or (binding in announced and announced[binding].was_added)
+        announced[binding] = _BindingChange(now_s, is_removal, was_added)
         if len(announced) > ANNOUNCEMENTS_MAX:
             del announced[next(iter(announced))]
 
-    def recent_bindings(self, name: str, topic: str, *, is_removal: bool = False) -> list[Binding]:
-        """Return the additions to an exchange, or the removals, that a last report may lack."""
-        return [
-            binding
-            for binding, change in self._bindings.get(name, {}).items()
-            if binding.topic == topic and change.is_removal == is_removal
-        ]
+    def recent_bindings(self, name: str, topic: str) -> list[Binding]:
+        """Return the bindings to an exchange that a broker group's last report may lack.
+
+        They include those that it was about to remove, because a removal can be refused.
+        """
+        changes = self._bindings.get(name, {}).items()
+        return [binding for binding, each in changes if binding.topic == topic and each.was_added]
+
+    def announced_for(self, name: str, queue: str) -> list[Binding]:
+        """Return the bindings of a task queue whose change a broker group has announced."""
+        return [binding for binding in self._bindings.get(name, ()) if binding.queue == queue]
+
+    def removers(self, bindings: Collection[Binding]) -> set[str]:
+        """Return the broker groups whose last announcement for one of these was a removal."""
+        return {
+            name
+            for name, changes in self._bindings.items()
+            if any(each in changes and changes[each].is_removal for each in bindings)
+        }
 
     def record_announcement(self, name: str, topic: str, now_s: float, *, is_lite: bool) -> None:
         """Record that a broker group is about to create a topic."""

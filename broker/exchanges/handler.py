@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple
+from collections.abc import Collection
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -48,6 +48,20 @@ class PeerBinding(NamedTuple):
     is_silent: bool
 
 
+class Peers(Protocol):
+    """The bindings in the other broker groups. See `broker.admin.peer_groups.PeerGroups`."""
+
+    async def peer_bindings(
+        self, topic: str, queue: str, change: BindingChange
+    ) -> dict[str, PeerBinding]:
+        """Announce a change of a queue's rules. Return its rules in the groups that matter."""
+        ...
+
+    def may_have_removed(self, topic: str, queue: str, rules: Collection[BindingRule]) -> set[str]:
+        """Return the broker groups that may have removed one of these rules since their report."""
+        ...
+
+
 class BindingProcessor:
     """Handler that reads and changes the bindings of a task queue to an exchange."""
 
@@ -55,10 +69,9 @@ class BindingProcessor:
         self,
         context: BrokerContext,
         router: ExchangeRouter,
-        peer_bindings: Callable[[str, str, BindingChange], Awaitable[dict[str, PeerBinding]]],
+        peers: Peers,
     ) -> None:
-        """For the last argument, see `broker.admin.peer_groups.PeerGroups`."""
-        self._peer_bindings = peer_bindings
+        self._peers = peers
         self._context = context
         self._router = router
 
@@ -99,6 +112,8 @@ class BindingProcessor:
             await self._apply(command, source, queue, change)
         elif change.add:
             await self._bind(command, source, queue, change)
+        elif change.remove:  # only a broker group that is down may have the rule
+            await self._reconciled(source, queue, change)
         rules = bindings.rules_of(context.store.rows, source.topic_id, queue)
         state = BindingState(rules=rules, topic_id=source.topic_id)
         connection.reply(command, body=msgspec.json.encode(state))
@@ -131,21 +146,20 @@ class BindingProcessor:
             FlowControlError: One that is down may miss the change, and therefore skip tasks.
         """
         known = bindings.rules_of(self._context.store.rows, source.topic_id, queue)
-        if bindings.changed(known or (), change.add, change.remove) == known:
-            return change
         is_copy = change.from_start  # of rules that were bound earlier
+        removers = self._peers.may_have_removed(source.name, queue, () if is_copy else change.add)
+        if bindings.changed(known or (), change.add, change.remove) == known and not removers:
+            return change
         # A report with a rule that is missing here may be older than the rule's removal.
         adds_rule = known is not None and not set(known).issuperset(change.add)
-        peers = await self._peer_bindings(source.name, queue, change)
+        peers = await self._peers.peer_bindings(source.name, queue, change)
         for name, (rules, is_silent) in peers.items():
             if not is_silent:
                 if known is None and rules:  # one rule alone would skip the tasks of the others
                     change = msgspec.structs.replace(change, add=[*rules, *change.add])
                 continue
-            if rules is None or not (
-                is_copy
-                or (not adds_rule and bindings.changed(rules, change.add, change.remove) == rules)
-            ):
+            has_change = bindings.changed(rules or (), change.add, change.remove) == rules
+            if rules is None or name in removers or not (is_copy or (has_change and not adds_rule)):
                 raise FlowControlError(
                     f"the bindings of {queue} to {source.name} cannot change while broker group "
                     f"{name}, which may route by them, does not respond; if it is gone for good, "

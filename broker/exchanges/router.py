@@ -30,8 +30,9 @@ from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ac
 from broker.replicated.pop_table import RunKey, pack_bits
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.task_health import FATAL_ERRORS
+from broker.topics.task_queues import has_task_body, may_lack_workers
 from dledger.errors import DLedgerError, TopicNotFoundError
-from dledger.message import stored_properties
+from dledger.message import decode_stored, stored_properties
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 
@@ -226,7 +227,17 @@ class ExchangeRouter:
         for (part, messages), is_accepted in zip(chosen, popped.accepted, strict=True):
             if is_accepted:
                 run = Ack(queue, source.name, part.queue_id, RunKey(part.start, popped.pop_ms), b"")
+                self._notice_tasks(source, messages)
                 await self._copy(run, messages, target, rules)
+
+    def _notice_tasks(self, source: TopicConfig, messages: Sequence[SelectedMessage]) -> None:
+        """Report tasks without `TASK_PROPERTY`, which the queue of the exchange's name may need."""
+        context = self._context
+        if may_lack_workers(context.store, source) and any(
+            has_task_body(decode_stored(bytes(stored), decompress=False))
+            for stored in (context.log.read(m.physical_offset, m.size_bytes) for m in messages)
+        ):
+            context.appender.task_arrivals.topic_ids.add(source.topic_id)
 
     def _read_routing(self, physical_offset: int, size_bytes: int) -> Routing | None:
         return routing_of(bytes(self._context.log.read(physical_offset, size_bytes)))

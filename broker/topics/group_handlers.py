@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Set
+from collections.abc import Callable, Set
 
 import msgspec
 
@@ -60,8 +60,10 @@ RETRY_MAX = 1_000_000
 class GroupProcessor:
     """Handlers for the administration of consumer groups."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, on_deleted: Callable[[str], None]) -> None:
+        """`on_deleted` receives each consumer group that this leader is about to delete."""
         self._context = context
+        self._on_deleted = on_deleted
 
     @handles(
         Code.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, at=HandledBy.LEADER, requires=[GROUP_IN_BODY]
@@ -120,6 +122,7 @@ class GroupProcessor:
 
     async def _delete(self, name: str, *, with_offsets: bool) -> None:
         self._context.gate.check()
+        self._on_deleted(name)
         await self._context.raft.submit(
             commands.encode_delete_group(name, delete_offsets=with_offsets)
         )

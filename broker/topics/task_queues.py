@@ -4,8 +4,9 @@ The adapters state that a message is a task with the property `TASK_PROPERTY`, w
 permission beyond sending. The appender notices it, and the next pass marks the topic.
 
 Adapters of earlier releases set no property, and a leader can fail before its next pass. Stored
-messages are therefore inspected, also by their body: the newest ones of a topic once per term, and
-all unconsumed ones when retention or a retirement is about to give them up.
+messages are therefore inspected, also by their body: those that an exchange routes, the newest
+ones of a topic once per term, and all unconsumed ones when retention or a retirement is about to
+give them up.
 
 That last inspection is what makes deletion safe, however a task entered its topic and at no cost
 to sends: an unconsumed message of an unmarked topic is deleted only after it has been inspected.
@@ -43,6 +44,7 @@ from dledger.model import TopicConfig
 from dledger.retention import KEEP_UNTIL_CONSUMED
 from store.state.index_buffer import Queue
 from store.state.keys import UNIT
+from store.state.state_store import StateStore
 
 TASK: Final = "mark-task-queues"
 STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
@@ -88,8 +90,18 @@ def _envelope(body: bytes) -> _KombuEnvelope | None:
         return None
 
 
-def _has_task_body(message: ReceivedMessage) -> bool:
+def has_task_body(message: ReceivedMessage) -> bool:
+    """Return `is_task` of a message that may be compressed."""
     return inflate(message) and is_task(message)
+
+
+def may_lack_workers(store: StateStore, topic: TopicConfig) -> bool:
+    """Return whether nobody has decided if a topic waits for the group of its own name."""
+    return (
+        has_group_table(store)
+        and OWN_GROUP_DECIDED not in topic.attributes
+        and not topic.name.endswith(EXCHANGE_SUFFIX)
+    )
 
 
 @contextmanager
@@ -205,7 +217,7 @@ class TaskQueues:
 
     async def _has_task(self, messages: list[ReceivedMessage]) -> bool:
         for message in messages:
-            if TASK_PROPERTY in message.properties or _has_task_body(message):
+            if TASK_PROPERTY in message.properties or has_task_body(message):
                 return True
             if len(message.body) > _SMALL_BYTES:  # inflating takes long
                 message.body = b""
@@ -220,7 +232,7 @@ class TaskQueues:
         unknown here, so such a topic waits too, until a user releases it.
         """
         context, name = self._context, topic.name
-        if lacks_workers := self._may_lack_workers(topic):
+        if lacks_workers := may_lack_workers(self._context.store, topic):
             await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
         if KEEP_UNTIL_CONSUMED not in topic.attributes:
             await keep_until_consumed(context, topic, "it is a task queue")
@@ -229,20 +241,12 @@ class TaskQueues:
                 encode_with_attribute(context, kept, OWN_GROUP_DECIDED, "true")
             )
 
-    def _may_lack_workers(self, topic: TopicConfig) -> bool:
-        """Return whether nobody has decided if a topic waits for the group of its own name."""
-        return (
-            has_group_table(self._context.store)
-            and OWN_GROUP_DECIDED not in topic.attributes
-            and not topic.name.endswith(EXCHANGE_SUFFIX)
-        )
-
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are, or may be, bound to it."""
         if KEEP_UNTIL_CONSUMED in topic.attributes:
             return (
                 policy_of(topic).keep_until_consumed
-                and self._may_lack_workers(topic)
+                and may_lack_workers(self._context.store, topic)
                 and is_undecided(self._context, msgspec.structs.replace(topic, attributes={}))
             )
         return is_undecided(self._context, topic) and (

@@ -37,7 +37,7 @@ from broker.runtime.quotas import parse_quotas
 from broker.topics.attributes import change_attributes, check_retention
 from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
-from broker.topics.consumption import awaited_groups, groups_for_copy, waits_for
+from broker.topics.consumption import awaited_groups, groups_for_copy
 from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
 from dledger import lite
@@ -47,9 +47,7 @@ from dledger.codes import (
     EXCHANGE_AWAITS,
     EXCHANGE_SUFFIX,
     EXT_HAS_BINDINGS,
-    EXT_IS_RELEASED,
     EXT_NO_FORWARD,
-    OWN_GROUP_DECIDED,
     Permission,
 )
 from dledger.codes import RequestCode as Code
@@ -210,8 +208,6 @@ class TopicProcessor:
         # A broker group that is down may be the only one that knows the bindings.
         without = BINDINGS_UNKNOWN if self._has_silent_owner(topic.name) else "0"
         ext = {EXT_HAS_BINDINGS: "1" if has_bindings(store.rows, topic.topic_id) else without}
-        if OWN_GROUP_DECIDED in topic.attributes and not waits_for(store, topic.name, topic.name):
-            ext[EXT_IS_RELEASED] = "1"
         connection.reply(command, 0, ext, body=encode_topic_config(topic))
 
     @handles(

@@ -263,6 +263,8 @@ def release(
     was_waiting = run_admin(
         nameserver, lambda admin: admin.retention().release(topic, group), changes=True
     )
+    if group == topic:
+        print_notice(f"a task queue {topic} now keeps its tasks only once a worker has started")
     if json_output:
         print_json({"group": group, "topic": topic, "released": was_waiting})
     elif was_waiting:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.workqueue.client import WorkQueueClient
 from dledger.codes import EXCHANGE_SUFFIX
-from dledger.errors import NotPermittedError
+from dledger.errors import ConnectFailedError, NotPermittedError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.bindings import BindingChange
@@ -60,6 +60,10 @@ class ExchangeBindings:
         """Remove rules. Messages that were published before still reach the queue."""
         if await self._client.has_topic(self._topic):
             await self._change(BindingChange(remove=list(rules)))
+        elif not await self._client.is_gone(self._topic):
+            raise ConnectFailedError(
+                f"{self._queue} stays bound: a broker group that may have {self._topic} is down"
+            )
 
     async def is_routed(self) -> bool:
         """Wait until earlier messages are routed; return whether all brokers of the topic route."""

@@ -299,13 +299,10 @@ class Channel(RoutingChannel):
     ) -> None:
         """Bind a queue to an exchange. The binding of a shared queue lasts until `queue_unbind`."""
         binding = self._binding(queue, exchange, routing_key)
-        if (mailbox := self.connection.mailbox(queue)) is not None:
-            if binding is not None:
-                mailbox.bind(binding)
+        if binding is None:
             return
-        if binding is None:  # the exchange and the queue share a topic
-            client, name = self.cluster_client, self._names.queue(queue)
-            follow_ups.prepare_send(lambda: client.run(client.queues.undo_release(name)))
+        if (mailbox := self.connection.mailbox(queue)) is not None:
+            mailbox.bind(binding)
             return
         topic = binding.destination.topic
         exchange_bindings, client = self._exchange(queue, topic), self.cluster_client

@@ -26,7 +26,6 @@ from dledger.codes import (
     BINDINGS_UNKNOWN,
     EXT_HAS_BINDINGS,
     EXT_HAS_HIDDEN_TOPICS,
-    EXT_IS_RELEASED,
     RETRY_PREFIX,
     RequestCode,
     ResponseCode,
@@ -34,7 +33,6 @@ from dledger.codes import (
 from dledger.errors import (
     BrokerResponseError,
     ConnectFailedError,
-    DLedgerError,
     NotPermittedError,
     PartlyDoneError,
     RouteNotFoundError,
@@ -50,7 +48,6 @@ logger = logging.getLogger(__name__)
 SEND_TIMEOUT_S: Final = 10.0
 PRIORITY_MAX: Final = 255  # as in RabbitMQ
 _HEARTBEAT_S: Final = 10.0
-_RELEASE_CHECK_S: Final = 2.0
 _PURGE_LEASE_S: Final = 30.0
 
 
@@ -164,33 +161,6 @@ class WorkQueueClient:
             if error.code != ResponseCode.TOPIC_NOT_EXIST:
                 raise
             return None
-
-    async def undo_release(self, queue: str) -> None:
-        """Have a topic that was released from the group of its own name wait for that again.
-
-        A failure is only logged: it must not stop sends during an outage, or by a user who may
-        only send.
-        """
-        try:
-            async with asyncio.timeout(_RELEASE_CHECK_S):
-                names = (await self.session.route(queue)).groups
-                await asyncio.gather(*(self._undo_release_in(name, queue) for name in names))
-        except (DLedgerError, TimeoutError) as error:
-            logger.warning(
-                "cannot check that a queue keeps its tasks until its first worker starts: "
-                "queue=%s error=%r",
-                queue,
-                error,
-            )
-
-    async def _undo_release_in(self, broker_name: str, queue: str) -> None:
-        response = await self._topic_config(broker_name, queue)
-        if response is None or EXT_IS_RELEASED not in response.ext:
-            return
-        for each in await self.admin.queues(queue):
-            if each.broker_name == broker_name:  # a commit counts as a use of the topic
-                offset = await self.admin.committed(queue, each)
-                await self.admin.set_committed(queue, each, offset or 0)
 
     def has_priorities(self, queue: str) -> bool:
         """Return whether `prioritize` was called for a queue. Thread-safe."""

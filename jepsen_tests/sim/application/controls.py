@@ -18,6 +18,7 @@ from broker.append.disk_space import GroupSpace
 from broker.append.task_arrivals import TaskArrivals
 from broker.append.write_gate import WriteGate
 from broker.disk.compaction import Compactor
+from broker.disk.segment_age import SegmentAges
 from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
 from broker.lite import sweeper
 from broker.other_groups import OlderVersionError
@@ -107,7 +108,7 @@ async def _evict_by_position(
 
 
 def _drop_old_marks(rows: Any, last: int, _now_ms: int) -> None:
-    for offset, _ in group_clock._old_marks(rows, 0, last + 1):
+    for offset, _ in group_clock._old_marks(rows, 0, last):
         rows.delete(GROUP_TIME, group_clock._MARK + group_clock._NUMBER.pack(offset))
 
 
@@ -201,6 +202,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     "ttl-longer-than-retention": _fault(
         "the age of a message is unknown beyond the retention time",
         "topic-ttl keep-until-consumed offline-members",
+        (SegmentAges, "_thins_marks", False),
         (group_clock, "_thin_marks", _drop_old_marks),
     ),
     "full-disk-refuses-deliveries": _fault(
@@ -211,7 +213,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     ),
     "one-slow-task-fills-backlog": _fault(
         "acknowledged messages count as backlog while an older one is in flight",
-        "backlog-limit hung-handler simple",
+        "backlog-limit hung-handler",
         (unacknowledged, "of_group", _from_committed_offset),
     ),
     "compaction-spreads-damage": _fault(

@@ -194,7 +194,7 @@ def _own_consumers(draft: Draft) -> None:
             _add_group(draft, "lite", topic)
         kinds: list[ConsumerKind] = ["lite"] if topic.kind == "lite" else ["push", "simple"]
         count = sum(topic.name in group.topics for group in draft.groups_of(*_STORING))
-        for _ in range(count, draft.random.choice((1, 2))):
+        for _ in range(count, 2 if topic.kind == "lite" else draft.random.choice((1, 2))):
             _add_group(draft, draft.random.choice(kinds), topic)
 
 
@@ -259,19 +259,22 @@ def _sends(kind: SendKind, count: int = 3, **values: Sequence[float]) -> Draw:
 
 
 def _bulk_traffic(draft: Draft) -> None:
-    """Fill segments, with a topic that nobody reads or with more sends like an earlier one."""
+    """Fill segments, with a topic that nobody reads and with more sends like an earlier one."""
     cluster, random = draft.cluster, draft.random
     is_limited = cluster.retention_bytes or cluster.disk_bytes
     if not is_limited and random.random() < 0.5:
         return
     model = random.choice([step for step in draft.steps if isinstance(step, Send)])
     topic = next(each for each in draft.topics if each.name == model.topic)
-    values = {"kind": model.kind, "delay_s": model.delay_s}
-    if random.random() < (0.3 if is_limited else 0.7):
-        topic, values = Topic(name="logs"), {}
-        draft.topics.append(topic)
-    for _ in range(24 if cluster.disk_bytes else 12 if is_limited else 4):
-        draft.send(topic, count=3, size_bytes=SEGMENT_BYTES // 3, **values)
+    logs, share = Topic(name="logs"), random.choice((0.0, 0.5) if is_limited else (0.5, 1.0))
+    if share:
+        draft.topics.append(logs)
+    sizes = {"count": 3, "size_bytes": SEGMENT_BYTES // 3}
+    for _ in range(36 if cluster.disk_bytes else 20 if is_limited else 4):
+        if random.random() < share:
+            draft.send(logs, **sizes)
+        else:
+            draft.send(topic, kind=model.kind, delay_s=model.delay_s, **sizes)
 
 
 # --- The operator -------------------------------------------------------------------------------

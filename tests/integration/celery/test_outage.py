@@ -332,8 +332,11 @@ def test_a_new_leader_does_not_trust_the_bindings_that_it_heard_of_as_a_follower
         assert host._loop.run(peers.peer_bindings(*question))["broker-a"] == (None, True)
 
 
-@pytest.mark.parametrize("groups", [["broker-a", "broker-b"], ["broker-b"]])
-def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatch, groups):
+@pytest.mark.parametrize(
+    ("groups", "deletes"),
+    [(["broker-a", "broker-b"], False), (["broker-b"], False), (["broker-b"], True)],
+)
+def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatch, groups, deletes):
     kept, removed = (Queue("mail", Exchange("shop", "topic"), key) for key in ("order", "refund"))
     peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
     monkeypatch.setattr(peer_groups, "INTERVAL_S", 3600)
@@ -347,7 +350,10 @@ def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatc
             removed(connection).declare()
             host = cluster._hosts["broker-a-0"]
             host._loop.run(host._broker._services.peer_groups.ask())
-            removed(connection).unbind_from(removed.exchange, "refund")
+            if deletes:
+                removed(connection).delete()
+            else:
+                removed(connection).unbind_from(removed.exchange, "refund")
         cluster.stop("broker-b-0")
         wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
         CLUSTER_CLIENTS.close()
@@ -409,3 +415,20 @@ def test_an_unbind_with_an_outdated_route_leaves_no_task_in_an_extended_exchange
             producer.send(task, queue=MessageQueue(task.topic, "broker-b", 0))
         orders(connection).unbind_from(shop, "order")
         assert sum(each.offset_max for each in admin.bounds("mail")) == 1
+
+
+def test_an_unbind_fails_while_the_only_broker_group_of_its_exchange_is_down():
+    refunds = Queue("mail", Exchange("shop", "topic"), "refund")
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            refunds(connection).declare()
+        cluster.stop("broker-a-0")
+        wait_until(lambda: "broker-a" not in admin.cluster().brokers, "it has unregistered")
+        CLUSTER_CLIENTS.close()
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            refunds.exchange(connection).declare()
+            with pytest.raises(Exception, match=r"stays bound|cannot change while broker group"):
+                refunds(connection).unbind_from(refunds.exchange, "refund")

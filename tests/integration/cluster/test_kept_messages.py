@@ -421,13 +421,16 @@ def test_a_retirement_waits_for_tasks_of_an_earlier_release_that_were_only_route
     assert ("crates", "crates") in [(each.group, each.topic) for each in asyncio.run(unconsumed())]
 
 
-def test_binding_a_queue_to_the_exchange_of_its_name_ends_a_release(scene):
-    scene.create("late-queue")
-    scene.admin.retention().release("late-queue", "late-queue")
-    own = Queue("late-queue", Exchange("late-queue"), routing_key="late-queue")
+def test_routing_notices_a_task_of_an_earlier_release(scene):
     with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
-        own(connection).declare()
-    assert all(scene.admin.retention().waiting_for("late-queue").values())
+        _publish_to_shared_exchange(connection, "racks")
+    scene.cluster.advance(minutes=1)
+    route = {"delivery_info": {"exchange": "racks", "routing_key": "racks"}}
+    task = json.dumps({"headers": {"task": "mail"}, "properties": route})
+    scene.producer.send(Message("racks", task.encode()))
+    wait_until(lambda: sum(scene.left("racks-2")) == 2)
+    scene.cluster.advance(minutes=1)
+    assert any("racks" in each for each in scene.admin.retention().waiting_for("racks").values())
 
 
 def test_deleting_a_queue_spares_the_others_that_share_its_direct_exchange(scene):

@@ -43,3 +43,13 @@ def test_an_announced_binding_counts_until_a_later_report():
     assert owners.recent_bindings("a", "other") == []
     owners.record_report("a", EMPTY, requested_s=100 + CREATION_S)
     assert owners.recent_bindings("a", "events") == []
+
+
+def test_an_announced_removal_casts_doubt_on_a_binding_but_does_not_drop_it():
+    owners, binding = TopicOwners(), Binding("shop", "mail", BindingRule("topic", "refund"))
+    owners.record_binding("a", binding, 100)
+    owners.record_binding("a", binding, 101, is_removal=True)
+    assert owners.recent_bindings("a", "shop") == [binding]
+    assert owners.removers([binding]) == {"a"}
+    owners.record_binding("a", binding, 102)
+    assert owners.removers([binding]) == set()

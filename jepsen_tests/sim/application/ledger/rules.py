@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -19,7 +20,6 @@ from jepsen_tests.sim.application.ledger.journal import (
     Sent,
 )
 from jepsen_tests.sim.application.ledger.outcomes import (
-    ROUNDING_S,
     age_max,
     describe,
     is_kept,
@@ -31,6 +31,7 @@ from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES, Group
 
 _TTL_LATENESS: Final = 1.03
 _SHORT_DISK_S: Final = 10.0  # how long a leader may act on a measurement of the disks
+_BACKLOG: Final = re.compile(r"its backlog of (\d+) plus")
 _BACKLOG_LAG_S: Final = 2.0  # how old the measurement behind a refusal may be
 
 
@@ -242,36 +243,42 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
 
 
 def backlog_refusals(journal: Journal) -> Iterator[str]:
-    """A backlog limit refuses a send only if enough messages may be unacknowledged."""
+    """A backlog limit counts only messages that may be unacknowledged."""
+    moves: list[Action] = ["reset-earliest", "delete-group", "replay-topic", "retire", "restore"]
+    if journal.scenario.faults or journal.find(*moves, during=(0.0, math.inf)):
+        return
     for sent in journal.sent.values():
-        if sent.status != "refused" or "would exceed backlog" not in sent.error:
-            continue
-        limit = min(journal.values(sent.topic, "backlog_messages_max", sent.begin_s, sent.end_s))
-        if (backlog := _backlog_max(journal, sent)) <= limit:
-            yield f"at most {backlog} messages counted at {sent.end_s:.2f} s, but: {sent.error}"
+        claim = _BACKLOG.search(sent.error)
+        if claim and int(claim[1]) > (count := _backlog_max(journal, sent.topic, sent.end_s)):
+            yield f"at most {count} messages counted at {sent.end_s:.2f} s, but: {sent.error}"
 
 
-def _backlog_max(journal: Journal, refusal: Sent) -> float:
-    """Return the most that a topic's backlog can have been, including the sends in flight."""
-    topic, by_s = refusal.topic, refusal.end_s - _BACKLOG_LAG_S
+def _backlog_max(journal: Journal, topic: str, at_s: float) -> int:
+    """Return the most that a measurement of a topic's backlog can have found."""
+    by_s = at_s - _BACKLOG_LAG_S
     groups = [
-        group
+        group.name
         for group in journal.scenario.groups
         if topic in group.topics and group.kind != "broadcasting"
     ]
-    moves: list[Action] = ["reset-earliest", "delete-group", "replay-topic", "retire", "restore"]
-    if journal.scenario.faults or journal.find(*moves, during=(0.0, math.inf)):
-        return math.inf
 
-    def is_acknowledged(group: Group, sent: Sent) -> bool:
-        return any(each.acknowledged_s <= by_s for each in journal.deliveries[group.name, sent.id])
+    def is_acknowledged(group: str, sent: Sent) -> bool:
+        times = [each.acknowledged_s for each in journal.deliveries[group, sent.id]]
+        times += [copy.passed_s.get(group, math.inf) for copy in journal.originals(sent)]
+        return min(times, default=math.inf) <= by_s
+
+    def count(sent: Sent) -> int:
+        if (copies := len(journal.originals(sent))) > 1:
+            return copies
+        is_done = journal.scenario.is_consumed(topic) and all(
+            is_acknowledged(group, sent) for group in groups
+        )
+        return sent.status != "refused" and not is_done
 
     return sum(
-        not groups or not all(is_acknowledged(group, sent) for group in groups)
+        count(sent)
         for sent in journal.sent.values()
-        if sent.topic == topic
-        and sent.begin_s <= refusal.end_s + ROUNDING_S
-        and (sent.status != "refused" or sent.end_s >= by_s)
+        if sent.topic == topic and sent.begin_s <= at_s
     )
 
 
