@@ -21,6 +21,7 @@ from jepsen_tests.sim.application.cluster import SimulatedCluster
 from jepsen_tests.sim.broker_membership import BrokerOperator
 from jepsen_tests.sim.file_faults import unwatched
 from jepsen_tests.sim.host import Host
+from jepsen_tests.sim.world import World
 
 
 class Backup:
@@ -53,9 +54,7 @@ class Backup:
         return earliest_s, latest_s
 
     def _copy(self, name: str, members: GroupConfiguration) -> Manifest:
-        host = self._sources.get(name) or self._cluster.worlds[name].leader()
-        if host is None:
-            raise BackupError(f"{name} has no leader")
+        host = self._sources.get(name) or _source(self._cluster.worlds[name])
         self._sources[name], config = host, host.app.config()
         log = config.data_directory / "log"
         with unwatched():
@@ -82,6 +81,14 @@ class Backup:
             if (joining := read_joining(config.data_directory)) is not None:
                 last_index = joining.configuration.index
         return last_index
+
+
+def _source(world: World) -> Host:
+    """Return the leader, or another replica if the leader's disk has had damage."""
+    for host in (world.leader(), *world.hosts.values()):
+        if host is not None and not host.damaged and host.name not in world.outside:
+            return host
+    raise BackupError("no replica is intact")
 
 
 def _export(host: Host, log: Path) -> None:

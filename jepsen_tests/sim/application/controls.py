@@ -7,13 +7,12 @@ have unrelated faults.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from broker.ack_and_send.forwarder import OutputForwarder
-from broker.ack_and_send.handler import AckAndSendProcessor
 from broker.ack_and_send.writer import OutputWriter
-from broker.admin.deletion_guard import DeletionGuard
+from broker.admin import peer_reports
 from broker.append.disk_space import GroupSpace
 from broker.append.task_arrivals import TaskArrivals
 from broker.append.write_gate import WriteGate
@@ -26,12 +25,12 @@ from broker.repair.scrubber import Scrubber
 from broker.replicated import group_clock
 from broker.runtime.timer_bodies import TimerBodies
 from broker.send import unacknowledged
+from broker.topics import topic_handlers
 from broker.topics.consumption import Consumption, implicit_groups
 from broker.topics.task_queues import TaskQueues
 from cli.diagnosis.reasons import Reasons
 from dledger.client.consumer.pulled_inputs import PulledInputs
 from dledger.client.consumer.unsent_inputs import UnsentInputs
-from dledger.outbox import new_rows
 from jepsen_tests.sim.regression_controls import Regression, patched
 from store.log.segment import Segment
 from store.state.feature_tables import GROUP_TIME
@@ -62,16 +61,6 @@ async def _load_without_absent_members(context: Any) -> Consumption:
         }
     )
     return consumption  # type: ignore[no-any-return]
-
-
-def _own_groups(self: Consumption, topic: str) -> Set[str]:
-    return {*self.own_groups_of(topic), *implicit_groups(topic)}
-
-
-async def _consumed_here(
-    self: DeletionGuard, topic: Any, queues: dict[int, range], *_: Any
-) -> dict[tuple[int, int], int]:
-    return {(topic.topic_id, queue_id): offsets.stop for queue_id, offsets in queues.items()}
 
 
 def _visit_for_followers(self: Any, *arguments: Any) -> Any:
@@ -174,8 +163,8 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     "kept-lost-in-added-broker-group": _fault(
         "a kept topic waits only for the groups that have used it in its own broker group",
         "add-broker-group offline-members keep-until-consumed",
-        (Consumption, "groups_of", _own_groups),
-        (DeletionGuard, "_consumed", _consumed_here),
+        (peer_reports, "groups_for_copy", lambda *_: set()),
+        (topic_handlers, "groups_for_copy", lambda *_: set()),
     ),
     "lite-peek-voids-keeping": _fault(
         "a kept parent waits only for the groups that have read a lite topic",
@@ -201,7 +190,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     ),
     "ttl-longer-than-retention": _fault(
         "the age of a message is unknown beyond the retention time",
-        "topic-ttl keep-until-consumed offline-members",
+        "topic-ttl keep-until-consumed offline-members days-pass",
         (SegmentAges, "_thins_marks", False),
         (group_clock, "_thin_marks", _drop_old_marks),
     ),
@@ -235,7 +224,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     ),
     "rebalance-ends-documented-loop": _fault(
         "ack-and-send raises an error when another member has taken the queue",
-        "ack-and-send hung-handler",
+        "ack-and-send hung-handler crashed-handler",
         (PulledInputs, "_complete", _raise_lost_queues),
     ),
     "second-outputs-in-other-group": _fault(
@@ -243,16 +232,6 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "ack-and-send two-broker-groups reset",
         (OutputWriter, "is_completed", _nothing),
         (OutputForwarder, "check", _cannot_forward),
-    ),
-    "retried-input-has-short-window": _fault(
-        "an input that succeeds on a retry is remembered only for the default window",
-        "ack-and-send dedup-window days-pass reset",
-        (AckAndSendProcessor, "_origin", lambda _self, topic, _request: topic),
-    ),
-    "outbox-lite-order": _fault(
-        "the outbox does not keep the rows of a lite topic in order",
-        "outbox lite-topics backlog-limit",
-        (new_rows, "_key", lambda envelope: envelope.shard_key),
     ),
     "why-broadcast-false-lag": _fault(
         "`consumer why` reports a lag for a broadcasting group",
