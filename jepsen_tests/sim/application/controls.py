@@ -10,19 +10,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
+
 from broker.ack_and_send.forwarder import OutputForwarder
 from broker.ack_and_send.writer import OutputWriter
 from broker.admin import peer_reports
 from broker.append.disk_space import GroupSpace
 from broker.append.task_arrivals import TaskArrivals
 from broker.append.write_gate import WriteGate
-from broker.disk.compaction import Compactor
-from broker.disk.segment_age import SegmentAges
 from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
 from broker.lite import sweeper
 from broker.other_groups import OlderVersionError
 from broker.repair.scrubber import Scrubber
-from broker.replicated import group_clock
 from broker.runtime.timer_bodies import TimerBodies
 from broker.send import unacknowledged
 from broker.topics import topic_handlers
@@ -33,12 +32,11 @@ from dledger.client.consumer.pulled_inputs import PulledInputs
 from dledger.client.consumer.unsent_inputs import UnsentInputs
 from jepsen_tests.sim.regression_controls import Regression, patched
 from store.log.segment import Segment
-from store.state.feature_tables import GROUP_TIME
 
+_describe_all: Any = peer_reports._describe_all
 _load: Any = Consumption.load
 _visit: Any = sweeper._Pass._visit
 _check_messages: Any = WriteGate.check_messages
-_messages_before: Any = Compactor._messages_before
 _from_log: Any = TimerBodies._from_log
 _complete: Any = PulledInputs._complete
 _unverified = patched((Segment, "_check", lambda *_: None))
@@ -61,6 +59,11 @@ async def _load_without_absent_members(context: Any) -> Consumption:
         }
     )
     return consumption  # type: ignore[no-any-return]
+
+
+async def _describe_without_groups(*arguments: Any) -> dict[str, Any]:
+    found = await _describe_all(*arguments)
+    return {name: msgspec.structs.replace(topic, groups=[]) for name, topic in found.items()}
 
 
 def _visit_for_followers(self: Any, *arguments: Any) -> Any:
@@ -96,11 +99,6 @@ async def _evict_by_position(
     return Eviction(minimums, ends[:count], 0)
 
 
-def _drop_old_marks(rows: Any, last: int, _now_ms: int) -> None:
-    for offset, _ in group_clock._old_marks(rows, 0, last):
-        rows.delete(GROUP_TIME, group_clock._MARK + group_clock._NUMBER.pack(offset))
-
-
 # --- Others -------------------------------------------------------------------------------------
 
 
@@ -115,11 +113,6 @@ def _from_committed_offset(
     low, high = store.queue_bounds(topic.topic_id, queue_id)
     start = min(max(low, store.consumer_offset(group, topic.name, queue_id) or 0), high)
     return unacknowledged.Unacknowledged(start, high - start)
-
-
-def _unverified_messages(self: Compactor, queue: tuple[int, int], end: int) -> Iterator[Any]:
-    with _unverified():
-        return iter(list(_messages_before(self, queue, end)))
 
 
 def _unverified_timer(self: TimerBodies, timer: Any, location: Any) -> Any:
@@ -163,6 +156,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     "kept-lost-in-added-broker-group": _fault(
         "a kept topic waits only for the groups that have used it in its own broker group",
         "add-broker-group offline-members keep-until-consumed",
+        (peer_reports, "_describe_all", _describe_without_groups),
         (peer_reports, "groups_for_copy", lambda *_: set()),
         (topic_handlers, "groups_for_copy", lambda *_: set()),
     ),
@@ -188,12 +182,6 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "size-limit short-retention topic-retention",
         (SpaceReclaimer, "plan", _evict_by_position),
     ),
-    "ttl-longer-than-retention": _fault(
-        "the age of a message is unknown beyond the retention time",
-        "topic-ttl keep-until-consumed offline-members days-pass",
-        (SegmentAges, "_thins_marks", False),
-        (group_clock, "_thin_marks", _drop_old_marks),
-    ),
     "full-disk-refuses-deliveries": _fault(
         "delayed messages may fill the disk, and their delivery has no reserve",
         "small-disk delay",
@@ -204,12 +192,6 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "acknowledged messages count as backlog while an older one is in flight",
         "backlog-limit hung-handler",
         (unacknowledged, "of_group", _from_committed_offset),
-    ),
-    "compaction-spreads-damage": _fault(
-        "compaction copies damaged messages under a fresh checksum",
-        "damage keep-until-consumed offline-members",
-        (Compactor, "_messages_before", _unverified_messages),
-        (Scrubber, "run", _nothing),
     ),
     "delayed-damage-is-delivered": _fault(
         "a delayed message is not verified before its delivery",

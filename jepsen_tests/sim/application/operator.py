@@ -216,6 +216,18 @@ class Operator:
 
         await self._repeat(replay)
 
+    @_run.register
+    async def _delete_dead_letters(self, _step: steps.DeleteDeadLetters) -> None:
+        dead = self.admin.dead_letters()
+
+        async def delete() -> None:
+            for group in self._scenario.groups:
+                for queue in await dead.queues(group.name):
+                    await dead.delete(queue, queue.offset_max)
+            await self._cluster.take_census()
+
+        await self._operate("delete-letters", delete)
+
     # --- The cluster --------------------------------------------------------------------------
 
     @_run.register

@@ -17,6 +17,7 @@ from jepsen_tests.sim.application.operator import Operator
 from jepsen_tests.sim.application.scenario import (
     DAY_S,
     SEGMENT_BYTES,
+    DeleteDeadLetters,
     Diagnose,
     Send,
     SkipTime,
@@ -27,6 +28,7 @@ from jepsen_tests.sim.application.senders import Senders
 DRAIN_BOUND_S: Final = 75.0  # the lock of a killed ordered consumer lasts 60 s
 BOUND_S: Final = 30.0
 _POLL_S: Final = 0.25
+_POLLS_PER_REMEDY: Final = 40
 _SLOW_POLL_S: Final = 1.0
 _CLOCK_ERROR_S: Final = 3600.0  # more than all clock jumps of a run
 _BEYOND_RETENTION_S: Final = 40 * DAY_S
@@ -73,7 +75,9 @@ class Progress:
     async def _is_drained(self, *, skips_delays: bool) -> bool:
         journal = self._journal
         deadline_s = journal.now() + DRAIN_BOUND_S
-        while journal.now() < deadline_s:
+        for polls in itertools.takewhile(lambda _: journal.now() < deadline_s, itertools.count(1)):
+            if polls % _POLLS_PER_REMEDY == 0:
+                await self._make_room()
             waiting = itertools.chain(
                 (sent for _, sent in outcomes.owed(journal)), outcomes.missing(journal)
             )
@@ -83,6 +87,11 @@ class Progress:
                 return True
             await asyncio.sleep(_POLL_S)
         return False
+
+    async def _make_room(self) -> None:
+        """Dead letters stay even if they fill the disk. Delete them, as the manual advises."""
+        if self._scenario.cluster.disk_bytes:
+            await self._operate(DeleteDeadLetters(at_s=0.0, number=next(self._numbers)))
 
     async def prove_tools(self) -> None:
         """Require that `consumer why` finds no lag, and that `doctor` finds no problem."""
@@ -97,6 +106,7 @@ class Progress:
             found = (await tools.run_doctor(self._cluster)).problems
             return next((text for check, text in found if not self._is_expected(check)), "")
 
+        await self._make_room()
         await self._require("no-lag", backlogs, DRAIN_BOUND_S)
         await self._require("healthy", problems, BOUND_S)
         await self._operate(Diagnose(at_s=0.0, number=next(self._numbers)))

@@ -166,6 +166,11 @@ class ReplayDeadLetters(OperatorStep):
 
 
 @dataclass(frozen=True, kw_only=True)
+class DeleteDeadLetters(OperatorStep):
+    """Delete the dead letters of all consumer groups."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class RecreateTopic(OperatorStep):
     """Delete a topic, and create it again with its first policy."""
 

@@ -23,6 +23,7 @@ Action = Literal[
     "release",
     "replay-group",
     "replay-topic",
+    "delete-letters",
     "retire",
     "restore",
 ]

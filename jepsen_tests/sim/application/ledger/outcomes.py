@@ -98,7 +98,7 @@ def outcome(journal: Journal, group: Group, sent: Sent) -> Outcome:
     replays = journal.find("replay-group", "replay-topic", group=group.name, during=_since(sent))
     replays = [each for each in replays if any(each.letter == c.position for c in letters)]
     replayed = {each.letter for each in replays if each.done_s < math.inf}
-    if any(copy.removal is None and copy.position not in replayed for copy in letters):
+    if any(copy.position not in replayed and _has_stayed(journal, copy) for copy in letters):
         return Outcome.DEAD_LETTER
     if journal.find("delete-topic", topic=sent.topic, during=_since(sent)) and all(
         copy.removal is not None for copy in journal.originals(sent)
@@ -148,6 +148,13 @@ def _is_processed(journal: Journal, group: Group, sent: Sent) -> bool:
     if group.output and journal.copies_in(group.output, output_id(group, sent.id)):
         return True  # whatever the call of ack-and-send has returned
     return any(each.processed_s < math.inf for each in journal.deliveries[group.name, sent.id])
+
+
+def _has_stayed(journal: Journal, letter: Copy) -> bool:
+    """Return whether a dead letter is stored, or was until the operator deleted it."""
+    if letter.removal is None:
+        return True
+    return bool(journal.find("delete-letters", during=(letter.seen_s, letter.removal.at_s)))
 
 
 def _is_abandoned(journal: Journal, sent: Sent) -> bool:

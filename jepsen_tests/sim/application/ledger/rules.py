@@ -244,7 +244,8 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
 
 def backlog_refusals(journal: Journal) -> Iterator[str]:
     """A backlog limit counts only messages that may be unacknowledged."""
-    moves: list[Action] = ["reset-earliest", "delete-group", "replay-topic", "retire", "restore"]
+    moves: list[Action] = ["reset-earliest", "replay-topic", "retire", "restore"]
+    moves += ["delete-group", "release"]  # without a group, every stored message counts
     if journal.scenario.faults or journal.find(*moves, during=(0.0, math.inf)):
         return
     for sent in journal.sent.values():
