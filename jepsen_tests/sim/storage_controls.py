@@ -167,7 +167,8 @@ STORAGE_FAULTS: dict[str, Regression] = {
     ),
     "own-retention-ignored": Regression(
         text="a topic's longer retention is ignored",
+        layer="application",
         patches=patched((Retention, "_policies", _only_kept_policies)),
-        aim=_OWN_RETENTION,
+        needs=frozenset({"topic-retention", "short-retention"}),
     ),
 }

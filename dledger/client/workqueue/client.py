@@ -240,10 +240,10 @@ class WorkQueueClient:
                 return None if found == BINDINGS_UNKNOWN else True
         # Brokers have no binding of a queue whose workers read the topic themselves.
         readers = {*await self.admin.topic_consumers(topic)} - {topic}
-        return any([await self._is_unrouted(reader, topic, route.groups) for reader in readers])
+        return any([await self._may_be_bound(reader, topic, route.groups) for reader in readers])
 
-    async def _is_unrouted(self, reader: str, topic: str, broker_names: Iterable[str]) -> bool:
-        """Return whether a consumer group of a topic may be a queue to which no broker routes."""
+    async def _may_be_bound(self, reader: str, topic: str, broker_names: Iterable[str]) -> bool:
+        """Return whether a consumer group of a topic may be a queue that is bound to it."""
         if not await self.has_topic(reader):
             return False
         try:

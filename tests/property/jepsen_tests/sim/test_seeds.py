@@ -72,14 +72,16 @@ def test_saved_regression_passes(regression: Regression) -> None:
 
 # `make check-controls` runs all controls, starting from seed 0.
 QUICK_S, QUICK_SEEDS = 20.0, 25
-MORE_SEEDS = 100  # code changes alter the behaviour of a seed
+QUICK_APPLICATION_S = 10.0  # most of that layer's seeds are skipped, so their number is no cost
+MORE_SEEDS = {"raft": 100, "broker": 100, "application": 3000}  # code changes alter a seed
 
 
 def quick_controls() -> list[str]:
     return [
         name
         for name, (seeds, cpu_s) in recorded_costs().items()
-        if cpu_s <= QUICK_S and seeds <= QUICK_SEEDS
+        if (cpu_s <= QUICK_S and seeds <= QUICK_SEEDS)
+        or (cpu_s <= QUICK_APPLICATION_S and CONTROLS[name].layer == "application")
     ]
 
 
@@ -92,7 +94,7 @@ def test_the_table_has_every_control() -> None:
 def test_a_planted_fault_is_detected(name: str) -> None:
     seeds, _ = recorded_costs()[name]
     layer = CONTROLS[name].layer
-    for seed in range(seeds - 1, seeds + MORE_SEEDS):
+    for seed in range(seeds - 1, seeds + MORE_SEEDS[layer]):
         if not run_seed(Job(layer=layer, control=name), seed).is_valid:
             healthy = run_seed(Job(layer=layer, control=name, is_planted=False), seed)
             assert healthy.is_valid, story(healthy)
