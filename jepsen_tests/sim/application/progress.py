@@ -29,6 +29,7 @@ DRAIN_BOUND_S: Final = 75.0  # the lock of a killed ordered consumer lasts 60 s
 BOUND_S: Final = 30.0
 _POLL_S: Final = 0.25
 _POLLS_PER_REMEDY: Final = 40
+_SKIP_INTERVAL_S: Final = 5.0
 _SLOW_POLL_S: Final = 1.0
 _CLOCK_ERROR_S: Final = 3600.0  # more than all clock jumps of a run
 _BEYOND_RETENTION_S: Final = 40 * DAY_S
@@ -142,8 +143,8 @@ class Progress:
 
         async def excess() -> str:
             nonlocal skipped_s
-            # A send with an unknown outcome may still arrive.
-            if any(copy.seen_s > skipped_s for each in journal.copies.values() for copy in each):
+            # Late sends and compaction write segments that are younger than the last skip.
+            if journal.now() - skipped_s >= _SKIP_INTERVAL_S:
                 skipped_s = journal.now()
                 await self._skip_time(_BEYOND_RETENTION_S)
             if text := next(rules.leftovers(journal), ""):
