@@ -158,8 +158,8 @@ class BindingProcessor:
                 if known is None and rules:  # one rule alone would skip the tasks of the others
                     change = msgspec.structs.replace(change, add=[*rules, *change.add])
                 continue
-            has_change = bindings.changed(rules or (), change.add, change.remove) == rules
-            if rules is None or name in removers or not (is_copy or (has_change and not adds_rule)):
+            is_applied = bindings.changed(rules or (), change.add, change.remove) == rules
+            if rules is None or name in removers or not (is_copy or (is_applied and not adds_rule)):
                 raise FlowControlError(
                     f"the bindings of {queue} to {source.name} cannot change while broker group "
                     f"{name}, which may route by them, does not respond; if it is gone for good, "

@@ -76,9 +76,10 @@ class Reasons:
 
     def lagging_queues(self) -> Iterator[tuple[str, QueueBacklog]]:
         """Yield each queue in which the group is known to lag, with its broker group's name."""
+        if self.is_broadcasting:
+            return
         for broker_name, backlog in self._status.backlogs.found.items():
-            if not self.is_broadcasting:
-                yield from ((broker_name, queue) for queue in backlog.queues if queue.lag)
+            yield from ((broker_name, queue) for queue in backlog.queues if queue.lag)
 
     def owner(self, broker_name: str, queue: QueueBacklog) -> str:
         """Return the id of the client that consumes a queue, or "" if it is unknown."""
