@@ -17,7 +17,7 @@ _POLL_S: Final = 0.005
 
 
 class TimeSkipper:
-    """The leader's part of skipping time. Both steps can be repeated at a new leader.
+    """The leader's part of skipping time. Each step can be repeated at a new leader.
 
     Methods raise the errors of `RaftNode.submit`.
     """
@@ -33,11 +33,19 @@ class TimeSkipper:
         await self._retention.date_log()
         return now_ms
 
+    async def move_clock(self, group_ms: int) -> None:
+        """Move the group clock forward.
+
+        Call it before the wall clock moves, which fires timers. Their messages would otherwise
+        age by the whole skipped time.
+        """
+        self._context.group_clock.skip_to(group_ms)
+        await self.mark()
+
     async def skip_to(self, group_ms: int) -> None:
         """Move the group clock forward, then run the timers, leases and retention that are due."""
         services, context = self._services, self._context
-        context.group_clock.skip_to(group_ms)
-        await self.mark()
+        await self.move_clock(group_ms)
         services.holds.expire()
         for name in context.store.topics:
             services.pops.visibility_changed(name)

@@ -378,10 +378,15 @@ class LocalCluster(Lifetime):
                 f"cannot advance by {skipped_ms} ms: time only goes forward"
             )
         self._running()
-        marks = {group: self._at_leader(group, ReplicaHost.mark_time) for group in self._groups}
+        targets = {
+            group: self._at_leader(group, ReplicaHost.mark_time) + skipped_ms
+            for group in self._groups
+        }
+        for group, group_ms in targets.items():
+            self._at_leader(group, partial(ReplicaHost.move_clock, group_ms=group_ms))
         self._clock.skipped_ms += skipped_ms
-        for group, marked_ms in marks.items():
-            self._at_leader(group, partial(ReplicaHost.skip_to, group_ms=marked_ms + skipped_ms))
+        for group, group_ms in targets.items():
+            self._at_leader(group, partial(ReplicaHost.skip_to, group_ms=group_ms))
 
     def _at_leader(self, group: str, action: Callable[[ReplicaHost], T]) -> T:
         """Run an action at a broker group's leader, repeating it if it fails there."""

@@ -182,6 +182,11 @@ class ReplicaHost:
         assert self._loop is not None and self._broker is not None
         return self._loop.run(self._broker.time_skipper.mark())
 
+    def move_clock(self, group_ms: int) -> None:
+        """As the leader, move the group clock forward."""
+        assert self._loop is not None and self._broker is not None
+        self._loop.run(self._broker.time_skipper.move_clock(group_ms))
+
     def skip_to(self, group_ms: int) -> None:
         """As the leader, move the group clock forward and do all work that becomes due."""
         assert self._loop is not None and self._broker is not None

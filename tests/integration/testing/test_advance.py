@@ -1,11 +1,14 @@
 """Tests for `LocalCluster.advance`, which skips time while Raft keeps real time."""
 
 import os
+from unittest import mock
 
 import pytest
 
 from dledger import Admin, Message, Producer, SimpleConsumer, errors
 from dledger.testing import LocalCluster
+from dledger.testing.server_threads import ReplicaHost
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -24,6 +27,11 @@ def producer(cluster):
 def stored(cluster, topic):
     with Admin(nameserver=cluster.nameserver) as admin:
         return sum(each.offset_max - each.offset_min for each in admin.bounds(topic))
+
+
+def ends(cluster, topic):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        return sum(each.offset_max for each in admin.bounds(topic))
 
 
 def test_a_delay_fires_once_its_time_is_skipped(cluster, producer):
@@ -62,3 +70,21 @@ def test_retention_runs_at_once(cluster, producer):
 def test_time_cannot_go_back(cluster):
     with pytest.raises(errors.InvalidParameterError, match="forward"):
         cluster.advance(seconds=-1)
+
+
+def test_a_delayed_message_does_not_age_by_the_time_in_which_it_became_due():
+    with LocalCluster(replicas=1, groups=3) as cluster:
+        cluster.create_topic("delayed", queue_count=1)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for queue in producer.queues("delayed"):
+                producer.send(Message("delayed", b"x"), queue=queue, delay=4 * 86_400)
+        skip_to = ReplicaHost.skip_to
+
+        def skip_after_all_timers(host, group_ms):
+            wait_until(lambda: ends(cluster, "delayed") == 3)
+            host.mark_time()  # as a periodic retention pass would
+            skip_to(host, group_ms)
+
+        with mock.patch.object(ReplicaHost, "skip_to", skip_after_all_timers):
+            cluster.advance(days=5)
+        assert stored(cluster, "delayed") == 3
