@@ -13,11 +13,10 @@ from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.dedup_table import IdRow, attached_ids
 from dledger.client.consumer import pulled_inputs
 from dledger.client.consumer.leasing_consumer import LeasingConsumer
-from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.message import ReceivedMessage
+from dledger.outbox import envelope
 from dledger.outbox.rows import Row
-from jepsen_tests.planted_faults.pipelines import decode_without_id
-from jepsen_tests.sim.regression_controls import Regression, aimed, patched
+from jepsen_tests.sim.regression_controls import Regression, application_fault
 
 _on_serving: Any = Admission.on_serving
 
@@ -38,37 +37,30 @@ def _short_lived_mark(row: IdRow) -> AttachedCommand:
     return attached_ids(replace(row, expires_ms=1))
 
 
-_PIPELINE = aimed(features=("pipeline",))
-
 PIPELINE_FAULTS: dict[str, Regression] = {
-    "ids-forgotten": Regression(
-        text="a new leader knows only the deduplication ids of its own term",
-        patches=patched((Admission, "on_serving", _serve_with_empty_index)),
-        aim=_PIPELINE,
+    "ids-forgotten": application_fault(
+        "a new leader knows only the deduplication ids of its own term",
+        "dedup-id crashes",
+        (Admission, "on_serving", _serve_with_empty_index),
     ),
-    "input-id-changes": Regression(
-        text="ack-and-send does not recognize an input that is pulled again",
-        patches=patched((pulled_inputs, "input_id", _id_of_delivery)),
-        aim=_PIPELINE,
+    "input-id-changes": application_fault(
+        "ack-and-send does not recognize an input that is pulled again",
+        "ack-and-send push reset",
+        (pulled_inputs, "input_id", _id_of_delivery),
     ),
-    "second-set-stored": Regression(
-        text="only the ids of the outputs recognize an input, so other outputs are stored too",
-        patches=patched((handler, "attached_ids", _short_lived_mark)),
-        aim=_PIPELINE,
+    "second-set-stored": application_fault(
+        "only the ids of the outputs recognize an input, so other outputs are stored too",
+        "ack-and-send reset",
+        (handler, "attached_ids", _short_lived_mark),
     ),
-    "failed-input-committed": Regression(
-        text="a push consumer acknowledges an input whose ack-and-send failed",
-        patches=patched((UnsentInputs, "awaits_outputs", lambda _self, _message: False)),
-        aim=_PIPELINE,
+    "failed-input-acked": application_fault(
+        "a simple consumer acknowledges an input whose ack-and-send failed",
+        "ack-and-send simple",
+        (LeasingConsumer, "_refusal", lambda _self, _message: None),
     ),
-    "failed-input-acked": Regression(
-        text="a simple consumer acknowledges an input whose ack-and-send failed",
-        patches=patched((LeasingConsumer, "_refusal", lambda _self, _message: None)),
-        aim=_PIPELINE,
-    ),
-    "relay-without-ids": Regression(
-        text="the relay of an outbox sends rows without their deduplication ids",
-        patches=patched((Row, "decode", decode_without_id)),
-        aim=_PIPELINE,
+    "relay-without-ids": application_fault(
+        "the relay of an outbox sends rows without their deduplication ids",
+        "outbox",
+        (Row, "decode", lambda row: envelope.decode(row.message)),
     ),
 }

@@ -49,7 +49,6 @@ STALL_SHARE = 0.25
 OFF_BY_DAYS = "wrong-days"
 OFF_BY_DAYS_SHARE = 0.08
 RETENTION_SHARE = 0.4
-OWN_RETENTION_SHARE = 0.5
 STORAGE_FAULTS = ("crash-sealing", "crash-deleting", "upgrade")
 STORAGE_FAULT_SHARE = 0.15
 CHANGES_SHARE = 0.4
@@ -179,7 +178,7 @@ def plan_for(layer: str, plan: Plan) -> Plan:
         return replace(plan, weights={"nap": 1.0}, changes_gap_s=0.0)
     if layer == "raft":
         return with_deposed_leaders(aim(plan))
-    plan = with_storage_faults(with_pipeline(with_resets(with_retention(shortened(plan)))))
+    plan = with_storage_faults(with_resets(with_retention(shortened(plan))))
     return with_async_flush(with_install_time(with_stalls(with_lite_topics(plan))))
 
 
@@ -243,7 +242,7 @@ def with_retention(plan: Plan) -> Plan:
 
 
 def with_storage_faults(plan: Plan) -> Plan:
-    """For some seeds, add topics with their own retention, and crashes in storage upkeep."""
+    """For some seeds, add crashes in storage upkeep."""
     random = Random(f"storage/{plan.seed}")
     weights, total = dict(plan.weights), sum(plan.weights.values())
     for name in STORAGE_FAULTS:
@@ -251,9 +250,7 @@ def with_storage_faults(plan: Plan) -> Plan:
         is_possible = name != "upgrade" or "topics" not in plan.features
         if random.random() < STORAGE_FAULT_SHARE and weights and is_possible:
             weights[name] = total * random.choice((0.3, 1.0))
-    has_topics = plan.retention_s and random.random() < OWN_RETENTION_SHARE
-    features = (*plan.features, "retention") if has_topics else plan.features
-    return replace(plan, weights=weights, features=features)
+    return replace(plan, weights=weights)
 
 
 def with_resets(plan: Plan) -> Plan:
@@ -261,13 +258,6 @@ def with_resets(plan: Plan) -> Plan:
     if Random(f"resets/{plan.seed}").random() >= MORE_SHARE:
         return plan
     return replace(plan, features=(*plan.features, "resets"))
-
-
-def with_pipeline(plan: Plan) -> Plan:
-    """Add the workload of the outbox and ack-and-send for some seeds."""
-    if Random(f"pipeline/{plan.seed}").random() >= MORE_SHARE:
-        return plan
-    return replace(plan, features=(*plan.features, "pipeline"))
 
 
 def with_lite_topics(plan: Plan) -> Plan:

@@ -143,6 +143,13 @@ class Regression:
     needs: frozenset[str] = frozenset()
 
 
+def application_fault(text: str, needs: str, *parts: tuple[Any, str, Any]) -> Regression:
+    """Return a fault of the application layer. `needs` has names of features, with spaces."""
+    return Regression(
+        text=text, layer="application", patches=patched(*parts), needs=frozenset(needs.split())
+    )
+
+
 def aimed(**changes: Any) -> Callable[[Plan], Plan]:
     """Return a function that overrides plan fields so that a fault can show."""
     return lambda plan: replace(plan, **changes)

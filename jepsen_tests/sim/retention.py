@@ -1,8 +1,8 @@
 """Tracking of the messages that retention and topic deletion remove.
 
 The checkers need the complete log, but the final reads see only the remaining messages. Messages
-are therefore added to the history just before deletion, which is checked against their topic's
-retention policy.
+are therefore added to the history just before deletion, which is checked against the
+retention time.
 """
 
 from __future__ import annotations
@@ -22,23 +22,12 @@ from dledger.errors import DLedgerError
 from dledger.message import decode_stored, stored_physical_offset
 from jepsen_tests.history import BatchAppend, Read, make_value, queue_name
 from jepsen_tests.sim.broker_client import BROKER_NAME
-from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.world import World
 from store.state.keys import QUEUE_START_ALIGNMENT, UNIT
 
 _DROPPING = (CommandType.TRIM_QUEUES, CommandType.TRIM_LOG, CommandType.DELETE_TOPIC)
 HOLES = 1 << 26  # first process ID of the synthetic appends that fill offset gaps
 _SAMPLE_S = 0.2  # precision of the log growth samples
-
-# The topics of `jepsen_tests.sim.topic_retention`.
-KEPT, LONG, SHORT = "sim-kept", "sim-long", "sim-short"
-KEPT_GROUP = "sim-kept-consumers"
-_RETENTION_FACTORS = {LONG: 4.0, SHORT: 0.5}
-
-
-def retention_s(plan: Plan, topic: str) -> float:
-    """Return the time for which a topic's messages must be kept."""
-    return (plan.retention_s or 1.0) * _RETENTION_FACTORS.get(topic, 1.0)
 
 
 def value_of(data: memoryview) -> int:
@@ -80,7 +69,7 @@ class DeletionTracker:
         self._holes = 0
         self.values: dict[str, set[int]] = {}  # by topic
         self._checks_age = "disk-full" not in world.plan.weights  # a full disk deletes early
-        if world.plan.retention_s or "retention" in world.plan.features:
+        if world.plan.retention_s:
             world.watchers.append(self._sample)
 
     def _sample(self) -> None:
@@ -146,8 +135,7 @@ class DeletionTracker:
         low, high = store.queue_bounds(*queue_key)
         is_judged = topic is not None and topic.name in self._topics()
         is_dead = topic is not None and topic.name.startswith(DEAD_LETTER_PREFIX)
-        has_policy = topic is not None and topic.name in (KEPT, LONG, SHORT)
-        if topic is None or not (is_judged or is_dead or has_policy) or min(stop, high) <= low:
+        if topic is None or not (is_judged or is_dead) or min(stop, high) <= low:
             return
         try:
             units = store.read_units(*queue_key, low, min(stop, high) - low)
@@ -162,11 +150,7 @@ class DeletionTracker:
         name, now = queue_name(topic.name, BROKER_NAME, queue_key[1]), self._world.now_ns()
         if is_old and self._checks_age:
             origin = stored_physical_offset(messages[-1])
-            self._check_age(name, stop - 1, origin, retention_s(self._world.plan, topic.name))
-        if topic.name == KEPT and stop > (store.consumer_offset(KEPT_GROUP, KEPT, 0) or 0):
-            self._world.oracle.violated("retained", f"{name}: {stop - 1} was deleted unconsumed")
-        if has_policy:
-            return
+            self._check_age(name, stop - 1, origin, self._world.plan.retention_s or 1.0)
         self._world.history.append(
             Read(
                 process=0,

@@ -15,7 +15,13 @@ from broker.runtime.message_ages import MessageAges
 from broker.send.backlog_limits import Backlog
 from broker.topics.consumption import Consumption, Unconsumed
 from dledger.message import stored_store_timestamp
-from jepsen_tests.sim.regression_controls import FORGETFUL, Regression, aimed, patched
+from jepsen_tests.sim.regression_controls import (
+    FORGETFUL,
+    Regression,
+    aimed,
+    application_fault,
+    patched,
+)
 from store.log import commit_log, record
 from store.log.segment import Segment
 from store.state import migration
@@ -93,8 +99,6 @@ def _unchecked_starts(view: memoryview, _physical_offset: int, _index: int) -> l
     return starts
 
 
-_OWN_RETENTION = aimed(features=("retention",), seconds=6.0, **FORGETFUL)
-
 STORAGE_FAULTS: dict[str, Regression] = {
     "sealed-ahead": Regression(
         text="an index file claims an entry that a crash loses with the next buffer",
@@ -130,45 +134,39 @@ STORAGE_FAULTS: dict[str, Regression] = {
         patches=patched((migration, "put_all", _put_all_but_offsets)),
         aim=aimed(weights={"upgrade": 1.0}, gap_s=1.0, features=("offsets",)),
     ),
-    "move-incomplete": Regression(
-        text="compaction leaves a queue's last message behind",
-        patches=patched((Compactor, "_messages_before", _all_but_the_last)),
-        aim=_OWN_RETENTION,
+    "move-incomplete": application_fault(
+        "compaction leaves a queue's last message behind",
+        "keep-until-consumed short-retention offline-members",
+        (Compactor, "_messages_before", _all_but_the_last),
     ),
-    "backlog-expires": Regression(
-        text="unconsumed messages of a topic that is kept until consumed expire",
-        patches=patched((Consumption, "first_unconsumed", _all_consumed)),
-        aim=_OWN_RETENTION,
+    "backlog-expires": application_fault(
+        "unconsumed messages of a topic that is kept until consumed expire",
+        "keep-until-consumed short-retention offline-members",
+        (Consumption, "first_unconsumed", _all_consumed),
     ),
-    "backlog-miscounted": Regression(
-        text="stored messages count toward the backlog limit only at the next measurement",
-        patches=patched((Backlog, "end_send", _forget_stored_sends)),
-        aim=_OWN_RETENTION,
+    "backlog-miscounted": application_fault(
+        "stored messages count toward the backlog limit only at the next measurement",
+        "backlog-limit offline-members",
+        (Backlog, "end_send", _forget_stored_sends),
     ),
-    "expired-early": Regression(
-        text="messages are skipped before their time to live ends",
-        patches=patched((MessageAges, "age_ms", _half_a_second_older)),
-        aim=_OWN_RETENTION,
+    "expired-early": application_fault(
+        "messages are skipped before their time to live ends",
+        "topic-ttl",
+        (MessageAges, "age_ms", _half_a_second_older),
     ),
-    "expired-late": Regression(
-        text="messages are delivered after their time to live has ended",
-        patches=patched((MessageAges, "age_ms", _half_as_old)),
-        aim=_OWN_RETENTION,
+    "expired-late": application_fault(
+        "messages are delivered after their time to live has ended",
+        "topic-ttl",
+        (MessageAges, "age_ms", _half_as_old),
     ),
-    "expired-by-wall-clock": Regression(
-        text="a wall clock that is days off ends the time to live",
-        patches=patched((MessageAges, "age_ms", _age_by_wall_clock)),
-        aim=aimed(
-            weights={"wrong-days": 1.0, "kill-leader": 1.0},
-            features=("retention",),
-            seconds=6.0,
-            **FORGETFUL,
-        ),
+    "expired-by-wall-clock": application_fault(
+        "a wall clock that is days off ends the time to live",
+        "topic-ttl clock-faults",
+        (MessageAges, "age_ms", _age_by_wall_clock),
     ),
-    "own-retention-ignored": Regression(
-        text="a topic's longer retention is ignored",
-        layer="application",
-        patches=patched((Retention, "_policies", _only_kept_policies)),
-        needs=frozenset({"topic-retention", "short-retention"}),
+    "own-retention-ignored": application_fault(
+        "a topic's longer retention is ignored",
+        "topic-retention short-retention",
+        (Retention, "_policies", _only_kept_policies),
     ),
 }

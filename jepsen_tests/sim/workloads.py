@@ -38,10 +38,8 @@ from jepsen_tests.sim.broker_client import Client, Clients
 from jepsen_tests.sim.changing_topic import ChangingTopic
 from jepsen_tests.sim.delays import Delays
 from jepsen_tests.sim.lite_topics import PARENT, LiteTopics
-from jepsen_tests.sim.pipeline import Pipeline
 from jepsen_tests.sim.pops import Pops
 from jepsen_tests.sim.resets import Resets
-from jepsen_tests.sim.topic_retention import TopicRetention
 from jepsen_tests.sim.workload import BACKOFF_S, Feature, body_of, history_name, value_of
 from jepsen_tests.sim.world import LivenessError, definite
 from store.state import feature_tables
@@ -417,8 +415,6 @@ KINDS: dict[str, type[Feature]] = {
     "delays": Delays,
     "pops": Pops,
     "topics": ChangingTopic,
-    "retention": TopicRetention,
-    "pipeline": Pipeline,
     "lite": LiteTopics,
     "group": Members,
 }

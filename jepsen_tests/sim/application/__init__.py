@@ -1,7 +1,7 @@
 """The application layer: each seed combines features that one ledger then judges.
 
     features   draws a `scenario`: topics, consumer groups and timed steps
-    run        executes it: `senders`, `members` and `operator` use the public API on a `cluster`
+    run        executes it: `senders`, `relays`, `members` and `operator` use the public API
     progress   requires that backlogs drain, sends succeed and disks empty after the last step
     census     reports what the brokers store and delete
     ledger     judges the run by the promises of `docs/guarantees.md`

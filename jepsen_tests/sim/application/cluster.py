@@ -10,14 +10,17 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 
-from broker.config import BrokerConfig, TimersSection
+from broker.config import DEDUP_IDS_MAX, BrokerConfig, TimersSection
 from broker.send import backlog_limits
+from broker.time_skipping import TimeSkipper
 from dledger.client.config import SessionConfig
 from dledger.client.consumer import ack_and_send
 from dledger.errors import DLedgerError
 from dledger.message import UniqueKeyGenerator
+from dledger.outbox import dispatcher, new_rows, rounds, sql_store
 from jepsen_tests.sim.application.census import Census
 from jepsen_tests.sim.application.ledger.journal import Journal
 from jepsen_tests.sim.application.scenario import (
@@ -74,7 +77,11 @@ class ApplicationServer(BrokerServer):
                 retention_free_bytes=4 * _DISK_UNIT_BYTES,
             ),
             timing=replace(config.timing, retention_check_s=1.0, retention_wait_s=3.0),
-            timers=TimersSection(delay_levels=" ".join(["1s"] * 18)),
+            limits=replace(config.limits, dedup_ids_max=cluster.ids_max or DEDUP_IDS_MAX),
+            timers=TimersSection(
+                delay_levels=" ".join(["1s"] * 18),
+                pending_max=cluster.timers_max or TimersSection.pending_max,
+            ),
         )
 
 
@@ -143,12 +150,15 @@ class SimulatedCluster:
     @contextlib.contextmanager
     def opened(self) -> Iterator[None]:
         """Route file changes to the simulated disks. Afterwards, end the brokers."""
+        time = SimpleNamespace(monotonic=self.loop.time, time=lambda: self.clock.wall_ms() / 1000)
         try:
             with (
                 watched(self.directory, self._changed),
                 small_limits(self.scenario.seed),
                 patched(
                     (ack_and_send, "UniqueKeyGenerator", self.unique_keys),
+                    (new_rows, "_unique_keys", self.unique_keys),
+                    *((each, "time", time) for each in (dispatcher, new_rows, rounds, sql_store)),
                     (backlog_limits, "REPORTED_S", _REPORTED_S),
                 )(),
             ):
@@ -241,7 +251,7 @@ class SimulatedCluster:
             leader_poll_s=LEADER_POLL_S,
         )
 
-    def unique_keys(self, _clock: object = None) -> UniqueKeyGenerator:
+    def unique_keys(self, *_: object) -> UniqueKeyGenerator:
         """Return a generator of message ids that the seed determines."""
         return UniqueKeyGenerator(self.clock, pid=1, random_bytes=self._random.randbytes)
 
@@ -250,30 +260,30 @@ class SimulatedCluster:
     async def skip_time(self, seconds: float) -> None:
         """Move all clocks forward, as `LocalCluster.advance` does."""
         skipped_ms = round(seconds * 1000)
-        marks = {
-            name: await self._at_leader(world, lambda broker: broker.time_skipper.mark())
-            for name, world in self.running.items()
-        }
+        targets = [
+            (world, await self._at_leader(world, TimeSkipper.mark) + skipped_ms)
+            for world in self.running.values()
+        ]
+        for world, group_ms in targets:
+            await self._at_leader(world, partial(TimeSkipper.move_clock, group_ms=group_ms))
         self.clock.skipped_ms += skipped_ms
         for world in self.worlds.values():
             for host in world.hosts.values():
                 host.clock.skipped_ms += skipped_ms
-        for name, marked_ms in marks.items():
-            await self._at_leader(self.worlds[name], partial(_skip_to, marked_ms + skipped_ms))
+        for world, group_ms in targets:
+            await self._at_leader(world, partial(TimeSkipper.skip_to, group_ms=group_ms))
 
-    async def _at_leader(self, world: World, call: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
+    async def _at_leader(
+        self, world: World, call: Callable[[TimeSkipper], Coroutine[Any, Any, T]]
+    ) -> T:
         """Run a call in the process of a broker group's leader until it succeeds."""
         while True:
             leader = world.leader()
             if leader is not None and leader.process is not None:
-                task = leader.process.spawn(call(leader.app.broker))
+                task = leader.process.spawn(call(leader.app.broker.time_skipper))
                 with contextlib.suppress(DLedgerError, TimeoutError):
                     return await bounded(_result(task), _LEADER_CALL_S)  # type: ignore[no-any-return]
             await asyncio.sleep(_RETRY_S)
-
-
-async def _skip_to(group_ms: int, broker: Any) -> None:
-    await broker.time_skipper.skip_to(group_ms)
 
 
 async def _result(task: asyncio.Task[T]) -> T:

@@ -22,6 +22,7 @@ from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
 from broker.lite import sweeper
 from broker.other_groups import OlderVersionError
 from broker.repair.scrubber import Scrubber
+from broker.replicated import id_ranges
 from broker.runtime.timer_bodies import TimerBodies
 from broker.send import unacknowledged
 from broker.topics import topic_handlers
@@ -30,7 +31,8 @@ from broker.topics.task_queues import TaskQueues
 from cli.diagnosis.reasons import Reasons
 from dledger.client.consumer.pulled_inputs import PulledInputs
 from dledger.client.consumer.unsent_inputs import UnsentInputs
-from jepsen_tests.sim.regression_controls import Regression, patched
+from dledger.outbox import new_rows
+from jepsen_tests.sim.regression_controls import Regression, application_fault, patched
 from store.log.segment import Segment
 
 _describe_all: Any = peer_reports._describe_all
@@ -141,81 +143,85 @@ def _lagging_even_if_broadcasting(self: Reasons) -> Iterator[tuple[str, Any]]:
         yield from ((name, queue) for queue in backlog.queues if queue.lag)
 
 
-def _fault(text: str, needs: str, *parts: tuple[Any, str, Any]) -> Regression:
-    return Regression(
-        text=text, layer="application", patches=patched(*parts), needs=frozenset(needs.split())
-    )
-
-
 APPLICATION_FAULTS: dict[str, Regression] = {
-    "kept-lost-while-member-is-down": _fault(
+    "kept-lost-while-member-is-down": application_fault(
         "a kept topic forgets a group whose online members read other topics",
         "split-subscriptions offline-members keep-until-consumed",
         (Consumption, "load", staticmethod(_load_without_absent_members)),
     ),
-    "kept-lost-in-added-broker-group": _fault(
+    "kept-lost-in-added-broker-group": application_fault(
         "a kept topic waits only for the groups that have used it in its own broker group",
         "add-broker-group offline-members keep-until-consumed",
         (peer_reports, "_describe_all", _describe_without_groups),
         (peer_reports, "groups_for_copy", lambda *_: set()),
         (topic_handlers, "groups_for_copy", lambda *_: set()),
     ),
-    "lite-peek-voids-keeping": _fault(
+    "lite-peek-voids-keeping": application_fault(
         "a kept parent waits only for the groups that have read a lite topic",
         "lite-topics offline-members keep-until-consumed",
         (sweeper._Pass, "_visit", _visit_for_followers),
     ),
-    "task-queue-never-recognized": _fault(
+    "task-queue-never-recognized": application_fault(
         "a topic that began with other messages is never found to be a task queue",
         "task-queue offline-members",
         (TaskArrivals, "observe", lambda *_: None),
         (TaskQueues, "first_uninspected", lambda *arguments: arguments[-1].stop),
     ),
-    "one-short-disk-deletes-everywhere": _fault(
+    "one-short-disk-deletes-everywhere": application_fault(
         "a leader with a short disk deletes early instead of handing over",
         "full-disk",
         (GroupSpace, "bytes_short", _own_shortage),
         (GroupSpace, "successors", lambda _self: []),
     ),
-    "size-limit-wipes-history": _fault(
+    "size-limit-wipes-history": application_fault(
         "the size limit takes a message's position in the log for its age",
         "size-limit short-retention topic-retention",
         (SpaceReclaimer, "plan", _evict_by_position),
     ),
-    "full-disk-refuses-deliveries": _fault(
+    "full-disk-refuses-deliveries": application_fault(
         "delayed messages may fill the disk, and their delivery has no reserve",
         "small-disk delay",
         (WriteGate, "check_kept_data", lambda *_, **__: None),
         (WriteGate, "check_messages", _check_like_new_data),
     ),
-    "one-slow-task-fills-backlog": _fault(
+    "one-slow-task-fills-backlog": application_fault(
         "acknowledged messages count as backlog while an older one is in flight",
         "backlog-limit hung-handler",
         (unacknowledged, "of_group", _from_committed_offset),
     ),
-    "delayed-damage-is-delivered": _fault(
+    "delayed-damage-is-delivered": application_fault(
         "a delayed message is not verified before its delivery",
         "damage delay",
         (TimerBodies, "_from_log", _unverified_timer),
         (Scrubber, "run", _nothing),
     ),
-    "failed-input-is-acknowledged": _fault(
+    "failed-input-committed": application_fault(
         "a push consumer acknowledges an input although its handler caught a failed ack-and-send",
-        "ack-and-send backlog-limit",
+        "ack-and-send",
         (UnsentInputs, "awaits_outputs", lambda _self, _message: False),
     ),
-    "rebalance-ends-documented-loop": _fault(
+    "deleted-topic-keeps-ids": application_fault(
+        "the deduplication ids of a deleted topic count toward the limit",
+        "id-limit recreate-topic",
+        (id_ranges, "drop_topic", lambda *_: None),
+    ),
+    "outbox-lite-order": application_fault(
+        "the lite topic of an outbox row is not its key",
+        "outbox lite-topics",
+        (new_rows, "_key", lambda envelope: envelope.shard_key),
+    ),
+    "rebalance-ends-documented-loop": application_fault(
         "ack-and-send raises an error when another member has taken the queue",
         "ack-and-send hung-handler crashed-handler",
         (PulledInputs, "_complete", _raise_lost_queues),
     ),
-    "second-outputs-in-other-group": _fault(
+    "second-outputs-in-other-group": application_fault(
         "outputs for another broker group are sent without regard to the input's record",
         "ack-and-send two-broker-groups reset",
         (OutputWriter, "is_completed", _nothing),
         (OutputForwarder, "check", _cannot_forward),
     ),
-    "why-broadcast-false-lag": _fault(
+    "why-broadcast-false-lag": application_fault(
         "`consumer why` reports a lag for a broadcasting group",
         "broadcasting",
         (Reasons, "lagging_queues", _lagging_even_if_broadcasting),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Final
+from typing import Final, get_args
 
 from jepsen_tests.sim.application import evidence
 from jepsen_tests.sim.application import scenario as steps
@@ -160,6 +160,12 @@ def _ack_and_send(draft: Draft) -> None:
     draft.groups[draft.groups.index(group)] = replace(group, output=output)
 
 
+def _manual_ack(draft: Draft) -> None:
+    if not draft.groups_of("push"):
+        _consumer("push")(draft)
+    draft.change_groups(("push",), manual_ack=(True,))
+
+
 def _start_members(draft: Draft) -> None:
     for group in draft.groups:
         for member in range(len(group.members)):
@@ -184,14 +190,47 @@ def _offline_members(draft: Draft) -> None:
 # --- Producers ----------------------------------------------------------------------------------
 
 
-def _sends(kind: SendKind, count: int = 3, **values: Sequence[float]) -> Draw:
+def _sends(kind: SendKind, count: int = 3) -> Draw:
     def draw(draft: Draft) -> None:
         for topic in draft.topics:
-            for _ in range(count if all(_allows(topic, name) for name in values) else 0):
-                drawn = {name: draft.random.choice(choices) for name, choices in values.items()}
-                draft.send(topic, kind=kind, **drawn)
+            for _ in range(count):
+                draft.send(topic, kind=kind)
 
     return draw
+
+
+def _outbox(draft: Draft) -> None:
+    draft.change_cluster(relays=(1, 2))
+    _sends("outbox", 4)(draft)
+
+
+def _varied_sends(name: str, kinds: Set[SendKind], choices: Sequence[float]) -> Draw:
+    """Add sends with a delay or a time to live, in those of the seed's ways that allow it."""
+
+    def draw(draft: Draft) -> None:
+        used = sorted(kinds & {step.kind for step in draft.steps if isinstance(step, Send)})
+        for topic in draft.topics:
+            for _ in range(3 if _allows(topic, name) else 0):
+                value = {name: draft.random.choice(choices)}
+                draft.send(topic, kind=draft.random.choice(used), **value)
+
+    return draw
+
+
+_delays: Final = _varied_sends(
+    "delay_s", {"single", "dedup-id", "outbox"}, (0.5, 2.0, DAY_S, 4 * DAY_S)
+)
+_message_ttls: Final = _varied_sends("ttl_s", {*get_args(SendKind)}, (1.0, HOUR_S))
+
+
+def _id_limit(draft: Draft) -> None:
+    draft.change_cluster(ids_max=(4, 8))
+    _sends("dedup-id", 5)(draft)
+
+
+def _timer_limit(draft: Draft) -> None:
+    draft.change_cluster(timers_max=(2, 4))
+    _delays(draft)
 
 
 def _bulk_traffic(draft: Draft) -> None:
@@ -355,6 +394,7 @@ FEATURES: Final = (
         evidence.delivered(lambda group, _: len(group.topics) > 1),
     ),
     Feature("ack-and-send", _ack_and_send, evidence.delivered(lambda group, _: group.output), 2.0),
+    Feature("manual-ack", _manual_ack, evidence.delivered(lambda group, _: group.manual_ack)),
     Feature(
         "filter",
         lambda draft: draft.change_groups(_ORDINARY, tag=("red",)),
@@ -404,17 +444,13 @@ FEATURES: Final = (
     ),
     Feature("single", _sends("single", 6)),
     _send_feature("batch"),
-    Feature(
-        "delay",
-        _sends("single", delay_s=(0.5, 2.0, DAY_S, 4 * DAY_S)),
-        evidence.stored(lambda sent: sent.delay_s),
-    ),
-    Feature(
-        "message-ttl", _sends("single", ttl_s=(1.0, HOUR_S)), evidence.stored(lambda s: s.ttl_s)
-    ),
     _send_feature("transaction"),
     _send_feature("dedup-id"),
-    _send_feature("outbox"),
+    Feature("outbox", _outbox, evidence.stored(lambda sent: sent.kind == "outbox")),
+    Feature("id-limit", _id_limit, evidence.refused("limits.dedup_ids_max")),
+    Feature("delay", _delays, evidence.stored(lambda sent: sent.delay_s)),
+    Feature("timer-limit", _timer_limit, evidence.refused("timers.pending_max")),
+    Feature("message-ttl", _message_ttls, evidence.stored(lambda sent: sent.ttl_s)),
     Feature("policy-change", _policy_changes, evidence.done(steps.SetPolicy)),
     Feature("reset", _resets, evidence.done(steps.ResetOffsets)),
     Feature("replay", _replays, evidence.operated("replay-group", "replay-topic")),

@@ -30,6 +30,8 @@ _RESTART_S: Final = 0.5
 _PAUSE_S: Final = 0.3
 _CLOSE_S: Final = 10.0
 _CONCURRENCY: Final = 4
+_INVALID: Final = 0.1  # of the first calls of ack-and-send
+_CANCELLED: Final = 0.1
 _FAILURES_MAX: Final = 2  # per message, so that a replayed dead letter can succeed
 
 _Leasing = AsyncSimpleConsumer | AsyncLiteConsumer
@@ -96,7 +98,7 @@ class Member:
             self._start_if_wanted()
 
     async def _close(self, task: asyncio.Task[None]) -> None:
-        if not isinstance(self._consumer, AsyncPushConsumer):
+        if self._group.manual_ack or not isinstance(self._consumer, AsyncPushConsumer):
             task.cancel()
         if self._consumer is not None:
             await self._consumer.close()
@@ -119,7 +121,9 @@ class Member:
             await consumer.start()
             for topic in self._topics:
                 self._journal.starts[self._group.name, topic].append(self._journal.now())
-            if isinstance(consumer, AsyncPushConsumer):
+            if self._group.manual_ack:
+                await self._poll(consumer)
+            elif isinstance(consumer, AsyncPushConsumer):
                 await self._push(consumer)
             elif isinstance(consumer, AsyncPullConsumer):
                 await self._pull(consumer)
@@ -170,6 +174,7 @@ class Member:
         return AsyncPushConsumer(
             group.name,
             ordered=group.kind == "ordered",
+            manual_ack=group.manual_ack,
             message_model="broadcasting" if is_broadcasting else "clustering",
             config=config,
             **shared,
@@ -186,6 +191,21 @@ class Member:
                 delivery.end_s = self._journal.now()
 
         await consumer.run(handle, concurrency=_CONCURRENCY)
+
+    async def _poll(self, consumer: AsyncPushConsumer) -> None:
+        async def work(message: ReceivedMessage, delivery: Delivery) -> None:
+            try:
+                await self._handle(consumer, message, delivery)
+            except (HandlerError, DLedgerError):
+                consumer.nack(message)
+            else:
+                consumer.ack(message)  # refused after a failed ack-and-send
+            delivery.end_s = self._journal.now()
+
+        async with asyncio.TaskGroup() as workers:
+            while True:
+                if (message := await consumer.poll(5.0)) is not None:
+                    workers.create_task(work(message, self._record(message)))
 
     async def _pull(self, consumer: AsyncPullConsumer) -> None:
         while True:
@@ -300,17 +320,23 @@ class Member:
             sent.status = "unknown"
         sent.end_s = min(sent.end_s, journal.now() if attempt else math.inf)
         random = Random(f"output/{self._cluster.scenario.seed}/{name}/{attempt}")
-        output = Message(group.output, sent.bodies[-1])
+        is_invalid = not attempt and random.random() < _INVALID
+        is_cancelled = not attempt and random.random() < _CANCELLED
+        output = Message("" if is_invalid else group.output, sent.bodies[-1])
         if random.random() < 0.5:  # another queue and id with each attempt
             output = output.with_shard_key(str(random.random())).with_dedup_id(f"{name} {attempt}")
         try:
-            results = await consumer.ack_and_send(message, output)
+            async with asyncio.timeout(random.uniform(0.0, 0.01) if is_cancelled else None):
+                results = await consumer.ack_and_send(message, output)
         except DLedgerError as error:
             record_result(self._cluster, sent, error)
             delivery.troubles.add(type(error).__name__)
             if random.random() < 0.5:
                 raise
             return False  # the handler ignores the error
+        except TimeoutError:
+            sent.end_s = journal.now()
+            return False
         if results:
             record_result(self._cluster, sent, None)
         return bool(results)

@@ -42,6 +42,7 @@ _DRAIN_S: Final = 10.0
 _REBUILD_S: Final = 10.0
 _UPDATES: Final = 3  # of a backup that is restored to an earlier time
 _MARKERS: Final = "markers"
+_LACK_OF_ROOM: Final = ("kept share", "must stay", "dedup_ids_max", "timers.pending_max")
 
 
 class Operator:
@@ -231,6 +232,14 @@ class Operator:
     # --- The cluster --------------------------------------------------------------------------
 
     @_run.register
+    async def _raise_id_limit(self, _step: steps.RaiseIdLimit) -> None:
+        async def raise_limit() -> None:
+            for name in self._cluster.running:
+                await self.admin.migration().set_settings(name, {"limits.dedup_ids_max": "10000"})
+
+        await self._repeat(raise_limit)
+
+    @_run.register
     async def _add_broker_group(self, _step: steps.AddBrokerGroup) -> None:
         name = BROKER_NAMES[1]
         if name in self._cluster.running:
@@ -259,16 +268,16 @@ class Operator:
                         retirement = Retirement(admin, name, self._report)
                         await retirement.run(grace_s=_GRACE_S, timeout_s=_DRAIN_S)
                 except CommandError as error:
-                    is_cancelled = "kept share" in str(error) or "must stay" in str(error)
+                    is_cancelled = any(text in str(error) for text in _LACK_OF_ROOM)
                     raise
-                if is_cancelled:  # the other broker group's disks are too small
+                if is_cancelled:  # the other broker group lacks the room
                     await join(admin, name, self._report, topics=True)
 
         async def forget() -> None:
             async with self._command(needs_all=False) as admin:
                 await admin.forget(name)
 
-        await self._operate("retire", retire)
+        await self._operate("retire", retire, broker_name=name)
         if is_cancelled:
             return
         await cluster.take_census()

@@ -19,6 +19,7 @@ from jepsen_tests.sim.application.scenario import (
     SEGMENT_BYTES,
     DeleteDeadLetters,
     Diagnose,
+    RaiseIdLimit,
     Send,
     SkipTime,
     Step,
@@ -28,7 +29,7 @@ from jepsen_tests.sim.application.senders import Senders
 DRAIN_BOUND_S: Final = 75.0  # the lock of a killed ordered consumer lasts 60 s
 BOUND_S: Final = 30.0
 _POLL_S: Final = 0.25
-_POLLS_PER_REMEDY: Final = 40
+_POLLS_PER_REMEDY: Final = 20
 _SKIP_INTERVAL_S: Final = 5.0
 _SLOW_POLL_S: Final = 1.0
 _CLOCK_ERROR_S: Final = 3600.0  # more than all clock jumps of a run
@@ -61,11 +62,14 @@ class Progress:
         if not journal.has_steady_clocks:
             await self._skip_time(_CLOCK_ERROR_S)
         if await self._is_drained(skips_delays=True):
-            if (delay_s := max(map(self._delay_left_s, journal.sent.values()), default=0)) > 0:
-                await self._skip_time(math.ceil(delay_s))
+            await self._skip_delays()
             await self._is_drained(skips_delays=False)
         if rows := self._senders.waiting_rows:
             raise ProgressError("outbox", f"the outbox still has {', '.join(rows)}")
+
+    async def _skip_delays(self) -> None:
+        if (delay_s := max(map(self._delay_left_s, self._journal.sent.values()), default=0)) > 0:
+            await self._skip_time(math.ceil(delay_s))
 
     def _delay_left_s(self, sent: Sent) -> float:
         journal = self._journal
@@ -90,9 +94,14 @@ class Progress:
         return False
 
     async def _make_room(self) -> None:
-        """Dead letters stay even if they fill the disk. Delete them, as the manual advises."""
-        if self._scenario.cluster.disk_bytes:
+        """Free what consumers cannot free: dead letters, deduplication ids and timers."""
+        cluster = self._scenario.cluster
+        if cluster.disk_bytes:
             await self._operate(DeleteDeadLetters(at_s=0.0, number=next(self._numbers)))
+        if cluster.ids_max:
+            await self._operate(RaiseIdLimit(at_s=0.0, number=next(self._numbers)))
+        if cluster.timers_max:
+            await self._skip_delays()
 
     async def prove_tools(self) -> None:
         """Require that `consumer why` finds no lag, and that `doctor` finds no problem."""

@@ -65,6 +65,7 @@ class Run:
             finally:
                 for member in self._all_members():
                     member.kill()
+                self._senders.close()
         self._fill(result)
 
     async def _phases(self) -> None:

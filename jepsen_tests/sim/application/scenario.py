@@ -19,11 +19,13 @@ SendKind = Literal["single", "batch", "transaction", "dedup-id", "outbox"]
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
-    """The brokers and their settings. A size of 0 means no limit.
+    """The brokers and their settings. A limit of 0 means no limit.
 
     Attributes:
         broker_groups: The number of broker groups that run from the start.
+        ids_max, timers_max: The limits on deduplication ids and on pending delayed messages.
         latency_s: The latency of packets and of disk syncs.
+        relays: The number of relays of the outbox.
     """
 
     broker_groups: int = 1
@@ -31,8 +33,11 @@ class Cluster:
     retention_s: float = 72 * HOUR_S
     retention_bytes: int = 0
     disk_bytes: int = 0
+    ids_max: int = 0
+    timers_max: int = 0
     snapshot_s: float = 300.0
     latency_s: float = 0.001
+    relays: int = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +64,7 @@ class Group:
         members: The topics to which each member subscribes.
         tag: The filter of all subscriptions.
         by_name: Lite consumers subscribe to each lite topic, not with a wildcard.
+        manual_ack: Push consumers poll, and workers acknowledge in any order.
         output: The topic to which the handler passes each message with ack-and-send.
         fails, hangs, crashes: The share of the messages for which the handler does that at first.
     """
@@ -69,6 +75,7 @@ class Group:
     consume_from: Literal["earliest", "latest"] = "earliest"
     tag: str = "*"
     by_name: bool = False
+    manual_ack: bool = False
     output: str = ""
     retry_max: int = 16
     lease_s: float = 2.0
@@ -168,6 +175,11 @@ class ReplayDeadLetters(OperatorStep):
 @dataclass(frozen=True, kw_only=True)
 class DeleteDeadLetters(OperatorStep):
     """Delete the dead letters of all consumer groups."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RaiseIdLimit(OperatorStep):
+    """Raise the limit on deduplication ids in all broker groups."""
 
 
 @dataclass(frozen=True, kw_only=True)

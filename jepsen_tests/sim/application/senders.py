@@ -8,46 +8,43 @@ from collections.abc import Awaitable, Sequence
 from random import Random
 from typing import Any, Final
 
-import msgspec
-
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.producer.transactions import AsyncTransactionProducer, TransactionState
 from dledger.codes import TASK_PROPERTY
 from dledger.errors import DLedgerError
 from dledger.message import Message, ReceivedMessage
-from dledger.outbox import envelope
 from dledger.outbox.new_rows import prepare_row
-from dledger.outbox.relay import send_rows
-from dledger.outbox.rows import Row
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Sent
+from jepsen_tests.sim.application.outbox_table import OutboxTable
 from jepsen_tests.sim.application.payloads import body_of, id_of
+from jepsen_tests.sim.application.relays import Relay
 from jepsen_tests.sim.application.scenario import KEYS, SEGMENT_BYTES, Send
 from jepsen_tests.sim.world import definite
 
 _SEND_TIMEOUT_S: Final = 3.0
-_RELAY_POLL_S: Final = 0.3
-_RELAY_DIES: Final = 0.3  # between sending and deleting
 _ROLLED_BACK: Final = 0.3
 _LEFT_OPEN: Final = 0.4
 
 
 class Senders:
-    """The producers, which share one process."""
+    """The producers, which share one process, and the relays."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._journal = cluster.journal
         self._decisions: dict[str, TransactionState] = {}
-        self._row_ids = itertools.count(1)
-        self._outbox: dict[int, Row] = {}
+        self._outbox = OutboxTable()
+        self._relays = [
+            Relay(cluster, self._outbox, f"relay-{number}", self._arguments)
+            for number in range(cluster.scenario.cluster.relays)
+        ]
         self._sends: list[asyncio.Task[None]] = []
-        self._starts = 0
+        self._starts = itertools.count(1)
         self._make_process()
 
     def _make_process(self) -> None:
-        self._starts += 1
         self._process = self._cluster.process("producer")
         self._producer = AsyncProducer("shop", **self._arguments("shop"))
         self._transactions = AsyncTransactionProducer(
@@ -60,7 +57,7 @@ class Senders:
             send_timeout_s=_SEND_TIMEOUT_S,
             attempt_timeout_s=1.5,
             batch_bytes_max=SEGMENT_BYTES // 2,
-            session=cluster.session(f"{name}@{self._starts}"),
+            session=cluster.session(f"{name}@{next(self._starts)}"),
         )
         return {
             "nameserver": NAMESERVER_ADDRESS,
@@ -70,7 +67,7 @@ class Senders:
         }
 
     def restart(self) -> None:
-        """Replace the process. The outbox and the outcomes of transactions are in a database."""
+        """Replace the processes. The outbox and the outcomes of transactions are in a database."""
         self._process.kill()
         self._cluster.network.process_died(self._process)
         self._sends.clear()
@@ -83,8 +80,12 @@ class Senders:
         self._process.spawn(self._producer.start())
         if "transaction" in kinds:
             self._process.spawn(self._transactions.start())
-        if "outbox" in kinds:
-            self._process.spawn(self._relay())
+        for relay in self._relays if "outbox" in kinds else ():
+            relay.restart()
+
+    def close(self) -> None:
+        """Free the outbox's database."""
+        self._outbox.close()
 
     def send(self, step: Send) -> list[Sent]:
         """Begin the sends of a step, and return their records."""
@@ -107,13 +108,13 @@ class Senders:
     @property
     def outbox_ids(self) -> set[str]:
         """The ids of the outbox's messages."""
-        return {row.dedup_id for row in self._outbox.values()}
+        return set(self._outbox.topics_by_id())
 
     @property
     def waiting_rows(self) -> list[str]:
         """The ids of the outbox's messages that the relay must still send."""
         is_consumed = self._cluster.scenario.is_consumed
-        return [row.dedup_id for row in self._outbox.values() if is_consumed(row.topic)]
+        return [name for name, topic in self._outbox.topics_by_id().items() if is_consumed(topic)]
 
     async def wait_idle(self) -> None:
         """Wait until every send has a result."""
@@ -147,13 +148,16 @@ class Senders:
             message = message.with_lite_topic(step.key or KEYS[0])
         if step.ttl_s:
             message = message.with_ttl(step.ttl_s)
-        return message.with_delay(step.delay_s) if step.delay_s else message
+        return message
 
     def _options(self, step: Send) -> dict[str, Any]:
         kind = self._cluster.scenario.topic(step.topic).kind
+        options: dict[str, Any] = {"delay": step.delay_s} if step.delay_s else {}
         if kind == "priority":
-            return {"priority": step.priority}
-        return {"shard_key": step.key} if step.key and kind != "lite" else {}
+            options["priority"] = step.priority
+        elif step.key and kind != "lite":
+            options["shard_key"] = step.key
+        return options
 
     async def _attempt(self, records: Sequence[Sent], send: Awaitable[object]) -> None:
         """Await a send, and record its result."""
@@ -211,22 +215,10 @@ class Senders:
     # --- The outbox ---------------------------------------------------------------------------
 
     async def _insert_row(self, sent: Sent, message: Message, options: dict[str, Any]) -> None:
-        new = prepare_row(message, **options)
-        stamped = msgspec.structs.replace(new.envelope, inserted_ms=self._cluster.clock.wall_ms())
-        column = envelope.encode(stamped, needs_new_relay=new.needs_new_relay)
-        row_id = next(self._row_ids)
-        self._outbox[row_id] = Row(row_id, sent.id, sent.topic, new.columns["shard_key"], column, 0)
+        row = prepare_row(message, dedup_id=sent.id, **options)
+        self._outbox.insert({**row.columns, "message": row.encode()})
         if self._cluster.scenario.is_consumed(sent.topic):  # else a full topic may never take it
             record_result(self._cluster, sent, None)
-
-    async def _relay(self) -> None:
-        random = Random(f"relay/{self._cluster.scenario.seed}")
-        while True:
-            await asyncio.sleep(_RELAY_POLL_S)
-            sent = await send_rows(self._producer, list(self._outbox.values()))
-            if random.random() >= _RELAY_DIES:
-                for row_id in sent.stored:
-                    del self._outbox[row_id]
 
 
 def record_result(cluster: SimulatedCluster, sent: Sent, error: DLedgerError | None) -> None:

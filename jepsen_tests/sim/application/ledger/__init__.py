@@ -2,6 +2,7 @@
 
     journal    the facts: what was sent, stored, delivered, deleted and configured, and when
     outcomes   what each consumer group is owed, and the rules that can release it from that
+    limits     when a limit must refuse a send, and when it must not
     rules      all other promises
     rewind     what a restore voids
     claims     what the diagnostic tools may say

@@ -154,6 +154,7 @@ class Operation:
     done_s: float = math.inf
     topic: str = ""
     group: str = ""
+    broker_name: str = ""
     seconds: float = 0.0
     letter: Position | None = None
 

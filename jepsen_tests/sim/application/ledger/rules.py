@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import itertools
 import math
-import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger import claims
+from jepsen_tests.sim.application.ledger import claims, limits
 from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
-    Action,
     Copy,
     Delivery,
     Journal,
@@ -31,8 +29,6 @@ from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES, Group
 
 _TTL_LATENESS: Final = 1.03
 _SHORT_DISK_S: Final = 10.0  # how long a leader may act on a measurement of the disks
-_BACKLOG: Final = re.compile(r"its backlog of (\d+) plus")
-_BACKLOG_LAG_S: Final = 2.0  # how old the measurement behind a refusal may be
 
 
 def intact(journal: Journal) -> Iterator[str]:
@@ -91,7 +87,7 @@ def _copies_max(journal: Journal, sent: Sent, copies: list[Copy]) -> float:
         window_s = DAY_S  # of the producer's own retries
     if (
         journal.elapsed_max(*during) >= window_s
-        or journal.find("retire", during=(first.begin_s, math.inf))
+        or _may_have_moved(journal, sent, first)
         or journal.find("delete-topic", topic=sent.topic, during=during)
         or journal.find("delete-topic", topic=first.topic, during=during)
     ):
@@ -102,6 +98,17 @@ def _copies_max(journal: Journal, sent: Sent, copies: list[Copy]) -> float:
     ]
     inputs = len(journal.originals(first)) if sent.input_id else 1
     return max(inputs, sent.copies_max) + len(replays)
+
+
+def _may_have_moved(journal: Journal, sent: Sent, first: Sent) -> bool:
+    """Return whether a retirement may have moved a message or its input, which can repeat it."""
+    retired = {
+        each.broker_name for each in journal.find("retire", during=(first.begin_s, math.inf))
+    }
+    if sent.delay_s or sent.kind == "transaction":
+        return bool(retired)  # the census cannot see where it has waited
+    copies = *journal.copies[sent.id], *journal.copies[first.id]
+    return any(copy.position.broker_name in retired for copy in copies)
 
 
 def not_early(journal: Journal) -> Iterator[str]:
@@ -242,47 +249,6 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
     return ""
 
 
-def backlog_refusals(journal: Journal) -> Iterator[str]:
-    """A backlog limit counts only messages that may be unacknowledged."""
-    moves: list[Action] = ["reset-earliest", "replay-topic", "retire", "restore"]
-    moves += ["delete-group", "release"]  # without a group, every stored message counts
-    if journal.scenario.faults or journal.find(*moves, during=(0.0, math.inf)):
-        return
-    for sent in journal.sent.values():
-        claim = _BACKLOG.search(sent.error)
-        if claim and int(claim[1]) > (count := _backlog_max(journal, sent.topic, sent.end_s)):
-            yield f"at most {count} messages counted at {sent.end_s:.2f} s, but: {sent.error}"
-
-
-def _backlog_max(journal: Journal, topic: str, at_s: float) -> int:
-    """Return the most that a measurement of a topic's backlog can have found."""
-    by_s = at_s - _BACKLOG_LAG_S
-    groups = [
-        group.name
-        for group in journal.scenario.groups
-        if topic in group.topics and group.kind != "broadcasting"
-    ]
-
-    def is_acknowledged(group: str, sent: Sent) -> bool:
-        times = [each.acknowledged_s for each in journal.deliveries[group, sent.id]]
-        times += [copy.passed_s.get(group, math.inf) for copy in journal.originals(sent)]
-        return min(times, default=math.inf) <= by_s
-
-    def count(sent: Sent) -> int:
-        if (copies := len(journal.originals(sent))) > 1:
-            return copies
-        is_done = journal.scenario.is_consumed(topic) and all(
-            is_acknowledged(group, sent) for group in groups
-        )
-        return sent.status != "refused" and not is_done
-
-    return sum(
-        count(sent)
-        for sent in journal.sent.values()
-        if sent.topic == topic and sent.begin_s <= at_s
-    )
-
-
 def leftovers(journal: Journal) -> Iterator[str]:
     """Yield the stored messages that no rule keeps once all retention times have passed."""
     for sent in journal.sent.values():
@@ -305,7 +271,9 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "delivery-order": delivery_order,
     "dead-letters": dead_letters,
     "rebalance": survives_rebalance,
-    "backlog-refusals": backlog_refusals,
+    "backlog-limit": limits.backlog_limit,
+    "backlog-refusals": limits.backlog_refusals,
+    "id-refusals": limits.id_refusals,
     "delivered": delivered,
     "explain": claims.explanations,
     "doctor": claims.diagnoses,

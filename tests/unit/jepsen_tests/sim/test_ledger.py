@@ -209,6 +209,34 @@ def test_acknowledged_messages_do_not_count_as_backlog(acknowledged_s, broken):
     assert story.broken == broken
 
 
+@pytest.mark.parametrize(("delivered_s", "broken"), [(2.5, []), (9.0, ["backlog-limit"])])
+def test_a_topic_accepts_nothing_beyond_its_backlog_limit(delivered_s, broken):
+    story = Story(policy={"backlog_messages_max": 2})
+    for offset in range(3):
+        story.deliver(story.send(f"m{offset}", 1.0 + offset, offset=offset), delivered_s + offset)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("is_deleted", "broken"), [(False, []), (True, ["id-refusals"])])
+def test_the_ids_of_a_deleted_topic_do_not_count(is_deleted, broken):
+    story = Story()
+    story.deliver(story.send("m", offset=0, kind="dedup-id"))
+    if is_deleted:
+        story.operate("delete-topic", 3.0, topic="t")
+    error = "limits.dedup_ids_max = 1 is reached"
+    story.send("refused", 5.0, kind="dedup-id", status="refused", error=error)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("retired", "broken"), [("broker-a", []), ("broker-b", ["once"])])
+def test_a_retirement_excuses_duplicates_only_of_what_it_can_have_moved(retired, broken):
+    story = Story()
+    story.deliver(story.send("m", offset=0))
+    story.store("m", 1, 4.0)
+    story.operate("retire", 3.0, broker_name=retired)
+    assert story.broken == broken
+
+
 @pytest.mark.parametrize(
     ("cause", "broken"),
     [("Dead letter", ["explain"]), ("Filtered out", ["explain"]), ("Acknowledged", [])],

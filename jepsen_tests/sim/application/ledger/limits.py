@@ -1,0 +1,134 @@
+"""The rules for limits: each is enforced, and refuses a send only when it is reached."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from jepsen_tests.sim.application.ledger.journal import Action, Copy, Journal, Sent
+from jepsen_tests.sim.application.ledger.outcomes import SEEN_WITHIN_S, may_have_expired
+
+_BACKLOG: Final = re.compile(r"its backlog of (\d+) plus")
+_BACKLOG_LAG_S: Final = 2.0  # how old the measurement behind a refusal may be
+_IDS: Final = re.compile(r"limits.dedup_ids_max = (\d+) is reached")
+_IDS_PER_OUTPUT: Final = 2  # the input's and its own
+_ID_LATENESS: Final = 1.02  # of the window
+_ID_LAG_S: Final = 2.0  # until a leader has deleted expired ids
+_ALWAYS: Final = (0.0, math.inf)
+
+
+def backlog_limit(journal: Journal) -> Iterator[str]:
+    """A topic accepts no send that takes its backlog in a broker group over the limit."""
+    if journal.find("reset-latest", "retire", "restore", during=_ALWAYS):
+        return
+    accepted: dict[tuple[str, str], list[tuple[Sent, Copy]]] = defaultdict(list)
+    for sent in sorted(journal.sent.values(), key=lambda each: each.end_s):
+        copies = journal.originals(sent)
+        is_direct = sent.kind in ("single", "batch") and not sent.delay_s
+        if not is_direct or sent.status != "acknowledged" or len(copies) != 1:
+            continue
+        earlier = accepted[copies[0].position[:2]]
+        earlier.append((sent, copies[0]))
+        waiting = [pair for pair in earlier if _is_untouched(journal, *pair, sent.end_s)]
+        # An empty backlog takes any one request.
+        if len({copy.seen_s for _, copy in waiting}) > 1:
+            during = min(each.begin_s for each, _ in waiting), sent.end_s
+            limit = max(journal.values(sent.topic, "backlog_messages_max", *during))
+            if len(waiting) > limit:
+                names = ", ".join(each.id for each, _ in waiting)
+                yield f"{sent.topic} has a limit of {limit:g}, but held {names}"
+
+
+def _is_untouched(journal: Journal, sent: Sent, copy: Copy, at_s: float) -> bool:
+    """Return whether no consumer group can have acknowledged or skipped a message."""
+    if copy.removal is not None and copy.removal.at_s <= at_s:
+        return False
+    if len(journal.copies[sent.id]) > 1 or may_have_expired(journal, sent, at_s):
+        return False
+    return all(
+        group.tag in ("*", sent.tag)
+        and group.consume_from == "earliest"
+        and copy.passed_s.get(group.name, math.inf) > at_s + SEEN_WITHIN_S
+        and all(each.begin_s > at_s for each in journal.deliveries[group.name, sent.id])
+        for group in journal.scenario.groups
+        if sent.topic in group.topics and group.kind != "broadcasting"
+    )
+
+
+def backlog_refusals(journal: Journal) -> Iterator[str]:
+    """A backlog limit counts only messages that may be unacknowledged."""
+    moves: list[Action] = ["reset-earliest", "replay-topic", "retire", "restore"]
+    moves += ["delete-group", "release"]  # without a group, every stored message counts
+    if journal.scenario.faults or journal.find(*moves, during=_ALWAYS):
+        return
+    for sent in journal.sent.values():
+        claim = _BACKLOG.search(sent.error)
+        if claim and int(claim[1]) > (count := _backlog_max(journal, sent.topic, sent.end_s)):
+            yield f"at most {count} messages counted at {sent.end_s:.2f} s, but: {sent.error}"
+
+
+def _backlog_max(journal: Journal, topic: str, at_s: float) -> int:
+    """Return the most that a measurement of a topic's backlog can have found."""
+    by_s = at_s - _BACKLOG_LAG_S
+    groups = [
+        group.name
+        for group in journal.scenario.groups
+        if topic in group.topics and group.kind != "broadcasting"
+    ]
+
+    def is_acknowledged(group: str, sent: Sent) -> bool:
+        times = [each.acknowledged_s for each in journal.deliveries[group, sent.id]]
+        times += [copy.passed_s.get(group, math.inf) for copy in journal.originals(sent)]
+        return min(times, default=math.inf) <= by_s
+
+    def count(sent: Sent) -> int:
+        if (copies := len(journal.originals(sent))) > 1:
+            return copies
+        is_done = journal.scenario.is_consumed(topic) and all(
+            is_acknowledged(group, sent) for group in groups
+        )
+        return sent.status != "refused" and not is_done
+
+    return sum(
+        count(sent)
+        for sent in journal.sent.values()
+        if sent.topic == topic and sent.begin_s <= at_s
+    )
+
+
+def id_refusals(journal: Journal) -> Iterator[str]:
+    """The limit on deduplication ids counts only those of existing topics, within their windows."""
+    if journal.find("retire", "restore", during=_ALWAYS):
+        return
+    for sent in journal.sent.values():
+        if claim := _IDS.search(sent.error):
+            count = sum(_ids_max(journal, each, sent) for each in journal.sent.values())
+            if count <= int(claim[1]):
+                yield f"at most {count} ids counted at {sent.end_s:.2f} s, but: {sent.error}"
+
+
+def _ids_max(journal: Journal, sent: Sent, refused: Sent) -> int:
+    """Return the most ids that a message has taken, or has requested along with a refused one."""
+    if sent.begin_s > refused.end_s:
+        return 0
+    if sent.kind == "ack-and-send":
+        return _IDS_PER_OUTPUT * len(sent.bodies)
+    if sent.kind not in ("dedup-id", "outbox"):
+        return 0
+    copies = journal.originals(sent)
+    count = sum(_may_count(journal, sent, copy.seen_s, refused.begin_s) for copy in copies)
+    is_unseen = not copies and sent.status != "refused"
+    is_in_request = sent.topic == refused.topic and sent.end_s >= refused.begin_s
+    return max(count, is_unseen, is_in_request)
+
+
+def _may_count(journal: Journal, sent: Sent, stored_s: float, at_s: float) -> bool:
+    """Return whether an id that was stored by one time may still count at another."""
+    deletions = journal.find("delete-topic", topic=sent.topic, during=_ALWAYS)
+    if any(stored_s <= each.begin_s and each.done_s <= at_s for each in deletions):
+        return False
+    window_s = max(journal.values(sent.topic, "dedup_window_s", sent.begin_s, stored_s))
+    return journal.elapsed_min(stored_s, at_s - _ID_LAG_S) <= window_s * _ID_LATENESS
