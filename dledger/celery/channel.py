@@ -190,10 +190,13 @@ class Channel(RoutingChannel):
         task_ids = {
             task_id_of(payload)
             for payload, destination in messages
-            if not destination.topic.endswith("%replies") and not self._is_event(payload)
+            if not _is_reply(destination) and not self._is_event(payload)
         }
         with self._as_outputs(messages):
-            run.send(send, task_ids)
+            if not task_ids and any(_is_reply(destination) for _, destination in messages):
+                run.reply(send)
+            else:
+                run.send(send, task_ids)
 
     @contextlib.contextmanager
     def _as_outputs(self, messages: Sequence[_Outgoing]) -> Iterator[None]:
@@ -524,3 +527,7 @@ class Channel(RoutingChannel):
         for queue in queues:
             await queue.stop()
         await self._prefetch.close(CLOSE_S)
+
+
+def _is_reply(destination: Destination) -> bool:
+    return destination.topic.endswith("%replies")

@@ -41,6 +41,7 @@ _PROPERTY: Final = "dledger_delivery"  # in the task's request; never sent to a 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - writable in read-only containers too
 _RESEND_PAUSE_S: Final = 1.0
 _UNKNOWN: Final = object()  # stands for the id of a task that Celery has not announced
+_REPLY: Final = object()  # stands for the states and the result that the backend `rpc://` sends
 _numbers: Final = itertools.count()
 _is_optional: Final = ContextVar("dledger_optional_step", default=False)
 _runs: Final[weakref.WeakKeyDictionary[Any, Run]] = weakref.WeakKeyDictionary()  # by request
@@ -104,6 +105,7 @@ class Run:
         self._has_claimed = False  # stays true if the claim expires during a repetition
         self._transient: set[Hashable] = set()  # the failures that another run may not have
         self._is_marked = False
+        self._has_successor = False  # its retry or its replacement, which have its id
         self.publishing: Hashable = _UNKNOWN  # the id of the task that Celery is about to send
 
     @functools.cached_property
@@ -122,7 +124,17 @@ class Run:
         """Call a function that sends some tasks, and record whether they were sent."""
         self._attempt(call, task_ids)
         self._forget(task_ids)
+        self._has_successor |= self._request.id in task_ids
         self.publishing = _UNKNOWN
+
+    def reply(self, call: Callable[[], object]) -> None:
+        """Call a function that sends the task's state. Its error can end the task unfinished."""
+        try:
+            call()
+        except (DLedgerError, ConnectionError) as error:
+            if self._marker and _is_transient(error) and not self._has_successor:
+                self._record([_REPLY], _Mark.REQUEUE)
+            raise
 
     def prepare_send(self, call: Callable[[], object]) -> None:
         """Call a function that precedes a send, and record its failure."""
@@ -189,6 +201,8 @@ class Run:
         """Forget all failures if the task has sent its retry or its replacement."""
         if state in ("RETRY", "IGNORED"):
             self._forget(list(self._failures))
+        elif state == "SUCCESS":  # its work is done, even if its result was not sent
+            self._forget([_REPLY])
 
     def _record(self, keys: Collection[Hashable], mark: _Mark) -> None:
         self._failures.update(dict.fromkeys(keys, mark))

@@ -25,7 +25,7 @@ from kombu import Connection
 from dledger.celery.outbox.declarations import Declarations
 from dledger.celery.routing import Destination
 
-app = Celery("tasks", backend="cache+memory://")
+app = Celery("tasks", backend=os.environ.get("BACKEND", "cache+memory://"))
 app.conf.update(
     task_acks_late=True,
     task_publish_retry=False,
@@ -81,6 +81,16 @@ def huge():
     note("huge")
     return "x" * 5_000_000
 
+@app.task(name="tracked", track_started=True)
+def tracked():
+    note("tracked")
+
+@app.task(name="reporting", bind=True)
+def reporting(self):
+    note("begun")
+    self.update_state(state="PROGRESS")
+    note("reporting")
+
 @app.task(name="gather")
 def gather():
     chord([note.si("head"), note.si("head")])(note.si("body").set(queue="full"))
@@ -115,11 +125,11 @@ class Shop:
         self.cluster.create_topic(self.topic(queue))
         self.admin.retention().set(self.topic(queue), backlog_messages_max=messages_max)
 
-    def fill(self):
-        """Have the broker refuse all sends to the queue `full`, as if it had filled the disk."""
-        self.cluster.create_topic(self.topic("full"))
-        self.admin.retention().set(self.topic("full"), keep_until_consumed=True)
-        self.refused.add(self.topic("full"))
+    def fill(self, queue="full"):
+        """Have the broker refuse all sends to a queue, as if it had filled the disk."""
+        self.cluster.create_topic(self.topic(queue))
+        self.admin.retention().set(self.topic(queue), keep_until_consumed=True)
+        self.refused.add(self.topic(queue))
 
     def open(self):
         self.refused.clear()
@@ -207,6 +217,18 @@ def test_a_task_runs_again_until_its_follow_up_is_sent(shop, pool, start):
     shop.open()
     shop.wait_for(["handled", *(f"after-{word}" for word in words)])
     assert shop.notes()["handled"] == 1
+
+
+def test_a_task_runs_again_if_its_state_was_refused_before_it_finished(shop):
+    shop.fill("celery%replies")
+    shop.task("note", "finished").delay()
+    shop.task("tracked").delay()
+    shop.task("reporting").delay()
+    shop.start_worker("prefork", BACKEND="rpc://")
+    shop.wait_for(["begun"], times=2)
+    shop.open()
+    shop.wait_for(["tracked", "reporting"])
+    assert shop.notes()["finished"] == 1
 
 
 def test_the_body_of_a_chord_is_sent_when_its_queue_has_room(shop):
