@@ -11,6 +11,8 @@ give them up.
 That last inspection is what makes deletion safe, however a task entered its topic and at no cost
 to sends: an unconsumed message of an unmarked topic is deleted only after it has been inspected.
 
+An exchange is also marked if a queue that is bound to it is kept, whatever its messages are.
+
 A topic with `keep.until.consumed=false` is never inspected. One that is kept already is inspected
 until it also waits for its workers.
 """
@@ -144,6 +146,8 @@ class TaskQueues:
                     with skip_topic_on_error(context, TASK, name):
                         if topic.topic_id in arrivals:
                             await self._keep(topic)
+                        elif self._feeds_kept_queue(topic):
+                            await keep_until_consumed(context, topic, "a bound queue is kept")
                         elif self._sampled.get(topic.topic_id) != context.raft.term:
                             await self._inspect_newest(topic)
                 await self._pace()
@@ -183,7 +187,15 @@ class TaskQueues:
             return offsets.stop
         start = self._first_needed(consumption, topic, queue_id, offsets)
         done = self._inspected.get((topic.topic_id, queue_id), range(0))
-        return done.stop if start in done else start
+        return done.stop if start in done and not self._feeds_kept_queue(topic) else start
+
+    def _feeds_kept_queue(self, topic: TopicConfig) -> bool:
+        """Return whether a topic is an unmarked exchange of a queue that is kept until consumed."""
+        store = self._context.store
+        return KEEP_UNTIL_CONSUMED not in topic.attributes and any(
+            (queue := store.topic(name)) is not None and policy_of(queue).keep_until_consumed
+            for name in bindings.queues_of(store.rows, topic.topic_id)
+        )
 
     def _first_needed(
         self, consumption: Consumption, topic: TopicConfig, queue_id: int, offsets: range

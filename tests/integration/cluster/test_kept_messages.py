@@ -335,6 +335,18 @@ def test_an_exchange_that_is_extended_routes_as_before(scene, unbinds):
     wait_until(lambda: sum(scene.left(name)) == 10)
 
 
+def test_an_exchange_keeps_what_waits_for_a_kept_queue_even_if_it_is_no_task(scene):
+    exchange = Exchange("records", "topic")
+    with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
+        Queue("archive", exchange, "#")(connection).declare()
+        scene.admin.retention().set("archive", keep_until_consumed=True, backlog_messages_max=1)
+        for number in range(10):
+            connection.Producer().publish(number, "any", exchange=exchange)
+    scene.cluster.advance(days=4)
+    scene.admin.retention().set("archive", backlog_messages_max=0)
+    wait_until(lambda: sum(scene.left("archive")) == 10)
+
+
 def test_a_queue_that_is_kept_already_waits_for_its_workers_until_it_is_released(scene):
     task = Message("stated", b"x", properties={TASK_PROPERTY: "1"})
     scene.create("stated", keep_until_consumed=True)
