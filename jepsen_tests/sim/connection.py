@@ -361,6 +361,9 @@ class Endpoint(asyncio.Transport):
         self._is_dead = True
         if notify_peer:
             self.out.push(RST if self.network.random.random() < 0.5 else FIN)
+        elif self.peer.user_timeout_s:  # its keepalive probes go unanswered, even if it is idle
+            error = TimeoutError("ETIMEDOUT (simulated)")
+            self.network.after(self.peer.user_timeout_s, self.peer.lose_soon, error)
 
     def _schedule_lost(self, error: Exception | None) -> None:
         self.is_lost = True

@@ -39,7 +39,7 @@ from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.regression_controls import patched
 from jepsen_tests.sim.scenario import Settings
 from jepsen_tests.sim.small_limits import small_limits
-from jepsen_tests.sim.world import World, bounded
+from jepsen_tests.sim.world import World
 from nameserver.server import NameserverConfig, NameserverServer
 
 T = TypeVar("T")
@@ -261,30 +261,38 @@ class SimulatedCluster:
         """Move all clocks forward, as `LocalCluster.advance` does."""
         skipped_ms = round(seconds * 1000)
         targets = [
-            (world, await self._at_leader(world, TimeSkipper.mark) + skipped_ms)
+            (world, await _at_leader(world, TimeSkipper.mark) + skipped_ms)
             for world in self.running.values()
         ]
         for world, group_ms in targets:
-            await self._at_leader(world, partial(TimeSkipper.move_clock, group_ms=group_ms))
+            await _at_leader(world, partial(TimeSkipper.move_clock, group_ms=group_ms))
         self.clock.skipped_ms += skipped_ms
         for world in self.worlds.values():
             for host in world.hosts.values():
                 host.clock.skipped_ms += skipped_ms
         for world, group_ms in targets:
-            await self._at_leader(world, partial(TimeSkipper.skip_to, group_ms=group_ms))
-
-    async def _at_leader(
-        self, world: World, call: Callable[[TimeSkipper], Coroutine[Any, Any, T]]
-    ) -> T:
-        """Run a call in the process of a broker group's leader until it succeeds."""
-        while True:
-            leader = world.leader()
-            if leader is not None and leader.process is not None:
-                task = leader.process.spawn(call(leader.app.broker.time_skipper))
-                with contextlib.suppress(DLedgerError, TimeoutError):
-                    return await bounded(_result(task), _LEADER_CALL_S)  # type: ignore[no-any-return]
-            await asyncio.sleep(_RETRY_S)
+            # On a full disk this takes long or fails. The periodic tasks then do the same work.
+            await _try_at_leader(world, partial(TimeSkipper.skip_to, group_ms=group_ms))
 
 
-async def _result(task: asyncio.Task[T]) -> T:
-    return await task
+async def _at_leader(world: World, call: Callable[[TimeSkipper], Coroutine[Any, Any, T]]) -> T:
+    """Run a call in the process of a broker group's leader until it succeeds."""
+    while not (results := await _try_at_leader(world, call)):
+        await asyncio.sleep(_RETRY_S)
+    return results[0]
+
+
+async def _try_at_leader(
+    world: World, call: Callable[[TimeSkipper], Coroutine[Any, Any, T]]
+) -> list[T]:
+    """Return a list with the call's result if it succeeds in time. It is never cancelled."""
+    leader, results = world.leader(), list[T]()
+
+    async def attempt(skipper: TimeSkipper) -> None:
+        with contextlib.suppress(DLedgerError):
+            results.append(await call(skipper))
+
+    if leader is not None and leader.process is not None:
+        task = leader.process.spawn(attempt(leader.app.broker.time_skipper))
+        await asyncio.wait({task}, timeout=_LEADER_CALL_S)
+    return results[:]

@@ -60,6 +60,7 @@ class Operator:
         self.process = cluster.process("operator")
         self.admin = self._make_admin(AsyncAdmin)
         self._step = self._activity = "the set-up"  # the activity includes the last error
+        self._began_s = 0.0
 
     def _make_admin(self, admin_class: type[AsyncAdmin]) -> Any:
         config = AdminConfig(session=self._cluster.session("operator"))
@@ -88,16 +89,20 @@ class Operator:
         """Wait for work of the operator.
 
         Raises:
-            LivenessError: It has not succeeded in time.
+            LivenessError: One step has not succeeded in time.
         """
-        await asyncio.wait({task}, timeout=BOUND_S)
-        if not task.done():
-            raise LivenessError(f"the operator is stuck at {self._activity}")
+        now = self._journal.now
+        self._began_s = now()
+        while not task.done():
+            if (left_s := self._began_s + BOUND_S - now()) <= 0:
+                raise LivenessError(f"the operator is stuck at {self._activity}")
+            await asyncio.wait({task}, timeout=max(left_s, _RETRY_S))
         return task.result()
 
     async def run(self, step: Step) -> None:
         """Run a step."""
         self._step = self._activity = describe(step)
+        self._began_s = self._journal.now()
         self._report(self._step)
         await self._run(step)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 from dledger.errors import DLedgerError
@@ -75,23 +75,32 @@ class Progress:
         journal = self._journal
         if sent.status == "refused" or not sent.delay_s or journal.originals(sent):
             return 0.0
-        return sent.delay_s - journal.elapsed_min(min(sent.end_s, journal.now()), journal.now())
+        delay_s = sent.delay_s + (0.0 if journal.has_steady_clocks else _CLOCK_ERROR_S)
+        return delay_s - journal.elapsed_min(min(sent.end_s, journal.now()), journal.now())
 
     async def _is_drained(self, *, skips_delays: bool) -> bool:
-        journal = self._journal
-        deadline_s = journal.now() + DRAIN_BOUND_S
-        for polls in itertools.takewhile(lambda _: journal.now() < deadline_s, itertools.count(1)):
-            if polls % _POLLS_PER_REMEDY == 0:
-                await self._make_room()
-            waiting = itertools.chain(
-                (sent for _, sent in outcomes.owed(journal)), outcomes.missing(journal)
-            )
-            if not self._senders.waiting_rows and all(
-                skips_delays and self._delay_left_s(sent) > 0 for sent in waiting
-            ):
-                return True
-            await asyncio.sleep(_POLL_S)
+        """Wait until nothing is owed. Give up if no less is owed after `DRAIN_BOUND_S`."""
+        journal, count_before = self._journal, math.inf
+        while (count := sum(1 for _ in self._waiting(skips_delays))) < count_before:
+            count_before, deadline_s = count, journal.now() + DRAIN_BOUND_S
+            for polls in itertools.count(1):
+                if not any(self._waiting(skips_delays)):
+                    return True
+                if journal.now() >= deadline_s:
+                    break
+                if polls % _POLLS_PER_REMEDY == 0:
+                    await self._make_room()
+                await asyncio.sleep(_POLL_S)
         return False
+
+    def _waiting(self, skips_delays: bool) -> Iterator[str]:
+        """Yield the id of each message for each delivery or send that is still due."""
+        journal = self._journal
+        yield from self._senders.waiting_rows
+        owed = (sent for _, sent in outcomes.owed(journal))
+        for sent in itertools.chain(owed, outcomes.missing(journal)):
+            if not skips_delays or self._delay_left_s(sent) <= 0:
+                yield sent.id
 
     async def _make_room(self) -> None:
         """Free what consumers cannot free: dead letters, deduplication ids and timers."""
