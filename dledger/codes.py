@@ -322,6 +322,8 @@ RETRY_PREFIX = "%RETRY%"
 EXCHANGE_SUFFIX = "%exchange"
 # The attribute of an exchange that names the broker groups that were down at its creation.
 EXCHANGE_AWAITS = "exchange.awaits"
+# The attribute of an exchange that has adopted a binding which another broker group may have lost.
+EXCHANGE_DOUBTED = "exchange.doubted"
 # A topic attribute. The topic has been made to wait for the consumer group of its own name, or was
 # released from it, so further tasks change nothing.
 OWN_GROUP_DECIDED = "own.group.decided"

@@ -32,7 +32,7 @@ from broker.admin.peer_reports import (
 )
 from broker.admin.topic_owners import TopicOwners
 from broker.context import BrokerContext
-from broker.exchanges.adoption import adopt_bindings, confirm
+from broker.exchanges.adoption import adopt_bindings, confirm, record_doubt
 from broker.exchanges.handler import PeerBinding
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import attributes_to_adopt, policy_of
@@ -269,6 +269,14 @@ class PeerGroups:
     async def _complete_exchanges(self, names: Collection[str], silent: Set[str]) -> None:
         for topic in sorted(names):
             copies = [self._routed(name, topic, silent) for name in self._answers]
+            adopted = [
+                Binding(topic, queue, rule)
+                for copy in copies
+                for queue, rules in copy.items()
+                for rule in rules or ()
+            ]
+            if self.owners.removers(adopted) & silent:
+                await record_doubt(self._context, topic)
             await adopt_bindings(self._context, topic, copies, self._on_bound)
             await confirm(self._context, topic, self._answers.keys() - silent)
 

@@ -9,7 +9,7 @@ from broker.replicated import bindings
 from broker.replicated.commands import encode_entry
 from broker.topics.automatic_attributes import encode_with_attribute
 from broker.topics.provisional_exchanges import awaited_broker_groups, is_provisional
-from dledger.codes import EXCHANGE_AWAITS
+from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_DOUBTED
 from dledger.message.binding_rules import BindingRule
 
 
@@ -39,6 +39,17 @@ async def adopt_bindings(
             change = bindings.ChangeBindings(name, queue, rules, [], lows)
             await context.raft.submit(encode_entry(change))
             on_bound(topic.topic_id, queue)
+
+
+async def record_doubt(context: BrokerContext, name: str) -> None:
+    """Tell later leaders that an exchange's rules do not prove those of other broker groups.
+
+    Raises:
+        DLedgerError: As for `encode_with_attribute` and `RaftNode.submit`.
+    """
+    topic = context.store.topic(name)
+    if topic and EXCHANGE_DOUBTED not in topic.attributes:
+        await context.raft.submit(encode_with_attribute(context, topic, EXCHANGE_DOUBTED, "true"))
 
 
 async def confirm(context: BrokerContext, name: str, reported: Set[str]) -> None:

@@ -20,6 +20,7 @@ from broker.replicated.pop_table import queue_key, queue_row
 from broker.replicated.topic_generations import generation_of
 from broker.topics.initial_offsets import encode_initial_offsets
 from broker.topics.provisional_exchanges import is_provisional
+from dledger.codes import EXCHANGE_DOUBTED
 from dledger.codes import RequestCode as Code
 from dledger.errors import FlowControlError, InvalidParameterError
 from dledger.message import validate_group, validate_topic
@@ -147,8 +148,10 @@ class BindingProcessor:
         """
         known = bindings.rules_of(self._context.store.rows, source.topic_id, queue)
         is_copy = change.from_start  # of rules that were bound earlier
-        removers = self._peers.may_have_removed(source.name, queue, () if is_copy else change.add)
-        if bindings.changed(known or (), change.add, change.remove) == known and not removers:
+        added = () if is_copy else change.add
+        removers = self._peers.may_have_removed(source.name, queue, added)
+        is_doubted = removers or (added and EXCHANGE_DOUBTED in source.attributes)
+        if bindings.changed(known or (), change.add, change.remove) == known and not is_doubted:
             return change
         # A report with a rule that is missing here may be older than the rule's removal.
         adds_rule = known is not None and not set(known).issuperset(change.add)

@@ -14,7 +14,7 @@ import msgspec
 from broker.messages.expiry import HAS_MESSAGE_TTL
 from cli.diagnosis.checks import Finding, Level
 from cli.shell_quoting import command_line
-from dledger.codes import EXCHANGE_AWAITS, OWN_GROUP_DECIDED, Permission
+from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_DOUBTED, OWN_GROUP_DECIDED, Permission
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.migration import Metadata
 
@@ -163,7 +163,7 @@ def _settings(metadata: Metadata, *, access: bool) -> dict[str, Properties]:
 
 def _topics(metadata: Metadata) -> dict[str, Properties]:
     # Each broker group sets these by itself.
-    own = dict.fromkeys((HAS_MESSAGE_TTL, OWN_GROUP_DECIDED, EXCHANGE_AWAITS), "")
+    own = dict.fromkeys((HAS_MESSAGE_TTL, OWN_GROUP_DECIDED, EXCHANGE_AWAITS, EXCHANGE_DOUBTED), "")
     return {
         name: {**topic.attributes, "order": str(topic.order).lower(), **own}
         for name, topic in metadata.topics.items()

@@ -364,6 +364,39 @@ def test_an_outdated_report_does_not_admit_a_binding_that_was_removed(monkeypatc
             removed(connection).declare()
 
 
+def test_a_restarted_leader_still_doubts_a_removed_binding_that_it_has_adopted(monkeypatch):
+    shop = Exchange("shop", "topic")
+    kept, removed = (Queue("mail", shop, key) for key in ("order", "refund"))
+    peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
+    monkeypatch.setattr(peer_groups, "INTERVAL_S", 3600)
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        url, host = f"dledger://{cluster.nameserver}", cluster._hosts["broker-a-0"]
+        cluster.create_topic("shop%exchange", groups=["broker-b"])
+        with Connection(url) as connection:
+            kept(connection).declare()
+            removed(connection).declare()
+            host._loop.run(host._broker._services.peer_groups.ask())
+            removed(connection).unbind_from(shop, "refund")
+        cluster.stop("broker-b-0")
+        wait_until(lambda: "broker-b" not in admin.cluster().brokers, "it has unregistered")
+        CLUSTER_CLIENTS.close()
+        with Connection(url) as connection:
+            kept(connection).declare()
+        host._loop.run(host._broker._services.peer_groups.ask())
+        cluster.stop("broker-a-0")
+        cluster.restart("broker-a-0")
+        wait_until(lambda: "broker-a" in admin.cluster().brokers, "it has registered")
+        CLUSTER_CLIENTS.close()
+        with (
+            Connection(url) as connection,
+            pytest.raises(Exception, match="cannot change while broker group broker-b"),
+        ):
+            removed(connection).declare()
+
+
 def test_a_queue_is_only_emptied_while_a_broker_group_may_know_of_bindings_to_its_topic():
     with (
         LocalCluster(replicas=1, groups=2) as cluster,
