@@ -168,10 +168,13 @@ class ExchangeRouter:
         policy, backlog = policy_of(target), Backlog()
         if policy.has_backlog_limit:
             backlog = self._limits.backlog_for(target, BATCH_MESSAGES_MAX, BATCH_BYTES_MAX)
-        if min(room := backlog.room(policy)) <= 0:
-            return _FULL_S
         criteria = PopCriteria(queue, test=functools.partial(self._matches, rules))
-        choices = self._choose(source, criteria, *room)
+        if min(room := backlog.room(policy)) > 0:
+            choices = self._choose(source, criteria, *room)
+        else:  # the exchange must not keep the messages of other queues for this one
+            choices = [each for each in self._choose(source, criteria, 1, 1) if not each.messages]
+            if all(choice.part is None for choice in choices):
+                return _FULL_S
         if all(choice.part is None for choice in choices):
             # Messages in flight, of a former leader or of a worker, return if they are not acked.
             return _RETRY_S if any(choice.visible_ms for choice in choices) else None

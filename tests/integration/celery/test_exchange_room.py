@@ -89,6 +89,17 @@ def test_accepted_tasks_wait_in_the_exchange_while_their_queue_has_no_room(site)
     wait_until(lambda: site.stored("full") == 1)
 
 
+def test_a_queue_at_its_limit_does_not_hold_the_messages_of_other_queues(site):
+    def position():
+        return site.context.store.consumer_offsets("full").items()
+
+    site.admin.retention().set("full", backlog_messages_max=1)
+    site.publish("full")
+    for _ in range(20):
+        site.publish("empty")
+    wait_until(lambda: sum(offset for (topic, _), offset in position() if topic == TOPIC) == 21)
+
+
 def test_the_router_logs_nothing_while_the_disk_has_no_room_for_copies(site):
     gate, raft = site.context.gate, site.context.raft
     with (
