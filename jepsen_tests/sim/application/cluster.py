@@ -277,9 +277,10 @@ class SimulatedCluster:
 
 async def _at_leader(world: World, call: Callable[[TimeSkipper], Coroutine[Any, Any, T]]) -> T:
     """Run a call in the process of a broker group's leader until it succeeds."""
-    while not (results := await _try_at_leader(world, call)):
+    while True:
+        if results := await _try_at_leader(world, call):
+            return results[0]
         await asyncio.sleep(_RETRY_S)
-    return results[0]
 
 
 async def _try_at_leader(

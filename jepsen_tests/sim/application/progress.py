@@ -28,6 +28,7 @@ from jepsen_tests.sim.application.senders import Senders
 
 DRAIN_BOUND_S: Final = 75.0  # the lock of a killed ordered consumer lasts 60 s
 BOUND_S: Final = 30.0
+CLEANUP_BOUND_S: Final = 120.0  # a pass deletes up to 64 segments, and each can take a second
 _POLL_S: Final = 0.25
 _POLLS_PER_REMEDY: Final = 20
 _SKIP_INTERVAL_S: Final = 5.0
@@ -176,7 +177,7 @@ class Progress:
                     return f"{name} has {log_bytes:,} bytes of log for {stored_bytes:,} of messages"
             return ""
 
-        await self._require("disk-use", excess, BOUND_S)
+        await self._require("disk-use", excess, CLEANUP_BOUND_S)
 
     async def _require(
         self, rule: str, obstacle: Callable[[], Awaitable[str]], bound_s: float
