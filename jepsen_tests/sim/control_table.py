@@ -92,9 +92,9 @@ def main() -> int:
         for finding in pool.map(find, names):
             print(finding.row(), flush=True)  # noqa: T201 - command output
             findings.append(finding)
-    if arguments.write:
-        before = TABLE.read_text(encoding="utf-8").partition(HEAD)[0]
-        TABLE.write_text(before + table(findings), encoding="utf-8")
+            if arguments.write:  # at once, so that an interrupted run keeps its results
+                before = TABLE.read_text(encoding="utf-8").partition(HEAD)[0]
+                TABLE.write_text(before + table([finding]), encoding="utf-8")
     return int(any(finding.seed is None for finding in findings))
 
 

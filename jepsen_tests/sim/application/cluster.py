@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 
 from broker.config import DEDUP_IDS_MAX, BrokerConfig, TimersSection
+from broker.migration import export
 from broker.send import backlog_limits
 from broker.time_skipping import TimeSkipper
 from dledger.client.config import SessionConfig
@@ -160,6 +161,7 @@ class SimulatedCluster:
                     (new_rows, "_unique_keys", self.unique_keys),
                     *((each, "time", time) for each in (dispatcher, new_rows, rounds, sql_store)),
                     (backlog_limits, "REPORTED_S", _REPORTED_S),
+                    (export, "BATCH_BYTES_MAX", _DISK_UNIT_BYTES // 8),  # to fit the small margins
                 )(),
             ):
                 try:
