@@ -25,12 +25,17 @@ from jepsen_tests.sim.world import World
 
 
 class Backup:
-    """One backup directory, which starts empty and is updated from the same replicas."""
+    """One backup directory, which starts empty and is updated from the same replicas.
+
+    Attributes:
+        has_trimmed_log: Retention had released part of a log, so earlier times may be out of reach.
+    """
 
     def __init__(self, cluster: SimulatedCluster, admin: AsyncAdmin) -> None:
         self._cluster = cluster
         self._admin = admin
         self._directory = cluster.directory / "backup"
+        self.has_trimmed_log = False
         self._sources: dict[str, Host] = {}
         shutil.rmtree(self._directory, ignore_errors=True)
 
@@ -57,6 +62,7 @@ class Backup:
         host = self._sources.get(name) or _source(self._cluster.worlds[name])
         self._sources[name], config = host, host.app.config()
         log = config.data_directory / "log"
+        self.has_trimmed_log |= self._cluster.censuses[name].has_trimmed_log
         with unwatched():
             _export(host, log)
             try:

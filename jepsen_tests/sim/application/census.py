@@ -49,6 +49,7 @@ class Census:
         self._applied_index = 0
         self._deleting_index = 0
         self._restored_index = 0  # the end of a restored log
+        self.has_trimmed_log = False
         self.count = 0  # of deleted messages
 
     @property
@@ -92,6 +93,7 @@ class Census:
                 ends = {(topic, queue): end for topic, queue, end in command.minimums}
                 self._remove(store, log, ends, "retention")
             elif not isinstance(command, DeleteTopic):
+                self.has_trimmed_log = True
                 check_released(self._world, store, log, command.physical_offset)  # type: ignore[union-attr]
             elif (topic := store.topic(command.name)) is not None:
                 queues = [queue for queue in store.queues if queue[0] == topic.topic_id]

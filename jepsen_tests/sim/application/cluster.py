@@ -13,6 +13,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 
+from broker import task_health
 from broker.config import DEDUP_IDS_MAX, BrokerConfig, TimersSection
 from broker.migration import export
 from broker.send import backlog_limits
@@ -161,6 +162,7 @@ class SimulatedCluster:
                     (new_rows, "_unique_keys", self.unique_keys),
                     *((each, "time", time) for each in (dispatcher, new_rows, rounds, sql_store)),
                     (backlog_limits, "REPORTED_S", _REPORTED_S),
+                    (task_health, "INSTANCE_IDLE_S", 4 * _REPORTED_S),
                     (export, "BATCH_BYTES_MAX", _DISK_UNIT_BYTES // 8),  # to fit the small margins
                 )(),
             ):

@@ -5,7 +5,16 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable
 
-from jepsen_tests.sim.application.ledger.journal import Action, Copy, Delivery, Journal, Sent
+from jepsen_tests.sim.application.ledger import outcomes
+from jepsen_tests.sim.application.ledger.journal import (
+    DEAD_LETTERS,
+    Action,
+    Copy,
+    Delivery,
+    Journal,
+    Sent,
+)
+from jepsen_tests.sim.application.ledger.outcomes import Outcome
 from jepsen_tests.sim.application.scenario import Fault, Group, Step, Topic
 
 Evidence = Callable[[Journal], Iterable[str]]
@@ -42,12 +51,61 @@ def delivered(matches: Callable[[Group, Delivery], object]) -> Evidence:
 
 
 def copies(matches: Callable[[Journal, Copy], object]) -> Evidence:
-    """One of the topic's messages has a matching copy."""
+    """One of the topic's messages has a matching copy in it."""
     return lambda journal: {
         sent.topic
         for sent in journal.sent.values()
-        if any(matches(journal, copy) for copy in journal.copies[sent.id])
+        if any(matches(journal, copy) for copy in journal.originals(sent))
     }
+
+
+def expired(matches: Callable[[Journal, Sent], object]) -> Evidence:
+    """A consumer group has passed a matching message, without getting it, for its time to live."""
+    return lambda journal: {
+        sent.topic
+        for group, sent in outcomes.debts(journal)
+        if not journal.deliveries[group.name, sent.id]
+        and outcomes.outcome(journal, group, sent) in (Outcome.EXPIRED, Outcome.DEAD_LETTER)
+        and outcomes.may_have_expired(journal, sent, journal.now())
+        and matches(journal, sent)
+    }
+
+
+def is_dead_letter(journal: Journal, sent: Sent) -> bool:
+    """Return whether a message has been a dead letter."""
+    return any(DEAD_LETTERS in copy.position.topic for copy in journal.copies[sent.id])
+
+
+def has_outlived_retention(journal: Journal, copy: Copy) -> bool:
+    """Return whether a kept message was older than its retention time when a group passed it."""
+    sent = journal.sent[copy.id]
+    return any(
+        outcomes.is_kept(journal, sent, at_s) and _is_old(journal, sent, at_s)
+        for at_s in copy.passed_s.values()
+    )
+
+
+def is_deleted_early(journal: Journal, copy: Copy) -> bool:
+    """Return whether retention has deleted a message before its time."""
+    removal = copy.removal
+    if removal is None or removal.cause != "retention":
+        return False
+    return not _is_old(journal, journal.sent[copy.id], removal.at_s)
+
+
+def _is_old(journal: Journal, sent: Sent, at_s: float) -> bool:
+    retention_s = min(journal.values(sent.topic, "retention_s", at_s, at_s))
+    return outcomes.age_max(journal, sent, at_s) >= retention_s
+
+
+def either(*kinds: Evidence) -> Evidence:
+    """There is one of several kinds of evidence."""
+    return lambda journal: {topic for kind in kinds for topic in kind(journal)}
+
+
+def both(first: Evidence, second: Evidence) -> Evidence:
+    """There are two kinds of evidence on one topic."""
+    return lambda journal: {*first(journal)} & {*second(journal)}
 
 
 def operated(*actions: Action) -> Evidence:

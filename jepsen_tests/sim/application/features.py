@@ -372,9 +372,8 @@ def _handler_feature(trouble: str, draw: Draw, weight: float = 1.0) -> Feature:
     return Feature(f"{trouble}-handler", draw, found, weight)
 
 
-def _policy_feature(name: str, *arguments: str, weight: float = 1.0) -> Feature:
-    found = evidence.topics(lambda topic: arguments[-1] in topic.policy)
-    return Feature(name, _policy(*arguments), found, weight)
+def _has_policy(name: str) -> Evidence:
+    return evidence.topics(lambda topic: name in topic.policy)
 
 
 def _send_feature(kind: SendKind) -> Feature:
@@ -414,12 +413,30 @@ FEATURES: Final = (
     _handler_feature("crashed", lambda draft: draft.change_groups(_ALL, crashes=(0.1,))),
     Feature("members", _start_members),
     Feature("offline-members", _offline_members, evidence.done(steps.StopMember), 3.0),
-    _policy_feature("topic-retention", "retention_s", weight=2.0),
-    _policy_feature("keep-until-consumed", "keep_until_consumed", weight=3.0),
+    Feature("topic-retention", _policy("retention_s"), _has_policy("retention_s"), 2.0),
+    Feature(
+        "keep-until-consumed",
+        _policy("keep_until_consumed"),
+        evidence.copies(evidence.has_outlived_retention),
+        3.0,
+    ),
     Feature("backlog-limit", _policy("backlog_messages_max"), evidence.refused("BACKLOG"), 1.5),
-    _policy_feature("topic-ttl", "ttl_s"),
-    _policy_feature("expired-dead-letters", "ttl_s", "dead_letter_expired"),
-    _policy_feature("dedup-window", "dedup_window_s"),
+    Feature("topic-ttl", _policy("ttl_s"), evidence.expired(lambda _, sent: not sent.ttl_s)),
+    Feature(
+        "expired-dead-letters",
+        _policy("ttl_s", "dead_letter_expired"),
+        evidence.both(
+            _has_policy("dead_letter_expired"), evidence.expired(evidence.is_dead_letter)
+        ),
+    ),
+    Feature(
+        "dedup-window",
+        _policy("dedup_window_s"),
+        evidence.both(
+            _has_policy("dedup_window_s"),
+            evidence.stored(lambda sent: sent.kind in ("dedup-id", "outbox", "ack-and-send")),
+        ),
+    ),
     Feature(
         "short-retention",
         lambda draft: draft.change_cluster(retention_s=(1.0, 3.0)),
@@ -429,12 +446,19 @@ FEATURES: Final = (
     Feature(
         "size-limit",
         lambda draft: draft.change_cluster(retention_bytes=(8 * SEGMENT_BYTES,)),
-        evidence.copies(lambda j, copy: copy.removal and j.scenario.cluster.retention_bytes),
+        evidence.copies(
+            lambda j, copy: (
+                j.scenario.cluster.retention_bytes and evidence.is_deleted_early(j, copy)
+            )
+        ),
     ),
     Feature(
         "small-disk",
         lambda draft: draft.change_cluster(disk_bytes=(64 * SEGMENT_BYTES,)),
-        evidence.copies(lambda j, _: j.scenario.cluster.disk_bytes and any(j.short_disks.values())),
+        evidence.both(
+            evidence.copies(lambda journal, _: journal.scenario.cluster.disk_bytes),
+            evidence.either(evidence.copies(evidence.is_deleted_early), evidence.refused("disk")),
+        ),
     ),
     Feature(
         "two-broker-groups",
@@ -450,7 +474,7 @@ FEATURES: Final = (
     Feature("id-limit", _id_limit, evidence.refused("limits.dedup_ids_max")),
     Feature("delay", _delays, evidence.stored(lambda sent: sent.delay_s)),
     Feature("timer-limit", _timer_limit, evidence.refused("timers.pending_max")),
-    Feature("message-ttl", _message_ttls, evidence.stored(lambda sent: sent.ttl_s)),
+    Feature("message-ttl", _message_ttls, evidence.expired(lambda _, sent: sent.ttl_s)),
     Feature("policy-change", _policy_changes, evidence.done(steps.SetPolicy)),
     Feature("reset", _resets, evidence.done(steps.ResetOffsets)),
     Feature("replay", _replays, evidence.operated("replay-group", "replay-topic")),
@@ -460,7 +484,11 @@ FEATURES: Final = (
     ),
     Feature("release-group", _removed_group(steps.ReleaseGroup), evidence.operated("release")),
     Feature("add-broker-group", _added_broker_group, evidence.done(steps.AddBrokerGroup)),
-    Feature("retire-broker-group", _retired_broker_group, evidence.operated("retire")),
+    Feature(
+        "retire-broker-group",
+        _retired_broker_group,
+        evidence.copies(lambda _, copy: copy.removal and copy.removal.cause == "retired"),
+    ),
     Feature("replace-replica", _replaced_replica, evidence.done(steps.ReplaceReplica), 0.5),
     Feature("restore", _restore, evidence.done(steps.Restore), 1.5),
     Feature("days-pass", _days_pass, evidence.operated("skip-time"), 3.0),

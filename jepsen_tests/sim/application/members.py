@@ -14,7 +14,7 @@ from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.consumer.push_consumer import AsyncPushConsumer
 from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
 from dledger.errors import DLedgerError, OffsetOutOfRangeError
-from dledger.message import Message, ReceivedMessage
+from dledger.message import Message, Property, ReceivedMessage
 from dledger.model import MessageQueue
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, OFFSET_FILES, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Delivery, Position, Sent
@@ -109,6 +109,7 @@ class Member:
         if process is None:
             return
         self._cluster.trace.note(self._name, "end")
+        self._journal.ends[self._group.name] += 1
         process.kill()
         self._cluster.network.process_died(process)
         consumer, self._consumer = self._consumer, None
@@ -188,7 +189,7 @@ class Member:
             try:
                 await self._handle(consumer, message, delivery)
             finally:
-                delivery.end_s = self._journal.now()
+                delivery.end_s = self._journal.tick()
 
         await consumer.run(handle, concurrency=_CONCURRENCY)
 
@@ -200,7 +201,7 @@ class Member:
                 consumer.nack(message)
             else:
                 consumer.ack(message)  # refused after a failed ack-and-send
-            delivery.end_s = self._journal.now()
+            delivery.end_s = self._journal.tick()
 
         async with asyncio.TaskGroup() as workers:
             while True:
@@ -229,7 +230,7 @@ class Member:
                 consumer.seek(queue, message.queue_offset)
                 break
             finally:
-                delivery.end_s = self._journal.now()
+                delivery.end_s = self._journal.tick()
         await consumer.commit(queue)
 
     async def _receive(self, consumer: _Leasing) -> None:
@@ -238,7 +239,7 @@ class Member:
         async def work(message: ReceivedMessage, delivery: Delivery) -> None:
             with contextlib.suppress(DLedgerError):
                 await self._handle_leased(consumer, message, delivery)
-            delivery.end_s = self._journal.now()
+            delivery.end_s = self._journal.tick()
             slots.release()
 
         async with asyncio.TaskGroup() as workers:
@@ -276,7 +277,8 @@ class Member:
             position=Position(message.broker_name, topic, message.queue_id, message.queue_offset),
             body=message.body,
             tag=message.tags,
-            begin_s=self._journal.now(),
+            key=message.lite_topic or message.properties.get(Property.SHARDING_KEY, ""),
+            begin_s=self._journal.tick(),
             started_s=self._started_s,
         )
         self._journal.deliveries[delivery.group, delivery.id].append(delivery)
@@ -304,7 +306,7 @@ class Member:
             raise HandlerError(delivery.id)
         if group.output and not await self._pass_on(consumer, message, delivery, attempt):
             return
-        delivery.processed_s = self._journal.now()
+        delivery.processed_s = self._journal.tick()
 
     async def _pass_on(
         self, consumer: Any, message: ReceivedMessage, delivery: Delivery, attempt: int
@@ -312,7 +314,7 @@ class Member:
         """Call ack-and-send. Return False if it has failed, or another member has the input."""
         group, journal = self._group, self._journal
         name = output_id(group, delivery.id)
-        first = Sent(id=name, topic=group.output, kind="ack-and-send", begin_s=journal.now())
+        first = Sent(id=name, topic=group.output, kind="ack-and-send", begin_s=journal.tick())
         sent = journal.sent.setdefault(name, first)
         sent.input_id = delivery.id
         sent.bodies.append(body_of(name, variant=attempt))

@@ -273,7 +273,9 @@ class Operator:
                         retirement = Retirement(admin, name, self._report)
                         await retirement.run(grace_s=_GRACE_S, timeout_s=_DRAIN_S)
                 except CommandError as error:
-                    is_cancelled = any(text in str(error) for text in _LACK_OF_ROOM)
+                    is_cancelled = self._scenario.may_lack_room and any(
+                        text in str(error) for text in _LACK_OF_ROOM
+                    )
                     raise
                 if is_cancelled:  # the other broker group lacks the room
                     await join(admin, name, self._report, topics=True)
@@ -325,7 +327,7 @@ class Operator:
             try:
                 ends = {name: backup.restore(name, until_ms) for name in names}
             except BackupError as error:
-                if until_ms is None:
+                if until_ms is None or not backup.has_trimmed_log:
                     raise
                 self._report(f"restoring the whole backup instead: {error}")
                 ends, instant = {name: backup.restore(name, None) for name in names}, whole
@@ -352,6 +354,9 @@ class Operator:
         await tools.run_doctor(self._cluster)
         random = Random(f"explain/{self._scenario.seed}/{step.number}")
         await tools.explain_messages(self._cluster, self.admin, random)
+        for group in self._scenario.groups:
+            with contextlib.suppress(DLedgerError):
+                await tools.backlog_causes(self._cluster, self.admin, group.name)
 
     # --- Commands -----------------------------------------------------------------------------
 

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import math
 from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import replace
 from typing import Final
 
 from dledger.errors import DLedgerError
@@ -24,7 +25,7 @@ from jepsen_tests.sim.application.scenario import (
     SkipTime,
     Step,
 )
-from jepsen_tests.sim.application.senders import Senders
+from jepsen_tests.sim.application.senders import ROLLED_BACK, Senders
 
 DRAIN_BOUND_S: Final = 75.0  # the lock of a killed ordered consumer lasts 60 s
 BOUND_S: Final = 30.0
@@ -62,6 +63,9 @@ class Progress:
         await asyncio.sleep(cluster.network.quiet_at + 1.0 - cluster.loop.time())
         if not journal.has_steady_clocks:
             await self._skip_time(_CLOCK_ERROR_S)
+        await self._wait_for_deliveries()
+
+    async def _wait_for_deliveries(self) -> None:
         if await self._is_drained(skips_delays=True):
             await self._skip_delays()
             await self._is_drained(skips_delays=False)
@@ -115,10 +119,11 @@ class Progress:
 
     async def prove_tools(self) -> None:
         """Require that `consumer why` finds no lag, and that `doctor` finds no problem."""
+        admin = self._operator.admin
 
         async def backlogs() -> str:
             for group in self._scenario.groups:
-                if causes := await tools.backlog_causes(self._operator.admin, group.name):
+                if causes := await tools.backlog_causes(self._cluster, admin, group.name):
                     return causes[0]
             return ""
 
@@ -140,20 +145,26 @@ class Progress:
         return check == "subscriptions" and is_split
 
     async def prove_sends(self) -> None:
-        """Require that every topic with consumers accepts a send, and delivers it."""
-        topics = [each.name for each in self._scenario.topics]
-        topics = list(filter(self._scenario.is_consumed, topics))
+        """Require that each topic with consumers accepts a send, and one in all ways to send."""
+        scenario = self._scenario
+        topics = [each.name for each in scenario.topics if scenario.is_consumed(each.name)]
+        wanted = [Send(at_s=0.0, number=0, topic=name) for name in topics]
+        for step in scenario.steps if wanted else ():
+            if isinstance(step, Send):
+                wanted.append(
+                    replace(wanted[0], kind=step.kind, delay_s=min(step.delay_s, _POLL_S))
+                )
+        wanted = list(dict.fromkeys(wanted))
 
         async def refusal() -> str:
-            steps = [Send(at_s=0.0, number=next(self._numbers), topic=name) for name in topics]
-            records = [sent for step in steps for sent in self._senders.send(step)]
+            sends = [self._senders.send(replace(s, number=next(self._numbers))) for s in wanted]
             await self._senders.wait_idle()
-            failed = [sent for sent in records if sent.status != "acknowledged"]
-            topics[:] = [sent.topic for sent in failed]
-            return next((sent.error for sent in failed), "")
+            errors = [sent.error if sent.error != ROLLED_BACK else "" for [sent] in sends]
+            wanted[:] = itertools.compress(wanted, errors)
+            return next(filter(None, errors), "")
 
         await self._require("sends-accepted", refusal, BOUND_S)
-        await self._is_drained(skips_delays=False)
+        await self._wait_for_deliveries()
 
     async def prove_cleanup(self) -> None:
         """Require that the logs return to their documented size after all retention times."""

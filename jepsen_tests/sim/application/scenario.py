@@ -236,7 +236,7 @@ class Restore(OperatorStep):
 
 @dataclass(frozen=True, kw_only=True)
 class Diagnose(OperatorStep):
-    """Run `doctor`, and `message explain` for some messages."""
+    """Run `doctor`, `consumer why`, and `message explain` for some messages."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -265,17 +265,34 @@ class Scenario:
         """Return the consumer group with this name."""
         return next(group for group in self.groups if group.name == name)
 
+    def sharing_groups(self, topic: str) -> list[Group]:
+        """Return a topic's consumer groups whose offsets the brokers store."""
+        return [
+            group for group in self.groups if topic in group.topics and group.kind != "broadcasting"
+        ]
+
     def is_consumed(self, topic: str) -> bool:
         """Return whether a topic has the consumer groups that it needs to empty its backlog."""
-        groups = [each for each in self.groups if topic in each.topics]
+        groups = self.sharing_groups(topic)
         if self.topic(topic).has_tasks:
             return any(group.name == topic for group in groups)
-        return any(group.kind != "broadcasting" for group in groups)
+        return bool(groups)
 
     @property
     def faults(self) -> set[str]:
         """The kinds of its faults."""
         return {step.kind for step in self.steps if isinstance(step, Fault)} - {"heal"}
+
+    @property
+    def may_lack_room(self) -> bool:
+        """Whether a disk or a limit of the cluster can be full."""
+        cluster = self.cluster
+        return any((cluster.disk_bytes, cluster.ids_max, cluster.timers_max, self.has_full_disk))
+
+    @property
+    def has_full_disk(self) -> bool:
+        """Whether a fault fills a disk."""
+        return not self.faults.isdisjoint({"disk-full", "disk-full-leader"})
 
     def describe(self) -> list[str]:
         """Return one line for each part and step."""

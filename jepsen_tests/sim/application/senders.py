@@ -23,8 +23,9 @@ from jepsen_tests.sim.application.relays import Relay
 from jepsen_tests.sim.application.scenario import KEYS, SEGMENT_BYTES, Send
 from jepsen_tests.sim.world import definite
 
+ROLLED_BACK: Final = "the transaction was rolled back"
 _SEND_TIMEOUT_S: Final = 3.0
-_ROLLED_BACK: Final = 0.3
+_ROLLS_BACK: Final = 0.3
 _LEFT_OPEN: Final = 0.4
 
 
@@ -193,19 +194,19 @@ class Senders:
     ) -> None:
         random = self._random(sent)
         state = TransactionState.ROLLBACK
-        sent.status, sent.error = "refused", "the transaction was rolled back"
+        sent.status, sent.error = "refused", ROLLED_BACK
         try:
             half = await self._transactions.prepare(message, **options)
             sent.copies_max += half.outcome_unknown_attempts  # each may have begun a transaction
             await asyncio.sleep(random.uniform(0.0, 2.0))
-            if random.random() >= _ROLLED_BACK:
+            if random.random() >= _ROLLS_BACK:
                 state = TransactionState.COMMIT
                 sent.status, sent.error = "acknowledged", ""
             self._decisions[sent.id] = state
             if random.random() >= _LEFT_OPEN:
                 await self._transactions.finish(half, state)
-        except DLedgerError:
-            self._decisions[sent.id] = state
+        except DLedgerError as error:
+            self._decisions[sent.id], sent.error = state, str(error)
         sent.end_s = self._journal.now()
         self._cluster.trace.note("producer", f"transaction {sent.id}: {state.name}")
 

@@ -17,7 +17,7 @@ from dledger.errors import DLedgerError
 from dledger.model import MessageQueue
 from dledger.remoting.client import RemotingClient
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
-from jepsen_tests.sim.application.ledger.journal import Diagnosis, Explanation
+from jepsen_tests.sim.application.ledger.journal import Diagnosis, Explanation, LagReport
 from jepsen_tests.sim.application.ledger.outcomes import debts
 from jepsen_tests.sim.application.payloads import id_of
 
@@ -53,9 +53,14 @@ async def explain_messages(cluster: SimulatedCluster, admin: AsyncAdmin, random:
             )
 
 
-async def backlog_causes(admin: AsyncAdmin, group: str) -> list[str]:
-    """Return what `consumer why` says about each queue in which a consumer group lags."""
+async def backlog_causes(cluster: SimulatedCluster, admin: AsyncAdmin, group: str) -> list[str]:
+    """Record and return what `consumer why` says about each queue in which a group lags."""
+    journal, begin_s = cluster.journal, cluster.journal.now()
     reasons = Reasons(await admin.waiting().standing(group))
+    topics = {queue.topic for _, queue in reasons.lagging_queues()}
+    journal.lag_reports.append(
+        LagReport(group=group, topics=topics, begin_s=begin_s, end_s=journal.now())
+    )
     return [
         f"{group} lags by {queue.lag} in {queue.topic}/{name}/{queue.queue_id}: "
         + _text(reasons.of_queue(name, queue))

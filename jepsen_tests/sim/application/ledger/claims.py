@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger.journal import DEAD_LETTERS, Explanation, Journal
+from jepsen_tests.sim.application.ledger.journal import DEAD_LETTERS, Action, Explanation, Journal
+from jepsen_tests.sim.application.ledger.outcomes import is_untouched
 
 _UNFINISHED: Final = ("Queued", "In flight", "No consumer", "Failing", "Retry scheduled")
+_UNLISTED: Final = ("broadcasting", "pull")  # their start stores no offsets
+_FORGETTING: Final[list[Action]] = [
+    *("reset-latest", "delete-group", "delete-topic", "release", "retire", "restore")
+]
 _SETTLED_S: Final = 2.0  # after this time, every replica shows an acknowledgement
 
 
@@ -39,15 +45,38 @@ def _contradiction(journal: Journal, claim: Explanation) -> str:
     if claim.cause == "Skipped by reset":
         resets = journal.find("reset-latest", "reset-earliest", group=group.name, during=before)
         return "" if resets else "there was no reset"
+    if claim.cause in ("Skipped", "Routed", "Paused", "Disabled"):
+        return "no scenario does that"
+    if claim.cause == "Replayed":
+        replays = journal.find("replay-group", "replay-topic", group=group.name, during=before)
+        return "" if replays else "there was no replay"
     if claim.cause == "Before start":
         return "" if group.consume_from == "latest" else "the group starts at the oldest message"
     if claim.cause in _UNFINISHED and len(journal.copies[sent.id]) == 1:
-        is_done = any(each.acknowledged_s <= claim.begin_s - _SETTLED_S for each in deliveries)
+        has_retry = group.output or any(each.troubles for each in deliveries)
+        times = [each.acknowledged_s for each in deliveries]
+        if group.kind in ("pull", "ordered") or (group.kind == "push" and not has_retry):
+            times += (journal.copies[sent.id][0].passed_s.get(group.name, math.inf),)
+        is_done = min(times, default=math.inf) <= claim.begin_s - _SETTLED_S
         moves = journal.find("reset-earliest", "delete-group", "restore", during=before)
         return (
             "it was acknowledged" if is_done and not moves and not journal.scenario.faults else ""
         )
     return ""
+
+
+def lags(journal: Journal) -> Iterator[str]:
+    """`consumer why` names each topic with a message that a consumer group has yet to get."""
+    if journal.scenario.faults or journal.find(*_FORGETTING, during=(0.0, math.inf)):
+        return
+    for report, sent in itertools.product(journal.lag_reports, journal.sent.values()):
+        group, by_s = journal.scenario.group(report.group), report.begin_s - _SETTLED_S
+        has_started = min(journal.starts[group.name, sent.topic], default=math.inf) <= by_s
+        if sent.topic in report.topics or group.kind in _UNLISTED or not has_started:
+            continue
+        for copy in journal.originals(sent):
+            if copy.seen_s <= by_s and is_untouched(journal, sent, copy, [group], report.end_s):
+                yield f"at {report.end_s:.2f} s, {group.name} had no lag, but lacked {sent.id}"
 
 
 def diagnoses(journal: Journal) -> Iterator[str]:

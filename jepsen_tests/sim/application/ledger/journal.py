@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
@@ -13,6 +13,7 @@ from jepsen_tests.sim.application.scenario import DAY_S, Scenario, Step
 DEAD_LETTERS: Final = "%DLQ%"
 TASKS_ONLY: Final = 0.5  # an unset `keep_until_consumed`: certain only for tasks
 ABANDONED: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
+_TICK_S: Final = 1e-9
 
 Action = Literal[
     "skip-time",
@@ -116,6 +117,7 @@ class Delivery:
     """One call of a handler.
 
     Attributes:
+        key: The message's lite topic or shard key.
         started_s: When the member's process had started.
         processed_s: When the handler succeeded.
         acknowledged_s: When the broker confirmed an explicit acknowledgement.
@@ -130,6 +132,7 @@ class Delivery:
     body: bytes
     tag: str
     begin_s: float
+    key: str = ""
     started_s: float = 0.0
     processed_s: float = math.inf
     acknowledged_s: float = math.inf
@@ -193,11 +196,22 @@ class Diagnosis:
     problems: list[tuple[str, str]]
 
 
+@dataclass(kw_only=True)
+class LagReport:
+    """The topics in which `consumer why` has found a consumer group to lag."""
+
+    group: str
+    topics: set[str]
+    begin_s: float
+    end_s: float
+
+
 class Journal:
     """Everything that the ledger knows about a run.
 
     Attributes:
         starts: When each member's `start()` returned, by consumer group and topic.
+        ends: How many processes of each consumer group's members have ended.
         short_disks: When each broker group was seen with disks that allow early deletion.
         done: The steps that have taken effect, besides sends.
         drain_s: When the last step had ended.
@@ -211,12 +225,20 @@ class Journal:
         self.deliveries: dict[tuple[str, str], list[Delivery]] = defaultdict(list)
         self.operations: list[Operation] = []
         self.starts: dict[tuple[str, str], list[float]] = defaultdict(list)
+        self.ends = Counter[str]()
         self.short_disks: dict[str, list[float]] = defaultdict(list)
         self.explanations: list[Explanation] = []
         self.diagnoses: list[Diagnosis] = []
+        self.lag_reports: list[LagReport] = []
         self.done: list[Step] = []
         self.drain_s = math.inf
         self._settings: dict[tuple[str, str], list[Setting]] = {}
+        self._ticked_s = 0.0
+
+    def tick(self) -> float:
+        """Return the time, made unique so that it orders the events of one instant."""
+        self._ticked_s = max(self.now(), self._ticked_s + _TICK_S)
+        return self._ticked_s
 
     def originals(self, sent: Sent) -> list[Copy]:
         """Return a message's copies in its own topic."""

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from jepsen_tests.sim.application.ledger.journal import Action, Copy, Journal, Sent
-from jepsen_tests.sim.application.ledger.outcomes import SEEN_WITHIN_S, may_have_expired
+from jepsen_tests.sim.application.ledger.outcomes import age_max, is_untouched
+from jepsen_tests.sim.application.scenario import BROKER_NAMES
 
 _BACKLOG: Final = re.compile(r"its backlog of (\d+) plus")
 _BACKLOG_LAG_S: Final = 2.0  # how old the measurement behind a refusal may be
@@ -32,7 +33,8 @@ def backlog_limit(journal: Journal) -> Iterator[str]:
             continue
         earlier = accepted[copies[0].position[:2]]
         earlier.append((sent, copies[0]))
-        waiting = [pair for pair in earlier if _is_untouched(journal, *pair, sent.end_s)]
+        groups = journal.scenario.sharing_groups(sent.topic)
+        waiting = [pair for pair in earlier if is_untouched(journal, *pair, groups, sent.end_s)]
         # An empty backlog takes any one request.
         if len({copy.seen_s for _, copy in waiting}) > 1:
             during = min(each.begin_s for each, _ in waiting), sent.end_s
@@ -40,22 +42,6 @@ def backlog_limit(journal: Journal) -> Iterator[str]:
             if len(waiting) > limit:
                 names = ", ".join(each.id for each, _ in waiting)
                 yield f"{sent.topic} has a limit of {limit:g}, but held {names}"
-
-
-def _is_untouched(journal: Journal, sent: Sent, copy: Copy, at_s: float) -> bool:
-    """Return whether no consumer group can have acknowledged or skipped a message."""
-    if copy.removal is not None and copy.removal.at_s <= at_s:
-        return False
-    if len(journal.copies[sent.id]) > 1 or may_have_expired(journal, sent, at_s):
-        return False
-    return all(
-        group.tag in ("*", sent.tag)
-        and group.consume_from == "earliest"
-        and copy.passed_s.get(group.name, math.inf) > at_s + SEEN_WITHIN_S
-        and all(each.begin_s > at_s for each in journal.deliveries[group.name, sent.id])
-        for group in journal.scenario.groups
-        if sent.topic in group.topics and group.kind != "broadcasting"
-    )
 
 
 def backlog_refusals(journal: Journal) -> Iterator[str]:
@@ -73,11 +59,7 @@ def backlog_refusals(journal: Journal) -> Iterator[str]:
 def _backlog_max(journal: Journal, topic: str, at_s: float) -> int:
     """Return the most that a measurement of a topic's backlog can have found."""
     by_s = at_s - _BACKLOG_LAG_S
-    groups = [
-        group.name
-        for group in journal.scenario.groups
-        if topic in group.topics and group.kind != "broadcasting"
-    ]
+    groups = [group.name for group in journal.scenario.sharing_groups(topic)]
 
     def is_acknowledged(group: str, sent: Sent) -> bool:
         times = [each.acknowledged_s for each in journal.deliveries[group, sent.id]]
@@ -132,3 +114,25 @@ def _may_count(journal: Journal, sent: Sent, stored_s: float, at_s: float) -> bo
         return False
     window_s = max(journal.values(sent.topic, "dedup_window_s", sent.begin_s, stored_s))
     return journal.elapsed_min(stored_s, at_s - _ID_LAG_S) <= window_s * _ID_LATENESS
+
+
+def timer_limit(journal: Journal) -> Iterator[str]:
+    """A delayed message is refused while the broker groups have their limit of pending ones."""
+    limit = journal.scenario.cluster.timers_max * sum(map(journal.has_stored, BROKER_NAMES))
+    if not limit or not journal.has_steady_clocks:
+        return
+    if journal.find("delete-topic", "retire", "restore", during=_ALWAYS):
+        return
+    accepted = [
+        sent
+        for sent in journal.sent.values()
+        if sent.delay_s and sent.kind != "outbox" and sent.status == "acknowledged"
+    ]
+    for sent in accepted:
+        pending = [
+            each.id
+            for each in accepted
+            if each.end_s < sent.begin_s and age_max(journal, each, sent.end_s) < 0
+        ]
+        if len(pending) >= limit:
+            yield f"{sent.id} was accepted while {', '.join(pending)} were pending"

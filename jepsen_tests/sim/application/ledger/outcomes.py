@@ -8,7 +8,7 @@ allowed the group to miss it.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from typing import Final
 
@@ -138,6 +138,23 @@ def is_kept(journal: Journal, sent: Sent, at_s: float) -> bool:
     """Return whether a message was certainly kept until consumed."""
     least = min(journal.values(sent.topic, "keep_until_consumed", at_s, at_s))
     return least >= (TASKS_ONLY if sent.is_task else True)
+
+
+def is_untouched(
+    journal: Journal, sent: Sent, copy: Copy, groups: Iterable[Group], at_s: float
+) -> bool:
+    """Return whether a message is stored, and none of some groups can have got or skipped it."""
+    if copy.removal is not None and copy.removal.at_s <= at_s:
+        return False
+    if len(journal.copies[sent.id]) > 1 or may_have_expired(journal, sent, at_s):
+        return False
+    return all(
+        group.tag in ("*", sent.tag)
+        and group.consume_from == "earliest"
+        and copy.passed_s.get(group.name, math.inf) > at_s + SEEN_WITHIN_S
+        and all(each.begin_s > at_s for each in journal.deliveries[group.name, sent.id])
+        for group in groups
+    )
 
 
 def _since(sent: Sent) -> tuple[float, float]:

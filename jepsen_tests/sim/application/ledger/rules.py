@@ -8,11 +8,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger import claims, limits
+from jepsen_tests.sim.application.ledger import attempts, claims, commands, limits, order
 from jepsen_tests.sim.application.ledger.journal import (
-    DEAD_LETTERS,
     Copy,
-    Delivery,
     Journal,
     Removal,
     Sent,
@@ -25,10 +23,11 @@ from jepsen_tests.sim.application.ledger.outcomes import (
     missing,
     owed,
 )
-from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES, Group
+from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES
 
 _TTL_LATENESS: Final = 1.03
 _SHORT_DISK_S: Final = 10.0  # how long a leader may act on a measurement of the disks
+_SHORT_LOG_SHARE: Final = 0.3  # the reserves of a small disk leave more than this to the log
 
 
 def intact(journal: Journal) -> Iterator[str]:
@@ -41,6 +40,8 @@ def intact(journal: Journal) -> Iterator[str]:
         sent, group = journal.sent.get(each.id), journal.scenario.group(each.group)
         if sent is None or each.body not in sent.bodies or each.tag != sent.tag:
             yield f"{each.group} got {each.body[:40]!r} with the tag {each.tag!r}: nobody sent that"
+        elif sent.key and each.key != sent.key:
+            yield f"{each.group} got {each.id} with the key {each.key!r} instead of {sent.key!r}"
         elif sent.topic not in group.topics or group.tag not in ("*", sent.tag):
             yield f"{each.group} got {each.id} without subscribing to it"
 
@@ -82,11 +83,14 @@ def _copies_max(journal: Journal, sent: Sent, copies: list[Copy]) -> float:
         return 1
     first = journal.sent.get(sent.input_id, sent)
     during = sent.begin_s, copies[-1].seen_s
+    # Only the time between two attempts can end a window, not the delay after them.
+    is_timed = sent.delay_s and sent.kind != "outbox"
+    last_attempt_s = min(during[1], max(sent.end_s, journal.drain_s)) if is_timed else during[1]
     window_s = min(journal.values(first.topic, "dedup_window_s", *during))
     if sent.kind in ("single", "batch"):
         window_s = DAY_S  # of the producer's own retries
     if (
-        journal.elapsed_max(*during) >= window_s
+        journal.elapsed_max(sent.begin_s, last_attempt_s) >= window_s
         or _may_have_moved(journal, sent, first)
         or journal.find("delete-topic", topic=sent.topic, during=during)
         or journal.find("delete-topic", topic=first.topic, during=during)
@@ -139,79 +143,12 @@ def not_expired(journal: Journal) -> Iterator[str]:
             yield f"{name} got {message_id} after its time to live of {ttl_s:g} s"
 
 
-def queue_order(journal: Journal) -> Iterator[str]:
-    """The messages of one sequence enter a queue in the order in which they were sent."""
-    last: dict[tuple[object, ...], Copy] = {}
-    for sent in journal.sent.values():
-        copies = journal.originals(sent)
-        if not sent.sequence or sent.status != "acknowledged" or len(copies) != 1:
-            continue
-        queue = sent.sequence, *copies[0].position[:3]
-        earlier, last[queue] = last.get(queue), copies[0]
-        if earlier is not None and earlier.position.offset > copies[0].position.offset:
-            yield f"{sent.id} at {copies[0].position} overtook {earlier.id} at {earlier.position}"
-
-
-def delivery_order(journal: Journal) -> Iterator[str]:
-    """An ordered or lite consumer gets a message only after it has finished the earlier ones."""
-    sequences: dict[tuple[object, ...], list[Delivery]] = defaultdict(list)
-    for (name, message_id), deliveries in journal.deliveries.items():
-        kind, sent = journal.scenario.group(name).kind, journal.sent[message_id]
-        for each in deliveries if kind in ("ordered", "lite") else ():
-            if each.position.topic == sent.topic:
-                sequences[name, each.position[:3], kind == "lite" and sent.key].append(each)
-    for deliveries in sequences.values():
-        deliveries.sort(key=lambda each: each.begin_s)
-        for later, earlier in itertools.combinations(deliveries, 2):
-            if earlier.position < later.position and _has_overtaken(journal, later, earlier):
-                yield (
-                    f"{later.group} got {later.id} at {later.begin_s:.2f} s, before it had "
-                    f"finished {earlier.id}, which came at {earlier.begin_s:.2f} s"
-                )
-                break
-
-
-def _has_overtaken(journal: Journal, later: Delivery, earlier: Delivery) -> bool:
-    name, sent, at_s = earlier.group, journal.sent[earlier.id], later.begin_s
-    group = journal.scenario.group(name)
-    before = 0.0, earlier.begin_s
-    return not (
-        earlier.begin_s == at_s
-        or any(each.processed_s <= at_s for each in journal.deliveries[name, sent.id])
-        or (
-            group.output and any(each.begin_s <= at_s for each in journal.deliveries[name, sent.id])
-        )
-        or journal.copies_in(DEAD_LETTERS + name, sent.id)
-        or journal.find("reset-earliest", "delete-group", "restore", group=name, during=before)
-        or any(copy.removal for copy in journal.originals(sent))
-        or may_have_expired(journal, sent, at_s)
-    )
-
-
-def dead_letters(journal: Journal) -> Iterator[str]:
-    """A message becomes a dead letter only if it has used up its retries, or has expired."""
-    for group, sent in itertools.product(journal.scenario.groups, journal.sent.values()):
-        letters = journal.copies_in(DEAD_LETTERS + group.name, sent.id)
-        if letters and not _may_be_dead_letter(journal, group, sent, letters[0].seen_s):
-            yield f"{sent.id} became a dead letter of {group.name} at {letters[0].seen_s:.2f} s"
-
-
-def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float) -> bool:
-    is_set = any(journal.values(sent.topic, "dead_letter_expired", sent.begin_s, at_s))
-    if is_set and may_have_expired(journal, sent, at_s):
-        return True
-    if group.retry_max < 0 or group.kind in ("pull", "broadcasting"):
-        return False
-    # A lease counts as an attempt, even if the handler never saw the message.
-    deliveries = journal.deliveries[group.name, sent.id]
-    return group.kind in ("simple", "lite") or len(deliveries) > group.retry_max
-
-
 def survives_rebalance(journal: Journal) -> Iterator[str]:
     """A push consumer's ack-and-send raises no error when another member takes the queue."""
     for each in itertools.chain.from_iterable(journal.deliveries.values()):
         is_lost = any(name.endswith(("QueueLostError", "TakenOverError")) for name in each.troubles)
-        if is_lost and not journal.scenario.faults:
+        is_manual = journal.scenario.group(each.group).manual_ack  # the error is documented
+        if is_lost and not is_manual and not journal.scenario.faults:
             yield f"ack-and-send of {each.id} in {each.group} raised {sorted(each.troubles)}"
 
 
@@ -229,18 +166,26 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
     if removal.cause == "topic-deleted":
         is_ordered = journal.find("delete-topic", topic=sent.topic, during=(at_s, at_s))
         return "" if is_ordered else "its topic was deleted, but not by the operator"
-    if removal.cause != "retention":
-        return "the restore lacks it" if removal.cause == "restore" else ""
+    if removal.cause == "restore":
+        return "the restore lacks it"
     is_used = copy.passed_s or any(
         journal.deliveries[group.name, sent.id] for group in journal.scenario.groups
     )
+    if removal.cause == "retired":
+        is_moved = copy is not journal.originals(sent)[-1]
+        is_lost = not (is_used or is_moved or may_have_expired(journal, sent, at_s))
+        return "it was neither consumed nor moved" if is_lost else ""
     if is_kept(journal, sent, at_s) and not is_used:
         return "it is kept until consumed, and no consumer group has consumed it"
     retention_s = min(journal.values(sent.topic, "retention_s", at_s, at_s))
     if age_max(journal, sent, at_s) >= retention_s:
         return ""
     if any(at_s - _SHORT_DISK_S <= t <= at_s for t in journal.short_disks[copy.position[0]]):
-        return ""
+        left_bytes = removal.log_bytes - removal.removed_bytes
+        if journal.scenario.has_full_disk or left_bytes >= _SHORT_LOG_SHARE * cluster.disk_bytes:
+            return ""
+        if not cluster.retention_bytes:
+            return f"the disk has room for more than the {left_bytes:,} bytes of log that are left"
     if not 0 < cluster.retention_bytes < removal.log_bytes:
         return f"its retention time is {retention_s:g} s"
     excess_bytes = removal.log_bytes - cluster.retention_bytes
@@ -267,15 +212,22 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "once": once,
     "not-early": not_early,
     "not-expired": not_expired,
-    "queue-order": queue_order,
-    "delivery-order": delivery_order,
-    "dead-letters": dead_letters,
+    "one-queue": order.one_queue,
+    "queue-order": order.queue_order,
+    "delivery-order": order.delivery_order,
+    "dead-letters": attempts.dead_letters,
+    "retry-limit": attempts.retry_limit,
+    "leases": attempts.leases,
+    "reset": commands.resets_to_latest,
+    "topic-deletion": commands.topic_deletions,
     "rebalance": survives_rebalance,
     "backlog-limit": limits.backlog_limit,
     "backlog-refusals": limits.backlog_refusals,
     "id-refusals": limits.id_refusals,
+    "timer-limit": limits.timer_limit,
     "delivered": delivered,
     "explain": claims.explanations,
+    "why": claims.lags,
     "doctor": claims.diagnoses,
 }
 

@@ -10,6 +10,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     Diagnosis,
     Explanation,
     Journal,
+    LagReport,
     Operation,
     Position,
     Removal,
@@ -26,11 +27,11 @@ BACKLOG_ERROR = "its backlog of 2 plus 1 would exceed backlog.messages.max = 2"
 class Story:
     """A journal for the topic `t` with a retention of 10 s, and the consumer group `g`."""
 
-    def __init__(self, kind="push", policy=(), has_tasks=False, retention_bytes=0, **group):
+    def __init__(self, kind="push", policy=(), has_tasks=False, cluster=(), **group):
         scenario = Scenario(
             seed=0,
             seconds=1.0,
-            cluster=Cluster(retention_s=10.0, retention_bytes=retention_bytes),
+            cluster=Cluster(retention_s=10.0, **dict(cluster)),
             topics=(Topic(name="t", has_tasks=has_tasks),),
             groups=(Group(name="g", kind=kind, members=(("t",),), **group),),
             steps=(),
@@ -44,8 +45,8 @@ class Story:
         self.journal.sent[name] = Sent(id=name, topic="t", begin_s=at_s, bodies=[b"x"], **details)
         return None if offset is None else self.store(name, offset, at_s)
 
-    def store(self, name, offset, at_s, topic="t"):
-        position = Position("broker-a", topic, 0, offset)
+    def store(self, name, offset, at_s, topic="t", queue_id=0):
+        position = Position("broker-a", topic, queue_id, offset)
         copy = Copy(id=name, position=position, body=b"x", size_bytes=1, seen_s=at_s)
         self.journal.copies[name].append(copy)
         return copy
@@ -113,7 +114,7 @@ def test_retention_does_not_excuse_a_message_that_the_group_had_skipped():
 
 @pytest.mark.parametrize(("removed_bytes", "broken"), [(100_000, []), (900_000, ["retention"])])
 def test_the_size_limit_deletes_only_its_excess(removed_bytes, broken):
-    story = Story(retention_bytes=1_000_000)
+    story = Story(cluster={"retention_bytes": 1_000_000})
     removal = deleted(2.0, log_bytes=1_050_000, removed_bytes=removed_bytes)
     story.send("m", offset=0).removal = removal
     assert story.broken == broken
@@ -220,8 +221,10 @@ def test_a_topic_accepts_nothing_beyond_its_backlog_limit(delivered_s, broken):
 @pytest.mark.parametrize(("is_deleted", "broken"), [(False, []), (True, ["id-refusals"])])
 def test_the_ids_of_a_deleted_topic_do_not_count(is_deleted, broken):
     story = Story()
-    story.deliver(story.send("m", offset=0, kind="dedup-id"))
+    copy = story.send("m", offset=0, kind="dedup-id")
+    story.deliver(copy)
     if is_deleted:
+        copy.removal = Removal(at_s=3.0, cause="topic-deleted")
         story.operate("delete-topic", 3.0, topic="t")
     error = "limits.dedup_ids_max = 1 is reached"
     story.send("refused", 5.0, kind="dedup-id", status="refused", error=error)
@@ -268,3 +271,104 @@ def test_a_restore_must_bring_back_what_was_stored_and_voids_what_came_later():
     assert story.broken == ["delivered"]
     story.deliver(early, 9.0)
     assert story.broken == []
+
+
+def test_an_ordered_consumer_must_finish_a_message_before_it_gets_the_next():
+    story = Story("ordered")
+    story.deliver(story.send("first", offset=0), 2.0, processed_s=4.0)
+    story.deliver(story.send("second", offset=1), 3.0)
+    assert story.broken == ["delivery-order"]
+
+
+def test_a_key_keeps_its_queue_and_reaches_the_handler():
+    story = Story()
+    story.deliver(story.send("first", offset=0, key="k", sequence="k"), key="k")
+    story.send("second", key="k", sequence="k")
+    story.deliver(second := story.store("second", 0, 1.0, queue_id=1), key="k")
+    assert story.broken == ["one-queue"]
+    story.deliver(second)
+    assert story.broken == ["intact"]
+
+
+def test_a_long_delay_does_not_excuse_a_duplicate():
+    story = Story()
+    story.journal.drain_s = 8.0
+    story.send("m", delay_s=86_400.0)
+    story.operate("skip-time", 9.0, seconds=86_400.0)
+    story.deliver(story.store("m", 0, 10.0), 11.0)
+    story.store("m", 1, 10.0)
+    assert story.broken == ["once"]
+
+
+@pytest.mark.parametrize(
+    ("first", "again_s", "broken"),
+    [
+        ({"acknowledged_s": 2.1}, 11.0, ["leases"]),
+        ({"processed_s": 12.0, "acknowledged_s": 12.0}, 13.0, []),
+        ({"processed_s": 12.0}, 5.0, ["leases"]),
+        ({"processed_s": 12.0}, 10.0, []),
+    ],
+)
+def test_a_leased_message_comes_again_only_if_its_lease_has_ended(first, again_s, broken):
+    story = Story("simple", lease_s=8.0)
+    copy = story.send("m", offset=0)
+    story.deliver(copy, 2.0, **first)
+    story.deliver(copy, again_s)
+    assert story.broken == broken
+
+
+def test_a_group_without_retries_does_not_get_a_failed_message_again():
+    story = Story("simple", retry_max=0)
+    copy = story.send("m", offset=0)
+    story.deliver(copy, processed_s=math.inf, troubles={"failed"})
+    story.deliver(copy, 3.0)
+    assert story.broken == ["retry-limit"]
+
+
+@pytest.mark.parametrize(("ends", "broken"), [(0, ["dead-letters"]), (1, [])])
+def test_a_lease_counts_as_an_attempt_unseen_only_if_a_member_has_ended(ends, broken):
+    story = Story("simple", retry_max=1)
+    story.deliver(story.send("m", offset=0), processed_s=math.inf)
+    story.store("m", 0, 3.0, "%DLQ%g")
+    story.journal.ends["g"] = ends
+    assert story.broken == broken
+
+
+def test_commands_must_take_effect():
+    story = Story()
+    story.deliver(story.send("m", offset=0), 6.0, started_s=5.0)
+    story.operate("reset-latest", 3.0, topic="t", group="g")
+    story.operate("delete-topic", 7.0, topic="t")
+    assert story.broken == ["reset", "topic-deletion"]
+
+
+def test_a_retirement_must_move_a_message_that_nobody_has_read():
+    story = Story()
+    story.send("m", offset=0).removal = Removal(at_s=5.0, cause="retired")
+    assert story.broken == ["retention"]
+
+
+@pytest.mark.parametrize(("removed_bytes", "broken"), [(100, []), (500, ["retention"])])
+def test_a_short_disk_excuses_only_the_deletion_that_it_needs(removed_bytes, broken):
+    story = Story(cluster={"disk_bytes": 1000})
+    story.journal.short_disks["broker-a"].append(2.0)
+    story.send("m", offset=0).removal = deleted(3.0, log_bytes=600, removed_bytes=removed_bytes)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("timers_max", "broken"), [(1, ["timer-limit"]), (2, [])])
+def test_the_limit_on_timers_is_enforced(timers_max, broken):
+    story = Story(cluster={"timers_max": timers_max})
+    for offset in range(2):
+        story.send(f"m{offset}", 1.0 + offset, delay_s=5.0)
+        story.deliver(story.store(f"m{offset}", offset, 8.0), 9.0)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("topics", "broken"), [(set(), ["why"]), ({"t"}, [])])
+def test_consumer_why_must_name_a_topic_with_a_backlog(topics, broken):
+    story = Story()
+    story.journal.starts["g", "t"].append(0.0)
+    story.deliver(story.send("m", offset=0), 9.0)
+    story.journal.lag_reports.append(LagReport(group="g", topics=topics, begin_s=5.0, end_s=5.0))
+    assert story.broken == broken

@@ -1,0 +1,77 @@
+"""The rules for repeated deliveries: leases, the limit on retries, and dead letters."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from jepsen_tests.sim.application.ledger.journal import (
+    DEAD_LETTERS,
+    Action,
+    Delivery,
+    Journal,
+    Sent,
+)
+from jepsen_tests.sim.application.ledger.outcomes import may_have_expired
+from jepsen_tests.sim.application.scenario import Group
+
+_LEASING: Final = ("simple", "lite")
+_LATENCY_S: Final = 0.5  # the most by which a lease begins before its delivery, without faults
+_LOST_RESPONSES_MAX: Final = 8  # with one message, while faults last
+_REWINDING: Final[list[Action]] = ["reset-earliest", "reset-latest", "delete-group", "restore"]
+
+
+def dead_letters(journal: Journal) -> Iterator[str]:
+    """A message becomes a dead letter only if it has used up its retries, or has expired."""
+    for group, sent in itertools.product(journal.scenario.groups, journal.sent.values()):
+        letters = journal.copies_in(DEAD_LETTERS + group.name, sent.id)
+        if letters and not _may_be_dead_letter(journal, group, sent, letters[0].seen_s):
+            yield f"{sent.id} became a dead letter of {group.name} at {letters[0].seen_s:.2f} s"
+
+
+def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float) -> bool:
+    is_set = any(journal.values(sent.topic, "dead_letter_expired", sent.begin_s, at_s))
+    if is_set and may_have_expired(journal, sent, at_s):
+        return True
+    if group.retry_max < 0 or group.kind in ("pull", "broadcasting"):
+        return False
+    attempts = len(journal.deliveries[group.name, sent.id])
+    if group.kind in _LEASING:  # a lease counts, even if its response never reached a handler
+        attempts += journal.ends[group.name]
+        attempts += _LOST_RESPONSES_MAX if journal.scenario.cluster.replicas > 1 else 0
+    return attempts > group.retry_max
+
+
+def _leases(journal: Journal) -> Iterator[tuple[Group, Delivery, Delivery]]:
+    """Yield the successive leases of each stored copy, unless the operator came between them."""
+    for (name, _), deliveries in journal.deliveries.items():
+        group = journal.scenario.group(name)
+        for first, second in itertools.pairwise(deliveries if group.kind in _LEASING else ()):
+            during = first.begin_s - _LATENCY_S, second.begin_s
+            if first.position == second.position and not journal.find(
+                *_REWINDING, group=name, during=during
+            ):
+                yield group, first, second
+
+
+def retry_limit(journal: Journal) -> Iterator[str]:
+    """A group without retries does not get a leased message again after its handler has failed."""
+    for group, first, second in _leases(journal):
+        if group.retry_max == 0 and "failed" in first.troubles:
+            yield f"{group.name} has no retries, but got {first.id} again at {second.begin_s:.2f} s"
+
+
+def leases(journal: Journal) -> Iterator[str]:
+    """A message does not come again during its lease, or after an acknowledgement within it."""
+    if journal.scenario.faults:
+        return  # a response may have taken as long as the lease
+    for group, first, second in _leases(journal):
+        begin_s, lease_s = first.begin_s - _LATENCY_S, group.lease_s
+        is_acknowledged = first.acknowledged_s < second.begin_s
+        if is_acknowledged and journal.elapsed_max(begin_s, first.acknowledged_s) < lease_s:
+            yield f"{group.name} got {first.id} at {second.begin_s:.2f} s, after acknowledging it"
+        is_running = second.begin_s < first.processed_s < math.inf
+        if is_running and journal.elapsed_max(begin_s, second.begin_s) < lease_s:
+            yield f"{group.name} got {first.id} at {second.begin_s:.2f} s, during its lease"

@@ -1,0 +1,36 @@
+"""The rules that the operator's commands take effect. `outcomes` has resets to the start."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from jepsen_tests.sim.application.ledger.journal import Action, Journal
+
+_RETURNING: Final[list[Action]] = ["reset-earliest", "delete-group", "release", "restore"]
+
+
+def resets_to_latest(journal: Journal) -> Iterator[str]:
+    """A member that starts after a reset to the latest offset gets no earlier message."""
+    for reset in journal.find("reset-latest", during=(0.0, math.inf)):
+        if journal.find(*_RETURNING, group=reset.group, during=(reset.begin_s, math.inf)):
+            continue
+        for sent in journal.sent.values():
+            copies = journal.originals(sent) if sent.topic == reset.topic else ()
+            skipped = {copy.position for copy in copies if copy.seen_s < reset.begin_s}
+            for each in journal.deliveries[reset.group, sent.id]:
+                if each.position in skipped and each.started_s > reset.done_s:
+                    yield f"{each.group} got {each.id}, which the reset had skipped"
+
+
+def topic_deletions(journal: Journal) -> Iterator[str]:
+    """Deleting a topic deletes its messages."""
+    for deletion in journal.find("delete-topic", during=(0.0, math.inf)):
+        if journal.find("restore", during=(deletion.begin_s, math.inf)):
+            continue
+        for sent in journal.sent.values():
+            for copy in journal.originals(sent) if sent.topic == deletion.topic else ():
+                removed_s = math.inf if copy.removal is None else copy.removal.at_s
+                if copy.seen_s < deletion.begin_s and removed_s > deletion.end_s:
+                    yield f"{sent.id} at {copy.position} outlived the deletion of its topic"

@@ -1,0 +1,88 @@
+"""The rules for the order of messages, from their sends to their handlers."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import defaultdict
+from collections.abc import Iterator
+
+from jepsen_tests.sim.application.ledger.journal import (
+    DEAD_LETTERS,
+    Action,
+    Copy,
+    Delivery,
+    Journal,
+    Sent,
+)
+from jepsen_tests.sim.application.ledger.outcomes import may_have_expired, output_id
+from jepsen_tests.sim.application.scenario import AddBrokerGroup, RecreateTopic, RetireBrokerGroup
+
+_MOVING: list[Action] = ["reset-earliest", "reset-latest", "delete-group", "restore"]
+
+
+def _in_sequences(journal: Journal) -> Iterator[tuple[Sent, Copy]]:
+    """Yield the messages whose order is promised, in the order of their sends."""
+    for sent in journal.sent.values():
+        copies = journal.originals(sent)
+        if sent.sequence and sent.status == "acknowledged" and len(copies) == 1:
+            yield sent, copies[0]
+
+
+def one_queue(journal: Journal) -> Iterator[str]:
+    """The messages of one sequence enter one queue, unless the list of queues changes."""
+    changes = AddBrokerGroup, RetireBrokerGroup, RecreateTopic
+    if any(isinstance(step, changes) for step in journal.scenario.steps):
+        return
+    first: dict[tuple[str, str], Copy] = {}
+    for sent, copy in _in_sequences(journal):
+        earlier = first.setdefault((sent.topic, sent.sequence), copy)
+        if earlier.position[:3] != copy.position[:3]:
+            yield f"{sent.id} is at {copy.position}, but {earlier.id} at {earlier.position}"
+
+
+def queue_order(journal: Journal) -> Iterator[str]:
+    """The messages of one sequence enter a queue in the order in which they were sent."""
+    last: dict[tuple[object, ...], Copy] = {}
+    for sent, copy in _in_sequences(journal):
+        queue = sent.sequence, *copy.position[:3]
+        earlier, last[queue] = last.get(queue), copy
+        if earlier is not None and earlier.position.offset > copy.position.offset:
+            yield f"{sent.id} at {copy.position} overtook {earlier.id} at {earlier.position}"
+
+
+def delivery_order(journal: Journal) -> Iterator[str]:
+    """An ordered or lite consumer gets a message only after it has finished the earlier ones."""
+    sequences: dict[tuple[object, ...], list[Delivery]] = defaultdict(list)
+    for (name, message_id), deliveries in journal.deliveries.items():
+        kind, sent = journal.scenario.group(name).kind, journal.sent[message_id]
+        for each in deliveries if kind in ("ordered", "lite") else ():
+            if each.position.topic == sent.topic:
+                sequences[name, each.position[:3], kind == "lite" and sent.key].append(each)
+    for deliveries in sequences.values():
+        deliveries.sort(key=lambda each: (each.position, each.begin_s))
+        firsts = [next(same) for _, same in itertools.groupby(deliveries, lambda d: d.position)]
+        for earlier, later in itertools.combinations(firsts, 2):
+            if not _may_be_finished(journal, earlier, later.begin_s):
+                yield (
+                    f"{later.group} got {later.id} at {later.begin_s:.2f} s, before it had "
+                    f"finished {earlier.id}, which came at {earlier.begin_s:.2f} s"
+                )
+                break
+
+
+def _may_be_finished(journal: Journal, first: Delivery, at_s: float) -> bool:
+    """Return whether a message, given by its first delivery, may no longer block later ones."""
+    name, sent = first.group, journal.sent[first.id]
+    if any(each.processed_s <= at_s for each in journal.deliveries[name, sent.id]):
+        return True
+    # A call of ack-and-send can succeed without the handler learning of it.
+    output = journal.sent.get(output_id(journal.scenario.group(name), sent.id))
+    removals = [copy.removal.at_s for copy in journal.originals(sent) if copy.removal]
+    return bool(
+        (output is not None and output.begin_s <= at_s)
+        or journal.copies_in(DEAD_LETTERS + name, sent.id)
+        or journal.find(*_MOVING, group=name, during=(0.0, max(at_s, first.begin_s)))
+        or min(removals, default=math.inf) <= at_s
+        or may_have_expired(journal, sent, at_s)
+    )
