@@ -43,6 +43,7 @@ from broker.replicated.command_levels import check_proposal
 from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.runtime.statistics import Counters
+from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.time_skipping import TimeSkipper
 from broker.topics.catalog import Catalog
@@ -134,7 +135,7 @@ class Broker:
         self._unique_keys = unique_keys or UniqueKeyGenerator()
         self._engine_class = engine_class
         self._transport_class = transport_class
-        self._tasks = Tasks(self._on_fatal)
+        self._tasks = Tasks(self._on_fatal, TaskHealth(self._clock.monotonic))
         self._services: Services | None = None
         self._dispatcher: Dispatcher | None = None
         self._grpc: GrpcListener | None = None

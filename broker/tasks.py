@@ -23,8 +23,10 @@ class Tasks:
         health: Where the tasks report the expected errors that they retry.
     """
 
-    def __init__(self, on_fatal: Callable[[BaseException], None]) -> None:
-        self.health = TaskHealth()
+    def __init__(
+        self, on_fatal: Callable[[BaseException], None], health: TaskHealth | None = None
+    ) -> None:
+        self.health = health or TaskHealth()
         self._on_fatal = on_fatal
         self._tasks: set[asyncio.Task[None]] = set()
 

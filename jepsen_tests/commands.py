@@ -316,7 +316,9 @@ def sim(
         text = "--replicas and --seconds do not apply to the application layer: the seed draws them"
         raise CommandError(text, ExitCode.USAGE)
     if layer != "application" and shrink:
-        raise CommandError("--shrink needs --layer application", ExitCode.USAGE)
+        raise CommandError(
+            "--shrink needs --layer application, or a control of that layer", ExitCode.USAGE
+        )
     job = Job(
         first=first,
         seeds=seeds,
@@ -421,6 +423,10 @@ def _show_simulation(summary: Summary, job: Job) -> None:
         f"{facts['virtualSeconds']:,} virtual s in {facts['cpuSeconds']:,} s of processor "
         f"({facts['virtualPerCpuSecond']:g} times real time), {facts['seedsPerHour']:,} seeds/h"
     )
+    if facts["skippedSeeds"]:
+        print_line(
+            f"{facts['skippedSeeds']:,} seeds were skipped: the control needs other features"
+        )
     if job.layer == "application":
         missing = [" + ".join(pair) for pair in facts["missingPairs"]]
         print_line(

@@ -70,6 +70,7 @@ class Summary:
     """Totals over all seeds of a job."""
 
     seeds: int = 0
+    skipped: int = 0
     virtual_s: float = 0.0
     cpu_s: float = 0.0
     wall_s: float = 0.0
@@ -88,6 +89,7 @@ class Summary:
     def add(self, result: Result) -> None:
         """Add the result of one run."""
         self.seeds += 1
+        self.skipped += result.is_skipped
         self.virtual_s += result.virtual_s
         self.cpu_s += result.real_s
         self.acknowledged += result.acknowledged
@@ -110,6 +112,7 @@ class Summary:
         return {
             **(pairs if job.layer == "application" else {}),
             "seeds": self.seeds,
+            "skippedSeeds": self.skipped,
             "violatingSeeds": len(self.violating),
             "virtualSeconds": round(self.virtual_s, 1),
             "cpuSeconds": round(self.cpu_s, 1),
@@ -248,7 +251,7 @@ def run_seed(job: Job, seed: int, write_trace: Callable[[str], None] | None = No
     settings = _settings(job, write_trace)
     if job.layer == "application":
         if job.control is not None and not is_focused(seed, CONTROLS[job.control].needs):
-            return Result(seed=seed, layer=job.layer)
+            return Result(seed=seed, layer=job.layer, is_skipped=True)
         return run_scenario(draw_scenario(seed), settings)
     plan = plan_for(job.layer, make_plan(seed))
     plan = replace(
@@ -273,10 +276,15 @@ def replay(job: Job, seed: int, *, has_trace: bool = True, shrinks: bool = False
 
     With `shrinks`, it replays the smallest scenario that breaks the same rule.
     """
-    with _worker_environment():
-        context = multiprocessing.get_context("spawn")
-        with ProcessPoolExecutor(1, mp_context=context) as pool:
-            return pool.submit(_replay, job, seed, has_trace, shrinks).result()
+    with _worker_environment(), _sigint_blocked():
+        pool = multiprocessing.get_context("spawn").Pool(1, _exit_on_sigterm)
+    with pool, _sigterm_as_interrupt():  # leaving the pool terminates its worker
+        return pool.apply(_replay, (job, seed, has_trace, shrinks))
+
+
+def _exit_on_sigterm() -> None:
+    """Let a terminated run remove its files."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 
 
 def _replay(job: Job, seed: int, has_trace: bool, shrinks: bool) -> Result:

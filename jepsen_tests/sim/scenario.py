@@ -70,6 +70,7 @@ class Result:
     held_back: int = 0
     delivered: int = 0
     leader_s: float = 0.0  # time from healing until a leader serves
+    is_skipped: bool = False  # it lacks a feature that the planted fault needs
     history: list[Record] = field(default_factory=list)
     pairs: frozenset[tuple[str, str]] = frozenset()  # of features that acted on one topic
 

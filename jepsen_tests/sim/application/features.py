@@ -1,13 +1,15 @@
 """The features, and the drawing of a scenario from a seed.
 
 Each seed switches most features off, so that the rest interact strongly ("Swarm Testing", ISSTA
-2012). The chosen features change a draft in the order of `FEATURES`.
+2012). The chosen features change a draft in the order of `FEATURES`. Each has its own random
+numbers, so a new feature changes only the seeds that choose it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, replace
+from hashlib import blake2b
 from random import Random
 from typing import Final, get_args
 
@@ -245,7 +247,7 @@ def _bulk_traffic(draft: Draft) -> None:
     if share:
         draft.topics.append(logs)
     sizes = {"count": 3, "size_bytes": SEGMENT_BYTES // 3}
-    for _ in range(36 if cluster.disk_bytes else 20 if is_limited else 4):
+    for _ in range(48 if cluster.disk_bytes else 20 if is_limited else 4):
         if random.random() < share:
             draft.send(logs, **sizes)
         else:
@@ -253,6 +255,11 @@ def _bulk_traffic(draft: Draft) -> None:
 
 
 # --- The operator -------------------------------------------------------------------------------
+
+
+def _backlog_limit(draft: Draft) -> None:
+    _policy("backlog_messages_max")(draft)
+    draft.add(steps.Diagnose, at_s=draft.late_s())
 
 
 def _policy_changes(draft: Draft) -> None:
@@ -420,7 +427,7 @@ FEATURES: Final = (
         evidence.copies(evidence.has_outlived_retention),
         3.0,
     ),
-    Feature("backlog-limit", _policy("backlog_messages_max"), evidence.refused("BACKLOG"), 1.5),
+    Feature("backlog-limit", _backlog_limit, evidence.refused("BACKLOG"), 1.5),
     Feature("topic-ttl", _policy("ttl_s"), evidence.expired(lambda _, sent: not sent.ttl_s)),
     Feature(
         "expired-dead-letters",
@@ -512,11 +519,16 @@ REFUSED_PAIRS: Final = frozenset(
 
 def chosen_features(seed: int) -> set[str]:
     """Return the names of the features that a seed switches on."""
-    random = Random(f"features/{seed}")
     optional = [feature for feature in FEATURES if feature.evidence is not None]
     # A weighted sample without replacement (Efraimidis and Spirakis, 2006).
-    optional.sort(key=lambda feature: -(random.random() ** (1 / feature.weight)))
-    return {feature.name for feature in optional[: random.choice(_FEATURE_COUNTS)]}
+    optional.sort(key=lambda each: -(_fraction(f"{seed}/{each.name}") ** (1 / each.weight)))
+    count = Random(f"features/{seed}").choice(_FEATURE_COUNTS)
+    return {feature.name for feature in optional[:count]}
+
+
+def _fraction(text: str) -> float:
+    """Return a number from 0 to 1 that a text determines. Seeding a generator takes longer."""
+    return int.from_bytes(blake2b(text.encode(), digest_size=6).digest()) / (1 << 48)
 
 
 def is_focused(seed: int, needs: Set[str]) -> bool:
@@ -527,9 +539,10 @@ def is_focused(seed: int, needs: Set[str]) -> bool:
 
 def draw_scenario(seed: int) -> Scenario:
     """Draw the scenario of a seed."""
-    chosen, draft = chosen_features(seed), Draft(Random(f"application/{seed}"))
+    chosen, draft = chosen_features(seed), Draft(Random())
     for feature in FEATURES:
         if feature.evidence is None or feature.name in chosen:
+            draft.random.seed(f"{seed}/{feature.name}")
             feature.draw(draft)
     return Scenario(
         seed=seed,

@@ -278,6 +278,7 @@ class Member:
             body=message.body,
             tag=message.tags,
             key=message.lite_topic or message.properties.get(Property.SHARDING_KEY, ""),
+            unique_key=message.unique_key,
             begin_s=self._journal.tick(),
             started_s=self._started_s,
         )

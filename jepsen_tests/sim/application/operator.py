@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import singledispatchmethod
 from random import Random
 from typing import Any, Final, TypeVar
 
-from broker.backup.files import BackupError
+from broker.backup.point_in_time import OutOfReachError
 from cli.cluster.extend import join
 from cli.cluster.retire import Retirement
 from cli.errors import CommandError
@@ -276,6 +277,9 @@ class Operator:
                     is_cancelled = self._scenario.may_lack_room and any(
                         text in str(error) for text in _LACK_OF_ROOM
                     )
+                    if "start the consumers" in str(error):  # a release has stopped them
+                        for member in itertools.chain.from_iterable(self._members.values()):
+                            member.start()
                     raise
                 if is_cancelled:  # the other broker group lacks the room
                     await join(admin, name, self._report, topics=True)
@@ -326,8 +330,8 @@ class Operator:
             names = cluster.stop()
             try:
                 ends = {name: backup.restore(name, until_ms) for name in names}
-            except BackupError as error:
-                if until_ms is None or not backup.has_trimmed_log:
+            except OutOfReachError as error:
+                if not backup.has_trimmed_log:
                     raise
                 self._report(f"restoring the whole backup instead: {error}")
                 ends, instant = {name: backup.restore(name, None) for name in names}, whole

@@ -13,7 +13,7 @@ from dledger.errors import DLedgerError
 from jepsen_tests.sim.application import tools
 from jepsen_tests.sim.application.cluster import SimulatedCluster
 from jepsen_tests.sim.application.ledger import outcomes, rules
-from jepsen_tests.sim.application.ledger.journal import Sent
+from jepsen_tests.sim.application.ledger.journal import ROLLED_BACK, Sent
 from jepsen_tests.sim.application.operator import Operator
 from jepsen_tests.sim.application.scenario import (
     DAY_S,
@@ -25,7 +25,8 @@ from jepsen_tests.sim.application.scenario import (
     SkipTime,
     Step,
 )
-from jepsen_tests.sim.application.senders import ROLLED_BACK, Senders
+from jepsen_tests.sim.application.senders import Senders
+from jepsen_tests.sim.world import World
 
 DRAIN_BOUND_S: Final = 75.0  # the lock of a killed ordered consumer lasts 60 s
 BOUND_S: Final = 30.0
@@ -36,6 +37,7 @@ _SKIP_INTERVAL_S: Final = 5.0
 _SLOW_POLL_S: Final = 1.0
 _CLOCK_ERROR_S: Final = 3600.0  # more than all clock jumps of a run
 _BEYOND_RETENTION_S: Final = 40 * DAY_S
+_LOG_SLACK_BYTES: Final = 3 * SEGMENT_BYTES  # one segment is active
 _FIRST_NUMBER: Final = 1000  # above those of the scenario's steps
 
 
@@ -135,6 +137,7 @@ class Progress:
         await self._require("no-lag", backlogs, DRAIN_BOUND_S)
         await self._require("healthy", problems, BOUND_S)
         await self._operate(Diagnose(at_s=0.0, number=next(self._numbers)))
+        await self._wait_for_deliveries()  # a retry that was not owed may have sent an output
 
     def _is_expected(self, check: str) -> bool:
         """Return whether a problem can outlast the faults."""
@@ -166,6 +169,22 @@ class Progress:
         await self._require("sends-accepted", refusal, BOUND_S)
         await self._wait_for_deliveries()
 
+    async def prove_size_limit(self) -> None:
+        """Require that the logs are within their size limit, apart from what must stay."""
+        cluster, limit = self._cluster, self._scenario.cluster.retention_bytes
+
+        async def excess() -> str:
+            for name, world in cluster.running.items():
+                kept_bytes = outcomes.kept_bytes_max(self._journal, name)
+                if (log_bytes := _log_bytes(world)) > limit + 2 * kept_bytes + _LOG_SLACK_BYTES:
+                    return (
+                        f"{name} has {log_bytes:,} bytes of log, of which {kept_bytes:,} are kept"
+                    )
+            return ""
+
+        if limit:
+            await self._require("size-limit", excess, CLEANUP_BOUND_S)
+
     async def prove_cleanup(self) -> None:
         """Require that the logs return to their documented size after all retention times."""
 
@@ -180,15 +199,13 @@ class Progress:
             if text := next(rules.leftovers(journal), ""):
                 return text
             for name, world in self._cluster.running.items():
-                stored_bytes, leader = self._cluster.censuses[name].stored_bytes, world.leader()
-                if leader is None:
-                    return f"{name} has no leader"
-                log_bytes = leader.app.log.offset_end - leader.app.broker.store.retained_offset
-                if log_bytes > 2 * stored_bytes + 3 * SEGMENT_BYTES:  # one segment is active
+                stored_bytes = self._cluster.censuses[name].stored_bytes
+                if (log_bytes := _log_bytes(world)) > 2 * stored_bytes + _LOG_SLACK_BYTES:
                     return f"{name} has {log_bytes:,} bytes of log for {stored_bytes:,} of messages"
             return ""
 
         await self._require("disk-use", excess, CLEANUP_BOUND_S)
+        await self._wait_for_deliveries()
 
     async def _require(
         self, rule: str, obstacle: Callable[[], Awaitable[str]], bound_s: float
@@ -212,3 +229,9 @@ class Progress:
 
     async def _operate(self, step: Step) -> None:
         await self._operator.wait(self._operator.process.spawn(self._operator.run(step)))
+
+
+def _log_bytes(world: World) -> int:
+    """Return the size of the largest log on the disks of a broker group."""
+    logs = [host.app.log for host in world.healthy()]
+    return max((log.offset_end - log.offset_min for log in logs if log is not None), default=0)

@@ -87,7 +87,8 @@ class Run:
         progress = Progress(cluster, self._senders, operator)
         await progress.drain()
         self._pairs = exercised_pairs(self._journal)
-        for prove in (progress.prove_tools, progress.prove_sends, progress.prove_cleanup):
+        proofs = progress.prove_tools, progress.prove_sends, progress.prove_size_limit
+        for prove in (*proofs, progress.prove_cleanup):
             if self._is_violated():
                 return
             await prove()

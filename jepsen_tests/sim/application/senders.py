@@ -16,14 +16,13 @@ from dledger.errors import DLedgerError
 from dledger.message import Message, ReceivedMessage
 from dledger.outbox.new_rows import prepare_row
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
-from jepsen_tests.sim.application.ledger.journal import Sent
+from jepsen_tests.sim.application.ledger.journal import ROLLED_BACK, Sent
 from jepsen_tests.sim.application.outbox_table import OutboxTable
 from jepsen_tests.sim.application.payloads import body_of, id_of
 from jepsen_tests.sim.application.relays import Relay
 from jepsen_tests.sim.application.scenario import KEYS, SEGMENT_BYTES, Send
 from jepsen_tests.sim.world import definite
 
-ROLLED_BACK: Final = "the transaction was rolled back"
 _SEND_TIMEOUT_S: Final = 3.0
 _ROLLS_BACK: Final = 0.3
 _LEFT_OPEN: Final = 0.4

@@ -14,7 +14,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     Journal,
     Sent,
 )
-from jepsen_tests.sim.application.ledger.outcomes import may_have_expired
+from jepsen_tests.sim.application.ledger.outcomes import SEEN_WITHIN_S, may_have_expired
 from jepsen_tests.sim.application.scenario import Group
 
 _LEASING: Final = ("simple", "lite")
@@ -29,6 +29,19 @@ def dead_letters(journal: Journal) -> Iterator[str]:
         letters = journal.copies_in(DEAD_LETTERS + group.name, sent.id)
         if letters and not _may_be_dead_letter(journal, group, sent, letters[0].seen_s):
             yield f"{sent.id} became a dead letter of {group.name} at {letters[0].seen_s:.2f} s"
+        elif len(letters) > 1 and not _may_repeat_letter(journal, group, sent):
+            yield f"{sent.id} became a dead letter of {group.name} {len(letters)} times"
+
+
+def _may_repeat_letter(journal: Journal, group: Group, sent: Sent) -> bool:
+    """Only a lease ends atomically with its dead letter."""
+    during = sent.begin_s, math.inf
+    return bool(
+        group.kind not in _LEASING
+        or len(journal.originals(sent)) > 1
+        or may_have_expired(journal, sent, journal.now())
+        or journal.find(*_REWINDING, "replay-group", "retire", group=group.name, during=during)
+    )
 
 
 def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float) -> bool:
@@ -75,3 +88,17 @@ def leases(journal: Journal) -> Iterator[str]:
         is_running = second.begin_s < first.processed_s < math.inf
         if is_running and journal.elapsed_max(begin_s, second.begin_s) < lease_s:
             yield f"{group.name} got {first.id} at {second.begin_s:.2f} s, during its lease"
+
+
+def commits(journal: Journal) -> Iterator[str]:
+    """A member that starts later does not get a message that its group's offset has passed."""
+    for (name, message_id), deliveries in journal.deliveries.items():
+        if journal.scenario.group(name).kind == "lite":
+            continue  # the offset in a parent does not cover every lite topic
+        passes = {copy.position: copy.passed_s.get(name) for copy in journal.copies[message_id]}
+        for each in deliveries:
+            passed_s = passes.get(each.position)
+            if passed_s is not None and passed_s < each.started_s:
+                during = passed_s - SEEN_WITHIN_S, math.inf
+                if not journal.find(*_REWINDING, "release", group=name, during=during):
+                    yield f"{name} got {each.id} again, after a commit at {passed_s:.2f} s"

@@ -15,6 +15,7 @@ _UNLISTED: Final = ("broadcasting", "pull")  # their start stores no offsets
 _FORGETTING: Final[list[Action]] = [
     *("reset-latest", "delete-group", "delete-topic", "release", "retire", "restore")
 ]
+_REPORTED_S: Final = 2.0  # `doctor` reports a refusal for longer than this
 _SETTLED_S: Final = 2.0  # after this time, every replica shows an acknowledgement
 
 
@@ -84,8 +85,10 @@ def diagnoses(journal: Journal) -> Iterator[str]:
     if journal.scenario.faults:
         return  # a new leader does not know what its predecessor has refused
     for diagnosis in journal.diagnoses:
-        during = diagnosis.begin_s - 1.0, diagnosis.begin_s
-        if diagnosis.problems or any(each.end_s >= during[0] - 3.0 for each in journal.operations):
+        during = diagnosis.begin_s - _REPORTED_S, diagnosis.begin_s
+        if diagnosis.problems or any(
+            each.end_s >= during[0] - _SETTLED_S for each in journal.operations
+        ):
             continue
         for sent in journal.sent.values():
             is_refused = (

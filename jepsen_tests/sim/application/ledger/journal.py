@@ -13,6 +13,7 @@ from jepsen_tests.sim.application.scenario import DAY_S, Scenario, Step
 DEAD_LETTERS: Final = "%DLQ%"
 TASKS_ONLY: Final = 0.5  # an unset `keep_until_consumed`: certain only for tasks
 ABANDONED: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
+ROLLED_BACK: Final = "the transaction was rolled back"  # a value of `Sent.error`
 _TICK_S: Final = 1e-9
 
 Action = Literal[
@@ -133,6 +134,7 @@ class Delivery:
     tag: str
     begin_s: float
     key: str = ""
+    unique_key: str = ""
     started_s: float = 0.0
     processed_s: float = math.inf
     acknowledged_s: float = math.inf

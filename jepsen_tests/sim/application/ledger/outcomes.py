@@ -22,7 +22,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     Removal,
     Sent,
 )
-from jepsen_tests.sim.application.scenario import Group
+from jepsen_tests.sim.application.scenario import Fault, Group
 
 ROUNDING_S: Final = 0.005
 SEEN_WITHIN_S: Final = 0.5  # how late the census sees a copy while a leader serves
@@ -140,6 +140,23 @@ def is_kept(journal: Journal, sent: Sent, at_s: float) -> bool:
     return least >= (TASKS_ONLY if sent.is_task else True)
 
 
+def kept_bytes_max(journal: Journal, broker_name: str) -> int:
+    """Return the size of the dead letters and the kept messages that may stay after the drain."""
+    return sum(
+        copy.size_bytes
+        for sent in journal.sent.values()
+        for copy in journal.copies[sent.id]
+        if copy.removal is None and copy.position.broker_name == broker_name
+        if copy.position.topic != sent.topic or may_stay(journal, sent)
+    )
+
+
+def may_stay(journal: Journal, sent: Sent) -> bool:
+    """Return whether a message may be kept for a consumer group that never comes."""
+    may_be_kept = any(journal.values(sent.topic, "keep_until_consumed", 0.0, math.inf))
+    return may_be_kept and not journal.scenario.is_consumed(sent.topic)
+
+
 def is_untouched(
     journal: Journal, sent: Sent, copy: Copy, groups: Iterable[Group], at_s: float
 ) -> bool:
@@ -187,10 +204,13 @@ def _is_before_start(journal: Journal, group: Group, sent: Sent) -> bool:
         return False
     seen_s = max((copy.seen_s for copy in journal.originals(sent)), default=sent.begin_s)
     # A released group is new to a topic that is created again.
-    deletions = journal.find("delete-group", "release", group=group.name, during=(0.0, math.inf))
+    passes = (copy.passed_s.get(group.name, math.inf) for copy in journal.originals(sent))
+    during = 0.0, max(passes, default=math.inf)
+    deletions = journal.find("delete-group", "release", group=group.name, during=during)
     created_s = max((each.end_s for each in deletions), default=0.0)
-    starts = journal.starts[group.name, sent.topic]
-    if journal.scenario.faults:
+    starts = [at_s for at_s in journal.starts[group.name, sent.topic] if at_s >= created_s]
+    faults = (step.at_s for step in journal.scenario.steps if isinstance(step, Fault))
+    if min(faults, default=math.inf) < min(starts, default=math.inf):
         # Without a leader, the promise depends on how long the first member stays alive.
         starts = [
             each.begin_s
@@ -208,7 +228,8 @@ def _outcome_of_copy(journal: Journal, group: Group, sent: Sent, copy: Copy) -> 
     passed_s = journal.now() if is_broadcasting else copy.passed_s.get(group.name)
     if passed_s is not None and _expires(journal, group, sent, passed_s):
         return Outcome.EXPIRED
-    resets = journal.find("reset-latest", topic=sent.topic, group=group.name, during=_since(sent))
+    stored = _since(sent) if journal.scenario.faults else (copy.seen_s - SEEN_WITHIN_S, math.inf)
+    resets = journal.find("reset-latest", topic=sent.topic, group=group.name, during=stored)
     if resets and passed_s is not None:
         return Outcome.SKIPPED
     removal = copy.removal

@@ -10,6 +10,7 @@ from typing import Final
 
 from jepsen_tests.sim.application.ledger import attempts, claims, commands, limits, order
 from jepsen_tests.sim.application.ledger.journal import (
+    ROLLED_BACK,
     Copy,
     Journal,
     Removal,
@@ -20,12 +21,14 @@ from jepsen_tests.sim.application.ledger.outcomes import (
     describe,
     is_kept,
     may_have_expired,
+    may_stay,
     missing,
     owed,
 )
 from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES
 
 _TTL_LATENESS: Final = 1.03
+_TIMER_LATENESS_S: Final = 3.0
 _SHORT_DISK_S: Final = 10.0  # how long a leader may act on a measurement of the disks
 _SHORT_LOG_SHARE: Final = 0.3  # the reserves of a small disk leave more than this to the log
 
@@ -51,6 +54,27 @@ def refused(journal: Journal) -> Iterator[str]:
     for sent in journal.sent.values():
         if sent.status == "refused" and (copies := journal.originals(sent)):
             yield f"{sent.id} is at {copies[0].position} after: {sent.error}"
+
+
+def accepted(journal: Journal) -> Iterator[str]:
+    """Without a fault, a limit or an interruption by the operator, every send succeeds."""
+    scenario, always = journal.scenario, (0.0, math.inf)
+    is_interrupted = journal.find("delete-topic", "retire", "restore", during=always)
+    if scenario.faults or scenario.may_lack_room or is_interrupted:
+        return
+    for sent in journal.sent.values():
+        is_limited = min(journal.values(sent.topic, "backlog_messages_max", *always)) < math.inf
+        if sent.error not in ("", ROLLED_BACK) and not is_limited and not sent.input_id:
+            yield f"{sent.id} has failed: {sent.error}"
+
+
+def same_id(journal: Journal) -> Iterator[str]:
+    """A message that is stored once has the same id in all deliveries, including its retries."""
+    for (name, message_id), deliveries in journal.deliveries.items():
+        ids = {each.unique_key for each in deliveries}
+        is_once = len(journal.originals(journal.sent[message_id])) == 1
+        if len(ids) > 1 and is_once and not journal.find("restore", during=(0.0, math.inf)):
+            yield f"{name} got {message_id} with the ids {sorted(ids)}"
 
 
 def stored(journal: Journal) -> Iterator[str]:
@@ -121,6 +145,19 @@ def not_early(journal: Journal) -> Iterator[str]:
         for copy in journal.originals(sent) if sent.delay_s else ():
             if age_max(journal, sent, copy.seen_s) < 0:
                 yield f"{sent.id} with a delay of {sent.delay_s:g} s came at {copy.seen_s:.2f} s"
+
+
+def not_late(journal: Journal) -> Iterator[str]:
+    """Without faults, a delayed message enters its topic soon after it is due."""
+    if journal.scenario.faults or journal.scenario.may_lack_room:
+        return
+    for sent in journal.sent.values():
+        is_timed = sent.delay_s and sent.kind != "outbox"
+        for copy in journal.originals(sent)[:1] if is_timed else ():
+            during = sent.begin_s, copy.seen_s
+            late_s = copy.seen_s - sent.end_s - sent.delay_s
+            if late_s > _TIMER_LATENESS_S and not journal.find("retire", "restore", during=during):
+                yield f"{sent.id} with a delay of {sent.delay_s:g} s came {late_s:.1f} s late"
 
 
 def not_expired(journal: Journal) -> Iterator[str]:
@@ -197,20 +234,20 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
 def leftovers(journal: Journal) -> Iterator[str]:
     """Yield the stored messages that no rule keeps once all retention times have passed."""
     for sent in journal.sent.values():
-        may_be_kept = any(journal.values(sent.topic, "keep_until_consumed", 0.0, math.inf))
-        if may_be_kept and not journal.scenario.is_consumed(sent.topic):
-            continue
-        for copy in journal.originals(sent):
+        for copy in () if may_stay(journal, sent) else journal.originals(sent):
             if copy.removal is None:
                 yield f"{sent.id} is still at {copy.position}"
 
 
 RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "refused": refused,
+    "accepted": accepted,
+    "same-id": same_id,
     "retention": retention,
     "stored": stored,
     "once": once,
     "not-early": not_early,
+    "not-late": not_late,
     "not-expired": not_expired,
     "one-queue": order.one_queue,
     "queue-order": order.queue_order,
@@ -218,6 +255,7 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "dead-letters": attempts.dead_letters,
     "retry-limit": attempts.retry_limit,
     "leases": attempts.leases,
+    "commits": attempts.commits,
     "reset": commands.resets_to_latest,
     "topic-deletion": commands.topic_deletions,
     "rebalance": survives_rebalance,

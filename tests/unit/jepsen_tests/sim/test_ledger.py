@@ -220,7 +220,7 @@ def test_a_topic_accepts_nothing_beyond_its_backlog_limit(delivered_s, broken):
 
 @pytest.mark.parametrize(("is_deleted", "broken"), [(False, []), (True, ["id-refusals"])])
 def test_the_ids_of_a_deleted_topic_do_not_count(is_deleted, broken):
-    story = Story()
+    story = Story(cluster={"ids_max": 1})
     copy = story.send("m", offset=0, kind="dedup-id")
     story.deliver(copy)
     if is_deleted:
@@ -265,6 +265,7 @@ def test_a_restore_must_bring_back_what_was_stored_and_voids_what_came_later():
     early = story.send("early", offset=0)
     story.deliver(early, 6.0)
     story.send("late", 7.0, offset=1)
+    story.operate("restore", 8.0)
     rewind(story.journal, 5.0, 5.0, outbox=())
     assert story.broken == ["retention"]
     early.removal = None  # the census has found it
@@ -371,4 +372,36 @@ def test_consumer_why_must_name_a_topic_with_a_backlog(topics, broken):
     story.journal.starts["g", "t"].append(0.0)
     story.deliver(story.send("m", offset=0), 9.0)
     story.journal.lag_reports.append(LagReport(group="g", topics=topics, begin_s=5.0, end_s=5.0))
+    assert story.broken == broken
+
+
+def test_a_send_fails_only_for_a_reason():
+    story = Story()
+    story.send("m", status="refused", error="busy")
+    assert story.broken == ["accepted"]
+
+
+def test_a_retry_keeps_the_id_of_its_message():
+    story = Story()
+    copy = story.send("m", offset=0)
+    story.deliver(copy, unique_key="A")
+    story.deliver(copy, 3.0, unique_key="B")
+    assert story.broken == ["same-id"]
+
+
+@pytest.mark.parametrize(("stored_s", "broken"), [(3.5, []), (30.0, ["not-late"])])
+def test_a_delayed_message_comes_soon_after_it_is_due(stored_s, broken):
+    story = Story()
+    story.send("m", delay_s=2.0)
+    story.deliver(story.store("m", 0, stored_s), 31.0)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("started_s", "broken"), [(2.5, []), (4.0, ["commits"])])
+def test_a_new_member_starts_behind_the_committed_offset(started_s, broken):
+    story = Story()
+    copy = story.send("m", offset=0)
+    story.deliver(copy)
+    copy.passed_s["g"] = 3.0
+    story.deliver(copy, 5.0, started_s=started_s)
     assert story.broken == broken

@@ -2,9 +2,11 @@
 
 from collections import Counter
 
+from jepsen_tests.sim.application import features
 from jepsen_tests.sim.application.features import (
     FEATURES,
     REFUSED_PAIRS,
+    Feature,
     chosen_features,
     draw_scenario,
 )
@@ -24,6 +26,15 @@ def test_each_seed_switches_most_features_off_and_all_features_occur():
     counts = Counter(name for names in chosen for name in names)
     assert counts.keys() == OPTIONAL
     assert min(counts.values()) >= 10
+
+
+def test_a_new_feature_changes_only_the_seeds_that_choose_it(monkeypatch):
+    before = [draw_scenario(seed) for seed in range(100)]
+    new = Feature("new", lambda draft: draft.random.random(), lambda _journal: ())
+    monkeypatch.setattr(features, "FEATURES", (new, *FEATURES))
+    others = [seed for seed in range(100) if "new" not in chosen_features(seed)]
+    assert len(others) > 70
+    assert all(draw_scenario(seed) == before[seed] for seed in others)
 
 
 def test_controls_and_refused_pairs_name_features_that_exist():
