@@ -239,8 +239,15 @@ class PeerGroups:
         return found
 
     def may_have_removed(self, topic: str, queue: str, rules: Collection[BindingRule]) -> set[str]:
-        """Return the broker groups that may have removed one of these rules since their report."""
-        return self.owners.removers([Binding(topic, queue, rule) for rule in rules])
+        """Return the broker groups that have removed one of these rules, or may have."""
+        names = self.owners.removers([Binding(topic, queue, rule) for rule in rules])
+        for name, answer in self._answers.items():
+            reported = answer[topic].bindings.get(queue) if topic in answer else None
+            if reported is not None and (missing := set(rules).difference(reported)):
+                recent = self.owners.recent_bindings(name, topic)
+                if missing - {each.rule for each in recent if each.queue == queue}:
+                    names.add(name)
+        return names
 
     def queue_deleted(self, queue: str) -> None:
         """Record that the other broker groups delete a task queue's bindings too."""

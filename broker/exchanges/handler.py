@@ -59,7 +59,7 @@ class Peers(Protocol):
         ...
 
     def may_have_removed(self, topic: str, queue: str, rules: Collection[BindingRule]) -> set[str]:
-        """Return the broker groups that may have removed one of these rules since their report."""
+        """Return the broker groups that have removed one of these rules, or may have."""
         ...
 
 

@@ -13,12 +13,14 @@ from contextlib import suppress
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.workqueue.client import WorkQueueClient
 from dledger.codes import EXCHANGE_SUFFIX
-from dledger.errors import ConnectFailedError, NotPermittedError
+from dledger.errors import ConnectFailedError, DLedgerError, NotPermittedError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.bindings import BindingChange
 
 logger = logging.getLogger(__name__)
+
+_RulesByBroker = dict[str, list[BindingRule] | None]
 
 
 class ExchangeBindings:
@@ -103,23 +105,36 @@ class ExchangeBindings:
         A broker group that misses a rule skips its messages. The route is therefore fetched again
         afterwards: a broker group that appears later copies the changed rules from the others.
         """
-        results: dict[str, list[BindingRule] | None] = {}
+        results: _RulesByBroker = {}
+        before: _RulesByBroker = {}
         # A broker group that an outdated route lacks must get a rule before the others drop it.
         names = await self._broker_names(refresh=bool(change.remove))
         while missing := [name for name in names if name not in results]:
             if len(names) > 1:
-                await self._spread(names, ())
+                before = await self._spread(names, ()) | before
             for name in missing:
-                results[name] = await self._request(name, change)
+                try:
+                    results[name] = await self._request(name, change)
+                except DLedgerError:
+                    await self._restore(change.remove, {done: before.get(done) for done in results})
+                    raise
             names = await self._broker_names(refresh=True)
         return None not in results.values()
 
+    async def _restore(self, removed: Sequence[BindingRule], before: _RulesByBroker) -> None:
+        """Undo a removal in some broker groups, because another one has refused it."""
+        for name, rules in before.items():
+            if lost := [rule for rule in removed if rule in (rules or ())]:
+                with suppress(DLedgerError):  # the caller raises the first error
+                    await self._request(name, BindingChange(add=lost))
+
     async def _spread(
         self, names: Sequence[str], default: Sequence[BindingRule], *, was_routed: bool = False
-    ) -> None:
+    ) -> _RulesByBroker:
         """Give the broker groups that do not route the rules of the others, or else `default`.
 
-        With a `default`, the others also get the rules that they have missed.
+        With a `default`, the others also get the rules that they have missed. Return the rules that
+        each had before.
         """
         found = {name: await self._request(name, BindingChange()) for name in names}
         known = [rules for rules in found.values() if rules is not None]
@@ -135,6 +150,7 @@ class ExchangeBindings:
                 await self._request(name, change)
             elif default and (missed := [rule for rule in wanted if rule not in (rules or ())]):
                 await self._request(name, BindingChange(add=missed))
+        return found
 
     async def _broker_names(self, *, refresh: bool = False) -> list[str]:
         route = await self._client.session.route(self._topic, refresh=refresh)

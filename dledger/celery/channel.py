@@ -193,8 +193,8 @@ class Channel(RoutingChannel):
             if not _is_reply(destination) and not self._is_event(payload)
         }
         with self._as_outputs(messages):
-            if not task_ids and any(_is_reply(destination) for _, destination in messages):
-                run.reply(send)
+            if not task_ids and _is_reply(messages[0][1]):
+                run.reply(send, repr(messages[0][0]["body"]))
             else:
                 run.send(send, task_ids)
 
@@ -490,7 +490,7 @@ class Channel(RoutingChannel):
     def _end(self, delivery_tag: str, disposition: Disposition) -> None:
         request = self._requests.get(delivery_tag)
         if request is not None and (required := follow_ups.take_marker(request)):
-            text = "task is %s because it could not send another task: task=%s"
+            text = "task is %s because it could not send another task or its state: task=%s"
             logger.warning(text, required.value, request.id)
             disposition = required
             if isinstance(held := self._unacked.get(delivery_tag), Lease):

@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator
 from contextvars import ContextVar
 from enum import Enum
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dledger.celery import chords
 from dledger.client.consumer.pop_requests import is_permanent
@@ -41,7 +41,6 @@ _PROPERTY: Final = "dledger_delivery"  # in the task's request; never sent to a 
 _SHARED_MEMORY: Final = "/dev/shm"  # noqa: S108 - writable in read-only containers too
 _RESEND_PAUSE_S: Final = 1.0
 _UNKNOWN: Final = object()  # stands for the id of a task that Celery has not announced
-_REPLY: Final = object()  # stands for the states and the result that the backend `rpc://` sends
 _numbers: Final = itertools.count()
 _is_optional: Final = ContextVar("dledger_optional_step", default=False)
 _runs: Final[weakref.WeakKeyDictionary[Any, Run]] = weakref.WeakKeyDictionary()  # by request
@@ -53,6 +52,12 @@ class _Mark(Enum):
     REQUEUE = "requeue"
     REQUEUE_IF_CHORD_IS_OPEN = "requeue if the chord is open"
     DEAD_LETTER = "dead letter"
+
+
+class _Reply(NamedTuple):
+    """A state or a result that the backend `rpc://` sends."""
+
+    body_hash: int
 
 
 # --- in the consuming process -------------------------------------------------------------------
@@ -127,14 +132,16 @@ class Run:
         self._has_successor |= self._request.id in task_ids
         self.publishing = _UNKNOWN
 
-    def reply(self, call: Callable[[], object]) -> None:
+    def reply(self, call: Callable[[], object], body: Hashable) -> None:
         """Call a function that sends the task's state. Its error can end the task unfinished."""
+        keys = [_Reply(hash(body))]
         try:
             call()
         except (DLedgerError, ConnectionError) as error:
-            if self._marker and _is_transient(error) and not self._has_successor:
-                self._record([_REPLY], _Mark.REQUEUE)
+            if self._marker and not self._has_successor:
+                self._record(keys, _Mark.DEAD_LETTER if is_invalid(error) else _Mark.REQUEUE)
             raise
+        self._forget(keys)
 
     def prepare_send(self, call: Callable[[], object]) -> None:
         """Call a function that precedes a send, and record its failure."""
@@ -202,7 +209,7 @@ class Run:
         if state in ("RETRY", "IGNORED"):
             self._forget(list(self._failures))
         elif state == "SUCCESS":  # its work is done, even if its result was not sent
-            self._forget([_REPLY])
+            self._forget([key for key in self._failures if isinstance(key, _Reply)])
 
     def _record(self, keys: Collection[Hashable], mark: _Mark) -> None:
         self._failures.update(dict.fromkeys(keys, mark))

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dledger.celery import chords, follow_ups
+from dledger.errors import DLedgerError
 
 _workers: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 before_process_exit: Final[list[Callable[[], None]]] = []  # run as a pool process exits
@@ -74,6 +75,28 @@ def _task_prerun(task_id: str, **_: Any) -> None:
         confirm(request.message.delivery_tag)
 
 
+def _task_internal_error(task_id: str, exception: BaseException, **_: Any) -> None:
+    """End the delivery of a task whose state could not be sent.
+
+    Celery next sends this error as the result. If that fails too, pools other than `prefork` never
+    report that the task has ended. The task's marker decides whether it runs again.
+    """
+    if not is_worker() or not may_block() or not _is_failed_send(exception):
+        return
+    from celery.worker.state import requests, task_ready
+
+    request = requests.get(task_id)
+    if request is not None and hasattr(request.message.channel, "track_request"):
+        request.acknowledge()
+        task_ready(request)
+
+
+def _is_failed_send(error: BaseException | None) -> bool:
+    while error is not None and not isinstance(error, DLedgerError):
+        error = error.__cause__ or error.__context__
+    return error is not None
+
+
 def _process_shutdown(**_: Any) -> None:
     for callback in before_process_exit:
         callback()
@@ -87,5 +110,6 @@ with contextlib.suppress(ImportError):  # kombu can be used without Celery
     signals.task_prerun.connect(_task_prerun)
     signals.before_task_publish.connect(follow_ups.task_publishing)
     signals.task_success.connect(follow_ups.task_succeeded)
+    signals.task_internal_error.connect(_task_internal_error)
     signals.task_postrun.connect(follow_ups.task_ended)
     signals.worker_process_shutdown.connect(_process_shutdown)

@@ -30,7 +30,9 @@ app.conf.update(
     task_acks_late=True,
     task_publish_retry=False,
     worker_pool_start_method=os.environ["START"],
-    broker_transport_options={"send_timeout": 0.5, "delivery_limit": 99, "confirm_publish": False},
+    broker_transport_options={
+        "send_timeout": 0.5, "delivery_limit": 99, "confirm_publish": "CONFIRM" in os.environ
+    },
 )
 
 @app.task(name="note")
@@ -219,12 +221,13 @@ def test_a_task_runs_again_until_its_follow_up_is_sent(shop, pool, start):
     assert shop.notes()["handled"] == 1
 
 
-def test_a_task_runs_again_if_its_state_was_refused_before_it_finished(shop):
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_task_runs_again_if_its_state_was_refused_before_it_finished(shop, pool):
     shop.fill("celery%replies")
     shop.task("note", "finished").delay()
     shop.task("tracked").delay()
     shop.task("reporting").delay()
-    shop.start_worker("prefork", BACKEND="rpc://")
+    shop.start_worker(pool, BACKEND="rpc://", CONFIRM="1")
     shop.wait_for(["begun"], times=2)
     shop.open()
     shop.wait_for(["tracked", "reporting"])

@@ -11,9 +11,11 @@ from kombu.exceptions import OperationalError
 from broker.replicated import bindings
 from cli.main import run
 from dledger import Admin, Message, MessageQueue, Producer
+from dledger.celery.bindings import ExchangeBindings
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode
+from dledger.errors import FlowControlError
 from dledger.remoting.bodies.bindings import BindingChange
 from dledger.testing import LocalCluster
 from tests.integration.celery.test_worker import waiting
@@ -395,6 +397,38 @@ def test_a_restarted_leader_still_doubts_a_removed_binding_that_it_has_adopted(m
             pytest.raises(Exception, match="cannot change while broker group broker-b"),
         ):
             removed(connection).declare()
+
+
+@pytest.mark.parametrize("is_undone", [True, False])
+def test_an_unbind_that_one_broker_group_refuses_leaves_no_other_without_the_rule(
+    monkeypatch, is_undone
+):
+    queue = Queue("mail", Exchange("shop", "topic"), "refund")
+    request = ExchangeBindings._request
+
+    async def refusing(self, name, change):
+        if (name == "broker-b" and change.remove) or (change.add and not is_undone):
+            raise FlowControlError("refused")
+        return await request(self, name, change)
+
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        url, host = f"dledger://{cluster.nameserver}", cluster._hosts["broker-b-0"]
+        cluster.create_topic("shop%exchange")
+        with Connection(url) as connection, monkeypatch.context() as patch:
+            queue(connection).declare()
+            patch.setattr(ExchangeBindings, "_request", refusing)
+            with pytest.raises(Exception, match="refused"):
+                queue(connection).unbind_from(queue.exchange, "refund")
+        peers = host._broker._services.peer_groups
+        host._loop.run(peers.ask())
+        peers.owners._bindings.clear()  # announcements last for ten seconds
+        cluster.stop("broker-a-0")
+        with Admin(nameserver=cluster.nameserver) as admin:
+            wait_until(lambda: "broker-a" not in admin.cluster().brokers, "it has unregistered")
+        CLUSTER_CLIENTS.close()
+        refusal = pytest.raises(Exception, match="cannot change while broker group broker-a")
+        with Connection(url) as connection, contextlib.nullcontext() if is_undone else refusal:
+            queue(connection).declare()
 
 
 def test_a_queue_is_only_emptied_while_a_broker_group_may_know_of_bindings_to_its_topic():
