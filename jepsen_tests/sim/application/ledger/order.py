@@ -16,7 +16,14 @@ from jepsen_tests.sim.application.ledger.journal import (
     Sent,
 )
 from jepsen_tests.sim.application.ledger.outcomes import may_have_expired, output_id
-from jepsen_tests.sim.application.scenario import AddBrokerGroup, RecreateTopic, RetireBrokerGroup
+from jepsen_tests.sim.application.scenario import (
+    AddBrokerGroup,
+    Fault,
+    RecreateTopic,
+    Restore,
+    RetireBrokerGroup,
+    Step,
+)
 
 _MOVING: list[Action] = ["reset-earliest", "reset-latest", "delete-group", "restore"]
 
@@ -31,7 +38,9 @@ def _in_sequences(journal: Journal) -> Iterator[tuple[Sent, Copy]]:
 
 def one_queue(journal: Journal) -> Iterator[str]:
     """The messages of one sequence enter one queue, unless the list of queues changes."""
-    changes = AddBrokerGroup, RetireBrokerGroup, RecreateTopic
+    changes: tuple[type[Step], ...] = AddBrokerGroup, RetireBrokerGroup, RecreateTopic
+    if journal.scenario.cluster.broker_groups > 1:
+        changes += Fault, Restore  # a route lacks a broker group that is not registered
     if any(isinstance(step, changes) for step in journal.scenario.steps):
         return
     first: dict[tuple[str, str], Copy] = {}
