@@ -22,7 +22,7 @@ import sys
 import tempfile
 import time
 import weakref
-from collections.abc import Callable, Collection, Hashable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from contextvars import ContextVar
 from enum import Enum
 from pathlib import Path
@@ -44,6 +44,7 @@ _UNKNOWN: Final = object()  # stands for the id of a task that Celery has not an
 _numbers: Final = itertools.count()
 _is_optional: Final = ContextVar("dledger_optional_step", default=False)
 _runs: Final[weakref.WeakKeyDictionary[Any, Run]] = weakref.WeakKeyDictionary()  # by request
+_received: Final[weakref.WeakValueDictionary[str, Any]] = weakref.WeakValueDictionary()  # by marker
 
 
 class _Mark(Enum):
@@ -76,6 +77,13 @@ def prepare(request: Any) -> None:
     """Tell a received task where its marker belongs."""
     marker = f"{_marker_prefix(os.getpid())}{next(_numbers)}" if request.task.acks_late else ""
     request.request_dict.setdefault("properties", {})[_PROPERTY] = marker
+    if marker:
+        _received[marker] = request
+
+
+def received_request(fields: Mapping[str, Any]) -> Any | None:
+    """Return the `Request` of a running task with `acks_late`. Deliveries can share a task id."""
+    return _received.get((fields.get("properties") or {}).get(_PROPERTY, ""))
 
 
 def take_marker(request: Any) -> Disposition | None:

@@ -75,7 +75,7 @@ def _task_prerun(task_id: str, **_: Any) -> None:
         confirm(request.message.delivery_tag)
 
 
-def _task_internal_error(task_id: str, exception: BaseException, **_: Any) -> None:
+def _task_internal_error(request: Any, exception: BaseException, **_: Any) -> None:
     """End the delivery of a task whose state could not be sent.
 
     Celery next sends this error as the result. If that fails too, pools other than `prefork` never
@@ -83,12 +83,11 @@ def _task_internal_error(task_id: str, exception: BaseException, **_: Any) -> No
     """
     if not is_worker() or not may_block() or not _is_failed_send(exception):
         return
-    from celery.worker.state import requests, task_ready
+    from celery.worker.state import task_ready
 
-    request = requests.get(task_id)
-    if request is not None and hasattr(request.message.channel, "track_request"):
-        request.acknowledge()
-        task_ready(request)
+    if (received := follow_ups.received_request(request or {})) is not None:
+        received.acknowledge()
+        task_ready(received)
 
 
 def _is_failed_send(error: BaseException | None) -> bool:

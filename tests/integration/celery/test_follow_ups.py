@@ -226,11 +226,13 @@ def test_a_task_runs_again_if_its_state_was_refused_before_it_finished(shop, poo
     shop.fill("celery%replies")
     shop.task("note", "finished").delay()
     shop.task("tracked").delay()
-    shop.task("reporting").delay()
+    for _ in range(2):  # as if an exchange had copied it
+        shop.task("reporting").apply_async(task_id="same")
     shop.start_worker(pool, BACKEND="rpc://", CONFIRM="1")
-    shop.wait_for(["begun"], times=2)
+    shop.wait_for(["begun"], times=4)
     shop.open()
-    shop.wait_for(["tracked", "reporting"])
+    shop.wait_for(["tracked"])
+    shop.wait_for(["reporting"], times=2)
     assert shop.notes()["finished"] == 1
 
 

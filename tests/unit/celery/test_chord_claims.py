@@ -3,6 +3,7 @@
 import json
 import weakref
 from types import SimpleNamespace
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
@@ -50,7 +51,7 @@ def task():
 
 
 def start(task):
-    request = SimpleNamespace(task=task, request_dict={"group": "g"})
+    request = mock.Mock(task=task, request_dict={"group": "g"})
     follow_ups.prepare(request)
     [marker] = request.request_dict["properties"].values()
     return request, follow_ups.Run(task, marker)
