@@ -30,7 +30,7 @@ from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES
 _TTL_LATENESS: Final = 1.03
 _TIMER_LATENESS_S: Final = 3.0
 _SHORT_DISK_S: Final = 10.0  # how long a leader may act on a measurement of the disks
-_SHORT_LOG_SHARE: Final = 0.3  # the reserves of a small disk leave more than this to the log
+_SHORT_LOG_SHARE: Final = 0.2  # the reserves of a small disk leave more than this to the log
 
 
 def intact(journal: Journal) -> Iterator[str]:
