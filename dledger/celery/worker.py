@@ -75,7 +75,7 @@ def _task_prerun(task_id: str, **_: Any) -> None:
         confirm(request.message.delivery_tag)
 
 
-def _task_internal_error(request: Any, exception: BaseException, **_: Any) -> None:
+def _task_internal_error(request: Any, exception: BaseException, einfo: Any, **_: Any) -> None:
     """End the delivery of a task whose state could not be sent.
 
     Celery next sends this error as the result. If that fails too, pools other than `prefork` never
@@ -83,11 +83,8 @@ def _task_internal_error(request: Any, exception: BaseException, **_: Any) -> No
     """
     if not is_worker() or not may_block() or not _is_failed_send(exception):
         return
-    from celery.worker.state import task_ready
-
     if (received := follow_ups.received_request(request or {})) is not None:
-        received.acknowledge()
-        task_ready(received)
+        received.on_failure(einfo, send_failed_event=False, return_ok=True)  # as `prefork` does
 
 
 def _is_failed_send(error: BaseException | None) -> bool:
