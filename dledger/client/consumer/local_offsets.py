@@ -15,6 +15,10 @@ The file format is:
 
 `since_ms` and `until_ms` give the lifetime of the last owner, to within about ten seconds.
 
+A restored cluster gives offsets out again. A resuming consumer therefore checks once per queue that
+no message before its offset is newer than the offset, and otherwise starts at the first such
+message. Until then, the entry has the time of its offset in `saved_ms`.
+
 Durability: the file is replaced atomically and survives a crash of the process.
 """
 
@@ -28,7 +32,7 @@ import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 import msgspec
 
@@ -41,14 +45,23 @@ from dledger.runtime.private_files import make_folder, open_private, write_file
 
 _FILES_MAX = 256
 _TOUCH_INTERVAL_MS = 10_000
+_LATENCY_MS = 1000  # the error with which a time is converted to the leader's clock
 _UNSAFE = re.compile(r"[^A-Za-z0-9_%.@-]")
 
 
-class _Entry(msgspec.Struct):
+class _Entry(msgspec.Struct, omit_defaults=True):
     topic: str
     broker: str
     queue: int
     offset: int
+    saved_ms: int = 0
+
+
+class _Position(NamedTuple):
+    """An offset, and when it was saved unless it has been checked since."""
+
+    offset: int
+    saved_ms: int = 0
 
 
 class _File(msgspec.Struct):
@@ -104,9 +117,24 @@ class LocalOffsets(Offsets):
         return self._path
 
     async def lookup(self, group: str, queue: MessageQueue) -> CommittedOffset | None:
-        """Return the committed offset of a queue, or `None` if there is none."""
-        offset = self._offsets.get(queue)
-        return None if offset is None else CommittedOffset(offset)
+        """Return the committed offset of a queue, or `None` if there is none.
+
+        Raises:
+            DLedgerError: An offset from an earlier run could not be checked.
+        """
+        position = self._offsets.get(queue)
+        if position is not None and position.saved_ms:
+            first_newer = await self._first_after(queue, position.saved_ms)
+            if self._offsets[queue] is position:
+                await self.commit(group, queue, min(position.offset, first_newer))
+            position = self._offsets[queue]
+        return None if position is None else CommittedOffset(position.offset)
+
+    async def _first_after(self, queue: MessageQueue, time_ms: int) -> int:
+        """Return the offset of the first message that was stored after a time on our clock."""
+        _, leader_ms = await self.end(queue)
+        skew_ms = 0 if leader_ms is None else leader_ms - self._wall_ms()
+        return await self.at_time(queue, max(0, time_ms + skew_ms + _LATENCY_MS))
 
     async def commit(
         self,
@@ -119,8 +147,8 @@ class LocalOffsets(Offsets):
         epoch: int | None = None,
     ) -> None:
         """Set the offset of a queue in memory; `flush` writes it."""
-        if self._offsets.get(queue) != offset:
-            self._offsets[queue] = offset
+        if self._offsets.get(queue) != _Position(offset):
+            self._offsets[queue] = _Position(offset)
             self._dirty = True
 
     async def flush(self) -> None:
@@ -189,7 +217,7 @@ def _lock(path: Path) -> IO[bytes] | None:
     return lock
 
 
-def _resume_offsets(directory: Path, name: str, path: Path) -> dict[MessageQueue, int]:
+def _resume_offsets(directory: Path, name: str, path: Path) -> dict[MessageQueue, _Position]:
     """Return the offsets at which a consumer resumes after locking the file at `path`.
 
     Each is the minimum over that file and all unlocked files that were in use at the same time as
@@ -207,8 +235,8 @@ def _resume_offsets(directory: Path, name: str, path: Path) -> dict[MessageQueue
             if content.overlaps(mine):
                 left.append((other, content))
     for _, content in left:
-        for queue, offset in _offsets(content).items():
-            offsets[queue] = min(offset, offsets.get(queue, offset))
+        for queue, position in _offsets(content).items():
+            offsets[queue] = min(position, offsets.get(queue, position))
     for other, content in left:
         _write(other, _file(offsets, content.since_ms, content.until_ms))
     return offsets
@@ -239,13 +267,15 @@ def _write(path: Path, content: _File) -> None:
     os.replace(partial, path)
 
 
-def _file(offsets: dict[MessageQueue, int], since_ms: int, until_ms: int) -> _File:
-    entries = [_Entry(*queue, offset) for queue, offset in sorted(offsets.items())]
+def _file(offsets: dict[MessageQueue, _Position], since_ms: int, until_ms: int) -> _File:
+    entries = [_Entry(*queue, *position) for queue, position in sorted(offsets.items())]
     return _File(1, entries, since_ms, until_ms)
 
 
-def _offsets(content: _File) -> dict[MessageQueue, int]:
+def _offsets(content: _File) -> dict[MessageQueue, _Position]:
     return {
-        MessageQueue(entry.topic, entry.broker, entry.queue): entry.offset
+        MessageQueue(entry.topic, entry.broker, entry.queue): _Position(
+            entry.offset, entry.saved_ms or content.until_ms
+        )
         for entry in content.offsets
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Iterator
 from pathlib import Path
 from typing import cast
@@ -13,6 +14,7 @@ from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.local_offsets import LocalOffsets
 from dledger.model import MessageQueue
 
+HOUR_MS = 3_600_000
 QUEUES = [MessageQueue("t", "broker-a", number) for number in range(2)]
 
 
@@ -26,18 +28,32 @@ class Clock:
         return self.now_ms
 
 
+class StoredOffsets(LocalOffsets):
+    """An offset file beside a leader whose clock is an hour ahead, and which has these messages."""
+
+    def __init__(self, machine: Machine, directory: Path) -> None:
+        super().__init__(cast("ClientSession", machine.clock), directory, "cg")
+        self._machine = machine
+
+    async def end(self, queue: MessageQueue) -> tuple[int, int | None]:
+        return len(self._machine.stored_ms), self._machine.clock.now_ms + HOUR_MS
+
+    async def at_time(self, queue: MessageQueue, timestamp_ms: int) -> int:
+        return bisect_left(self._machine.stored_ms, timestamp_ms - HOUR_MS)
+
+
 class Machine:
     """The consumers of one consumer group that share an offset directory."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self.clock = Clock()
+        self.stored_ms = [0] * 1000  # in each queue, on this machine's clock
         self.started: list[LocalOffsets] = []
 
     def start(self) -> LocalOffsets:
         self.clock.now_ms += 1000
-        session = cast("ClientSession", self.clock)
-        self.started.append(LocalOffsets(session, self._directory, "cg"))
+        self.started.append(StoredOffsets(self, self._directory))
         return self.started[-1]
 
     def read(self, consumer: LocalOffsets, *offsets: int) -> None:
@@ -107,3 +123,16 @@ def test_an_idle_consumer_still_counts_as_running_concurrently(machine: Machine)
     one.close()
     two.close()
     assert committed(machine.start()) == [1, 1]
+
+
+def test_a_consumer_goes_back_to_the_messages_that_a_restored_cluster_has_stored(
+    machine: Machine,
+) -> None:
+    first = machine.start()
+    machine.read(first, 15, 3)
+    first.close()
+    machine.clock.now_ms += 60_000
+    machine.stored_ms[5:] = [machine.clock.now_ms] * 12
+    machine.clock.now_ms += 60_000
+    machine.start().close()  # it ends before it has reached a broker
+    assert committed(machine.start()) == [5, 3]
