@@ -80,6 +80,7 @@ class Backup:
         world, last_index = self._cluster.worlds[name], 0
         for host in world.hosts.values():
             BrokerOperator(world, Random(0)).wipe(host)
+            host.disk.heal()  # a fault may have filled the old disk
             config = host.app.config()
             with unwatched():
                 restore_replica(self._directory / name, config, until_ms=until_ms)
