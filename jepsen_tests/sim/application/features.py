@@ -506,13 +506,14 @@ FEATURES: Final = (
     ),
     Feature("bulk-traffic", _bulk_traffic),
 )
-# The broker refuses these on one topic. The names are in the order of `FEATURES`.
+# The product refuses these on one topic. The names are in the order of `FEATURES`.
 REFUSED_PAIRS: Final = frozenset(
     {
         ("priorities", "lite-topics"),
         ("lite-topics", "topic-ttl"),
         ("lite-topics", "expired-dead-letters"),
         ("lite-topics", "message-ttl"),
+        ("lite-topics", "retire-broker-group"),
     }
 )
 
