@@ -71,6 +71,12 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
     found = generations(backup)
     if not found:
         raise BackupError(f"{backup} holds no backup")
+    if found[-1].directory != backup:
+        logger.warning(
+            "the newest backup is unfinished or lacks backup.json, so an earlier one is restored "
+            "from the archive: directory=%s",
+            found[-1].directory,
+        )
     directory = config.data_directory
     held = [name for name in DATA_NAMES if (directory / name).exists()]
     if held:

@@ -434,6 +434,13 @@ def test_an_unreadable_archived_manifest_is_skipped(replica: Replica, target: Pa
     assert not damaged.exists()
 
 
+def test_a_restore_from_the_archive_warns(replica: Replica, target: Path, caplog) -> None:
+    back_up_histories(replica, target, 2)
+    (target / "backup.json").unlink()
+    restored_last_index(target)
+    assert "an earlier one is restored from the archive" in caplog.text
+
+
 def test_an_unreadable_newest_manifest_is_not_skipped(replica: Replica, target: Path) -> None:
     back_up_histories(replica, target, 2)
     flip(target / "backup.json", 0)
