@@ -270,7 +270,8 @@ class Retirement:
             raise CommandError(
                 f"parents of lite topics cannot be moved, and {self._name} has {_some(parents)}. "
                 "For each, stop its producers, wait until it is consumed and has no delayed "
-                f"messages, then run `{delete}` and `{create}` with its settings"
+                f"messages or open transactions, then run `{delete}` and `{create}` with its "
+                "settings"
             )
         return Succession(own, found)
 
