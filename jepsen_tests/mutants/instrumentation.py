@@ -74,7 +74,7 @@ def replace_code(
             codes[code.co_filename, code.co_qualname, code.co_firstlineno] = code
     before = []
     for function in gc.get_objects():
-        if isinstance(function, types.FunctionType):
+        if type(function) is types.FunctionType:  # `isinstance` would evaluate lazy objects
             old = function.__code__
             new = codes.get((old.co_filename, old.co_qualname, old.co_firstlineno))
             if new is not None:
