@@ -36,7 +36,11 @@ def topics(matches: Callable[[Topic], object]) -> Evidence:
 
 def refused(text: str) -> Evidence:
     """The topic has refused a send with an error that contains a text."""
-    return lambda journal: {sent.topic for sent in journal.sent.values() if text in sent.error}
+    return lambda journal: {
+        sent.topic
+        for sent in journal.sent.values()
+        if text in sent.error or any(text in each.error for each in sent.failures)
+    }
 
 
 def delivered(matches: Callable[[Group, Delivery], object]) -> Evidence:

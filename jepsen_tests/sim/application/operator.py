@@ -43,7 +43,7 @@ _DRAIN_S: Final = 10.0
 _REBUILD_S: Final = 10.0
 _UPDATES: Final = 3  # of a backup that is restored to an earlier time
 _MARKERS: Final = "markers"
-_LACK_OF_ROOM: Final = ("kept share", "must stay", "dedup_ids_max", "timers.pending_max")
+_LACK_OF_ROOM: Final = ("kept share", "must stay", "timers.pending_max")
 
 
 class Operator:
@@ -277,6 +277,8 @@ class Operator:
                     is_cancelled = self._scenario.may_lack_room and any(
                         text in str(error) for text in _LACK_OF_ROOM
                     )
+                    if self._scenario.cluster.ids_max:  # it stops the copy, or the consumers
+                        await self._run(steps.RaiseIdLimit(at_s=step.at_s, number=step.number))
                     if "start the consumers" in str(error):  # a release has stopped them
                         for member in itertools.chain.from_iterable(self._members.values()):
                             member.start()

@@ -71,6 +71,7 @@ class Progress:
         if await self._is_drained(skips_delays=True):
             await self._skip_delays()
             await self._is_drained(skips_delays=False)
+        await self._operator.wait(self._operator.process.spawn(self._cluster.take_census()))
         if rows := self._senders.waiting_rows:
             raise ProgressError("outbox", f"the outbox still has {', '.join(rows)}")
 
@@ -80,7 +81,10 @@ class Progress:
 
     def _delay_left_s(self, sent: Sent) -> float:
         journal = self._journal
-        if sent.status == "refused" or not sent.delay_s or journal.originals(sent):
+        may_repeat = sent.kind == "dedup-id"  # its second send may have come after its window
+        if sent.status == "refused" or not sent.delay_s:
+            return 0.0
+        if journal.originals(sent) and not may_repeat:
             return 0.0
         delay_s = sent.delay_s + (0.0 if journal.has_steady_clocks else _CLOCK_ERROR_S)
         return delay_s - journal.elapsed_min(min(sent.end_s, journal.now()), journal.now())

@@ -16,7 +16,7 @@ from dledger.errors import DLedgerError
 from dledger.message import Message, ReceivedMessage
 from dledger.outbox.new_rows import prepare_row
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
-from jepsen_tests.sim.application.ledger.journal import ROLLED_BACK, Sent
+from jepsen_tests.sim.application.ledger.journal import ROLLED_BACK, Failure, Sent
 from jepsen_tests.sim.application.outbox_table import OutboxTable
 from jepsen_tests.sim.application.payloads import body_of, id_of
 from jepsen_tests.sim.application.relays import Relay
@@ -161,13 +161,15 @@ class Senders:
 
     async def _attempt(self, records: Sequence[Sent], send: Awaitable[object]) -> None:
         """Await a send, and record its result."""
-        error = None
+        error, begin_s = None, self._journal.now()
         try:
             await send
         except DLedgerError as failure:
             error = failure
         for sent in records:
             record_result(self._cluster, sent, error)
+            if error is not None:
+                sent.failures.append(Failure(begin_s, sent.end_s, sent.error))
 
     async def _send_single(self, sent: Sent, message: Message, options: dict[str, Any]) -> None:
         await self._attempt([sent], self._producer.send(message, **options))

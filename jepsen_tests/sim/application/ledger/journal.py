@@ -43,6 +43,14 @@ class Position(NamedTuple):
         return f"{self.topic}/{self.broker_name}/{self.queue_id}@{self.offset}"
 
 
+class Failure(NamedTuple):
+    """A call of a producer that has raised an error."""
+
+    begin_s: float
+    end_s: float
+    error: str
+
+
 @dataclass(kw_only=True)
 class Sent:
     """A message that the application has tried to send.
@@ -75,6 +83,7 @@ class Sent:
     copies_max: int = 1
     input_id: str = ""
     error: str = ""
+    failures: list[Failure] = field(default_factory=list)
 
 
 @dataclass(kw_only=True)

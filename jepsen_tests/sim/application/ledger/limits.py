@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger.journal import Action, Copy, Journal, Sent
+from jepsen_tests.sim.application.ledger.journal import Action, Copy, Failure, Journal, Sent
 from jepsen_tests.sim.application.ledger.outcomes import age_max, is_untouched
 from jepsen_tests.sim.application.scenario import BROKER_NAMES
 
@@ -85,14 +85,14 @@ def id_refusals(journal: Journal) -> Iterator[str]:
     """The limit on deduplication ids counts only those of existing topics, within their windows."""
     if journal.find("retire", "restore", during=_ALWAYS):
         return
-    for sent in journal.sent.values():
-        if claim := _IDS.search(sent.error):
-            count = sum(_ids_max(journal, each, sent) for each in journal.sent.values())
+    for refused in (failure for sent in journal.sent.values() for failure in sent.failures):
+        if claim := _IDS.search(refused.error):
+            count = sum(_ids_max(journal, each, refused) for each in journal.sent.values())
             if count <= int(claim[1]):
-                yield f"at most {count} ids counted at {sent.end_s:.2f} s, but: {sent.error}"
+                yield f"at most {count} ids counted at {refused.end_s:.2f} s, but: {refused.error}"
 
 
-def _ids_max(journal: Journal, sent: Sent, refused: Sent) -> int:
+def _ids_max(journal: Journal, sent: Sent, refused: Failure) -> int:
     """Return the most ids that a message has taken, or has requested along with a refused one."""
     if sent.begin_s > refused.end_s:
         return 0
@@ -103,7 +103,9 @@ def _ids_max(journal: Journal, sent: Sent, refused: Sent) -> int:
     copies = journal.originals(sent)
     count = sum(_may_count(journal, sent, copy.seen_s, refused.begin_s) for copy in copies)
     is_unseen = not copies and sent.status != "refused"
-    is_in_request = sent.topic == refused.topic and sent.end_s >= refused.begin_s
+    is_in_request = any(
+        each.begin_s <= refused.end_s and each.end_s >= refused.begin_s for each in sent.failures
+    )
     return max(count, is_unseen, is_in_request)
 
 

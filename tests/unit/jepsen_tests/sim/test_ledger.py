@@ -9,6 +9,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     Delivery,
     Diagnosis,
     Explanation,
+    Failure,
     Journal,
     LagReport,
     Operation,
@@ -227,7 +228,8 @@ def test_the_ids_of_a_deleted_topic_do_not_count(is_deleted, broken):
         copy.removal = Removal(at_s=3.0, cause="topic-deleted")
         story.operate("delete-topic", 3.0, topic="t")
     error = "limits.dedup_ids_max = 1 is reached"
-    story.send("refused", 5.0, kind="dedup-id", status="refused", error=error)
+    failures = [Failure(5.0, 5.0, error)]
+    story.send("refused", 5.0, kind="dedup-id", status="refused", failures=failures)
     assert story.broken == broken
 
 
