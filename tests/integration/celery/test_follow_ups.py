@@ -24,6 +24,7 @@ from celery import Celery, chord
 from kombu import Connection
 from dledger.celery.outbox.declarations import Declarations
 from dledger.celery.routing import Destination
+from dledger.errors import FlowControlError
 
 app = Celery("tasks", backend=os.environ.get("BACKEND", "cache+memory://"))
 app.conf.update(
@@ -92,6 +93,13 @@ def reporting(self):
     note("begun")
     self.update_state(state="PROGRESS")
     note("reporting")
+
+def refuse(*_):
+    raise FlowControlError("a send of the application was refused")
+
+@app.task(name="rejected", acks_on_failure_or_timeout=False, on_failure=refuse)
+def rejected():
+    refuse()
 
 @app.task(name="gather")
 def gather():
@@ -252,6 +260,12 @@ def test_a_task_whose_follow_up_is_too_large_becomes_a_dead_letter(shop):
     shop.wait_for(["huge"])
     shop.wait_for_dead_letter()
     assert shop.notes() == {"huge": 1}
+
+
+def test_a_failed_task_that_is_not_to_be_acknowledged_becomes_a_dead_letter(shop):
+    shop.task("rejected").delay()
+    shop.start_worker("threads")
+    shop.wait_for_dead_letter()
 
 
 def test_a_caught_error_does_not_repeat_a_chain(shop):
