@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from random import Random
 from typing import Any, Protocol
 
@@ -369,16 +369,6 @@ class World:
         """Add a note to the trace and the history."""
         self.trace.note(node, f"{name} {details}" if details else name)
         self.history.append(Note(name=name, t=self.now_ns(), node=node, details=details))
-
-
-async def bounded(work: Coroutine[Any, Any, Any], timeout_s: float) -> Any:
-    """Await work with a timeout, since its process may have died."""
-    task = asyncio.ensure_future(work)
-    done, _ = await asyncio.wait({task}, timeout=timeout_s)
-    if not done:
-        task.cancel()
-        raise TimeoutError
-    return task.result()
 
 
 def definite(error: BaseException) -> bool:

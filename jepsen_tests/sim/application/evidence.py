@@ -84,7 +84,8 @@ def has_outlived_retention(journal: Journal, copy: Copy) -> bool:
     """Return whether a kept message was older than its retention time when a group passed it."""
     sent = journal.sent[copy.id]
     return any(
-        outcomes.is_kept(journal, sent, at_s) and _is_old(journal, sent, at_s)
+        outcomes.is_kept(journal, sent, at_s)
+        and outcomes.may_be_past_retention(journal, sent, at_s)
         for at_s in copy.passed_s.values()
     )
 
@@ -94,12 +95,7 @@ def is_deleted_early(journal: Journal, copy: Copy) -> bool:
     removal = copy.removal
     if removal is None or removal.cause != "retention":
         return False
-    return not _is_old(journal, journal.sent[copy.id], removal.at_s)
-
-
-def _is_old(journal: Journal, sent: Sent, at_s: float) -> bool:
-    retention_s = min(journal.values(sent.topic, "retention_s", at_s, at_s))
-    return outcomes.age_max(journal, sent, at_s) >= retention_s
+    return not outcomes.may_be_past_retention(journal, journal.sent[copy.id], removal.at_s)
 
 
 def either(*kinds: Evidence) -> Evidence:

@@ -152,7 +152,7 @@ class Progress:
         return check == "subscriptions" and is_split
 
     async def prove_sends(self) -> None:
-        """Require that each topic with consumers accepts a send, and one in all ways to send."""
+        """Require that each consumed topic accepts a send, and the first one every kind of send."""
         scenario = self._scenario
         topics = [each.name for each in scenario.topics if scenario.is_consumed(each.name)]
         wanted = [Send(at_s=0.0, number=0, topic=name) for name in topics]

@@ -9,7 +9,7 @@ from typing import Final
 
 from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
-    Action,
+    MOVING_OFFSETS,
     Delivery,
     Journal,
     Sent,
@@ -20,7 +20,6 @@ from jepsen_tests.sim.application.scenario import Group
 _LEASING: Final = ("simple", "lite")
 _LATENCY_S: Final = 0.5  # the most by which a lease begins before its delivery, without faults
 _LOST_RESPONSES_MAX: Final = 8  # with one message, while faults last
-_REWINDING: Final[list[Action]] = ["reset-earliest", "reset-latest", "delete-group", "restore"]
 
 
 def dead_letters(journal: Journal) -> Iterator[str]:
@@ -40,7 +39,7 @@ def _may_repeat_letter(journal: Journal, group: Group, sent: Sent) -> bool:
         group.kind not in _LEASING
         or len(journal.originals(sent)) > 1
         or may_have_expired(journal, sent, journal.now())
-        or journal.find(*_REWINDING, "replay-group", "retire", group=group.name, during=during)
+        or journal.find(*MOVING_OFFSETS, "replay-group", "retire", group=group.name, during=during)
     )
 
 
@@ -64,7 +63,7 @@ def _leases(journal: Journal) -> Iterator[tuple[Group, Delivery, Delivery]]:
         for first, second in itertools.pairwise(deliveries if group.kind in _LEASING else ()):
             during = first.begin_s - _LATENCY_S, second.begin_s
             if first.position == second.position and not journal.find(
-                *_REWINDING, group=name, during=during
+                *MOVING_OFFSETS, group=name, during=during
             ):
                 yield group, first, second
 
@@ -100,5 +99,5 @@ def commits(journal: Journal) -> Iterator[str]:
             passed_s = passes.get(each.position)
             if passed_s is not None and passed_s < each.started_s:
                 during = passed_s - SEEN_WITHIN_S, math.inf
-                if not journal.find(*_REWINDING, "release", group=name, during=during):
+                if not journal.find(*MOVING_OFFSETS, "release", group=name, during=during):
                     yield f"{name} got {each.id} again, after a commit at {passed_s:.2f} s"

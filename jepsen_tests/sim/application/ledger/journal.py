@@ -29,6 +29,7 @@ Action = Literal[
     "retire",
     "restore",
 ]
+MOVING_OFFSETS: Final[list[Action]] = ["reset-earliest", "reset-latest", "delete-group", "restore"]
 
 
 class Position(NamedTuple):

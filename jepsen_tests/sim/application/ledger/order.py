@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
-    Action,
+    MOVING_OFFSETS,
     Copy,
     Delivery,
     Journal,
@@ -24,8 +24,6 @@ from jepsen_tests.sim.application.scenario import (
     RetireBrokerGroup,
     Step,
 )
-
-_MOVING: list[Action] = ["reset-earliest", "reset-latest", "delete-group", "restore"]
 
 
 def _in_sequences(journal: Journal) -> Iterator[tuple[Sent, Copy]]:
@@ -91,7 +89,7 @@ def _may_be_finished(journal: Journal, first: Delivery, at_s: float) -> bool:
     return bool(
         (output is not None and output.begin_s <= at_s)
         or journal.copies_in(DEAD_LETTERS + name, sent.id)
-        or journal.find(*_MOVING, group=name, during=(0.0, max(at_s, first.begin_s)))
+        or journal.find(*MOVING_OFFSETS, group=name, during=(0.0, max(at_s, first.begin_s)))
         or min(removals, default=math.inf) <= at_s
         or may_have_expired(journal, sent, at_s)
     )

@@ -134,6 +134,12 @@ def age_max(journal: Journal, sent: Sent, at_s: float) -> float:
     return journal.elapsed_max(sent.begin_s, at_s) - delay_s + ROUNDING_S
 
 
+def may_be_past_retention(journal: Journal, sent: Sent, at_s: float) -> bool:
+    """Return whether a message can be as old as its retention time."""
+    retention_s = min(journal.values(sent.topic, "retention_s", at_s, at_s))
+    return age_max(journal, sent, at_s) >= retention_s
+
+
 def is_kept(journal: Journal, sent: Sent, at_s: float) -> bool:
     """Return whether a message was certainly kept until consumed."""
     least = min(journal.values(sent.topic, "keep_until_consumed", at_s, at_s))

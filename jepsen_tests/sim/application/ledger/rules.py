@@ -20,6 +20,7 @@ from jepsen_tests.sim.application.ledger.outcomes import (
     age_max,
     describe,
     is_kept,
+    may_be_past_retention,
     may_have_expired,
     may_stay,
     missing,
@@ -214,8 +215,7 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
         return "it was neither consumed nor moved" if is_lost else ""
     if is_kept(journal, sent, at_s) and not is_used:
         return "it is kept until consumed, and no consumer group has consumed it"
-    retention_s = min(journal.values(sent.topic, "retention_s", at_s, at_s))
-    if age_max(journal, sent, at_s) >= retention_s:
+    if may_be_past_retention(journal, sent, at_s):
         return ""
     if any(at_s - _SHORT_DISK_S <= t <= at_s for t in journal.short_disks[copy.position[0]]):
         left_bytes = removal.log_bytes - removal.removed_bytes
@@ -224,6 +224,7 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
         if not cluster.retention_bytes:
             return f"the disk has room for more than the {left_bytes:,} bytes of log that are left"
     if not 0 < cluster.retention_bytes < removal.log_bytes:
+        retention_s = min(journal.values(sent.topic, "retention_s", at_s, at_s))
         return f"its retention time is {retention_s:g} s"
     excess_bytes = removal.log_bytes - cluster.retention_bytes
     if removal.removed_bytes > excess_bytes + 2 * SEGMENT_BYTES:
