@@ -376,4 +376,4 @@ def definite(error: BaseException) -> bool:
     return bool(getattr(error, "definite", False)) and not isinstance(error, InvariantError)
 
 
-__all__ = ["LivenessError", "Server", "World", "bounded", "contextlib", "definite"]
+__all__ = ["LivenessError", "Server", "World", "contextlib", "definite"]
