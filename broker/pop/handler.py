@@ -26,6 +26,7 @@ from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.dead_letters import deliveries_max
 from broker.messages.priorities import follows_priority
+from broker.messages.retention_policy import policy_of
 from broker.pop.blocked_consumers import BlockedConsumers
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.request_state import (
@@ -336,7 +337,7 @@ class PopProcessor:
     def _run(self, request: PopRequest) -> None:
         scan = self._scan(request)
         if request.is_notification:
-            if scan.count or scan.is_unfinished:
+            if scan.count or scan.is_unfinished or scan.frees_backlog:
                 self._respond_to_notification(request, has_message=True)
             else:
                 self._wait(request, scan)
@@ -362,6 +363,7 @@ class PopProcessor:
             return scan  # the group gets these messages through its own topic
         now_ms = context.group_clock.now_ms()
         count_max, bytes_max = read_limits(context, criteria.group, request.count_max, BYTES_MAX)
+        is_limited = policy_of(topic).has_backlog_limit
         size = 0
         for queue_id in self._queues(request):
             queue_ref = (criteria.group, topic.topic_id, queue_id)
@@ -385,9 +387,11 @@ class PopProcessor:
                 self._full.add(topic.topic_id)
             if choice.visible_ms is not None:
                 scan.visible_ms = min(scan.visible_ms or choice.visible_ms, choice.visible_ms)
+            frees_backlog = is_limited and choice.skipped > 0
             if choice.part is not None and (
-                choice.messages or is_worth_proposing(choice, request.skipped_min)
+                choice.messages or frees_backlog or is_worth_proposing(choice, request.skipped_min)
             ):
+                scan.frees_backlog |= frees_backlog
                 scan.found.append((queue_id, choice))
                 scan.is_unfinished |= choice.is_unfinished
             scan.count += len(choice.messages)

@@ -69,6 +69,8 @@ class QueueScan:
         self.visible_ms: int | None = None
         self.busy = False
         self.is_unfinished = False  # the scan stopped early without finding a message
+        # It has skipped filtered messages, which count toward a backlog limit until a pop has run.
+        self.frees_backlog = False
 
 
 def is_worth_proposing(choice: Choice, skipped_min: int) -> bool:

@@ -9,7 +9,8 @@ Messages of one log entry are adjacent in the CommitLog. `Selection` merges adja
 units without reading the messages, so a large response is usually a few slices.
 
 Source: RocketMQ `PullMessageProcessor`, `PullRequestHoldService`. Unlike in RocketMQ, a pull that
-is woken by messages that its filter rejects skips them and keeps waiting.
+is woken by messages that its filter rejects skips them and keeps waiting, unless the topic
+has a backlog limit.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
 from broker.handler_registry import HandledBy, handles
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
+from broker.messages.retention_policy import policy_of
 from broker.pull.admission import (
     check_filter,
     check_group,
@@ -394,10 +396,18 @@ class PullProcessor:
     def _rerun(self, parked: ParkedPull) -> None:
         pull: Pull = parked.request
         outcome = self._evaluate(pull, parked.offset)
-        if outcome.code in (ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED) or outcome.expiry:
+        is_final = outcome.code in (ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED)
+        if is_final or outcome.expiry or self._skips_limited_backlog(pull, outcome):
             self._respond(pull, outcome)
         else:
             self._park(pull, max(parked.offset, outcome.next_offset))
+
+    def _skips_limited_backlog(self, pull: Pull, outcome: Outcome) -> bool:
+        """Return whether filtered messages count toward a limit until the consumer commits them."""
+        if outcome.code != ResponseCode.PULL_RETRY_IMMEDIATELY:
+            return False
+        topic = self._context.store.topic_by_id(pull.topic_id)
+        return topic is not None and policy_of(topic).has_backlog_limit
 
     def _expire(self) -> None:
         self._timer = None
