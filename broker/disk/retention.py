@@ -16,11 +16,12 @@ the next leader finishes the job.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Final
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from broker import system_topics
 from broker.append.kept_share import FAILED
@@ -68,6 +69,21 @@ _AGE: Final = "retention"
 _DISK: Final = "the disk is nearly full"
 
 Review = Callable[[Minimums, Callable[[Queue], int]], Awaitable[Minimums]]
+
+
+class _Facts(NamedTuple):
+    """What the leader has measured.
+
+    Attributes:
+        policies, unconsumed: From the methods of `Retention` with the same name.
+        kept_bytes: The size of all that cannot be deleted early.
+        measured_s: The monotonic time at which the measurement ended.
+    """
+
+    policies: Mapping[int, RetentionPolicy]
+    unconsumed: Mapping[Queue, int]
+    kept_bytes: int
+    measured_s: float
 
 
 def age_boundary(segments: Sequence[DatedSegment], expired_ms: int) -> int:
@@ -119,6 +135,7 @@ class Retention:
         self._compactor = Compactor(context, self._positions, budget.has_room_to_move)
         self._reclaimer = SpaceReclaimer(context, self._positions, maintenance)
         self._checked = 0, 0  # the term and the end of the log at the leader's last pass
+        self._facts = _Facts({}, {}, 0, 0.0)  # the latest; each pass measures first
 
     @property
     def is_urgent(self) -> bool:
@@ -169,6 +186,24 @@ class Retention:
         await self._ages.mark(self._stores.log.offset_end, self._retentions(self._policies()))
 
     async def _expire_and_shrink(self) -> None:
+        facts = await self._measure()
+        with self._despite_full_disk():
+            for ends in await self._expire(facts):
+                if ends := [end for end in ends if end > self._stores.store.retained_offset]:
+                    movable = await self._reclaimer.movable(ends, self._queues(expendable=False))
+                    await self._release(movable, _AGE, is_short=False)
+        await self._shrink()
+
+    @contextlib.contextmanager
+    def _despite_full_disk(self) -> Iterator[None]:
+        """Record a lack of space, and continue. The rest of the pass may make room."""
+        try:
+            yield
+        except DiskFullError as error:
+            self._context.tasks.health.record_failure(TASK, error)
+
+    async def _measure(self) -> _Facts:
+        """Date the log, and tell the write gate the size of what must stay."""
         context, policies = self._context, self._policies()
         if context.group_clock.runs:
             count = await self._message_count(policies)
@@ -181,24 +216,21 @@ class Retention:
         await self._reserve(kept_bytes, policies)
         context.gate.observe_owed_rows(await owed_by_all_parents(context))
         self._budget.limit_kept(kept_bytes, self._holders(policies, sizes))
-        try:
-            await self._expire(policies, unconsumed, kept_bytes)
-        except DiskFullError as error:
-            context.tasks.health.record_failure(TASK, error)  # shrinking may make room
-        await self._shrink(kept_bytes)
+        self._facts = _Facts(policies, unconsumed, kept_bytes, context.clock.monotonic())
+        return self._facts
 
     async def _reserve(self, kept_bytes: int, policies: Mapping[int, RetentionPolicy]) -> None:
         self._context.gate.owed_half_bytes = await owed_half_bytes(self._context)
         self._budget.reserve_for(kept_bytes, has_policies=bool(policies))
 
-    async def _expire(
-        self,
-        policies: Mapping[int, RetentionPolicy],
-        unconsumed: Mapping[Queue, int],
-        kept_bytes: int,
-    ) -> None:
-        """Delete the messages that are older than their retention."""
+    async def _expire(self, facts: _Facts) -> list[list[int]]:
+        """Delete the messages that are older than their retention.
+
+        Returns:
+            The prefixes of the log that may be worth compacting, each as the ends of its segments.
+        """
         context, store = self._context, self._stores.store
+        policies, unconsumed, kept_bytes, _ = facts
         retentions = self._retentions(policies)
         old = await self._age_boundary(self._ages.dated(), retentions[0])
         # A shorter retention than the cluster's frees space anywhere in the log.
@@ -213,13 +245,12 @@ class Retention:
         minimums = await self._minimums(policies, unconsumed, expired, old)
         await self._trim(await self._reviewed(minimums), policies, _AGE)
         # Compacting up to an expiry boundary moves only the messages of longer-lived topics.
-        for count in sorted({bisect_right(ends, at) for at in (old, *expired.values(), target)}):
-            if some := [end for end in ends[:count] if end > store.retained_offset]:
-                movable = await self._reclaimer.movable(some, self._queues(expendable=False))
-                await self._release(movable, _AGE, is_short=False)
+        counts = {bisect_right(ends, at) for at in (old, *expired.values(), target)}
+        return [ends[:count] for count in sorted(counts)]
 
-    async def _shrink(self, kept_bytes: int) -> None:
+    async def _shrink(self) -> None:
         """Free what the size limit and the disks still require: dead bytes, then old messages."""
+        kept_bytes = self._facts.kept_bytes
         if self._budget.measure().bytes_short():
             await self._budget.poll_peers()  # never delete on an outdated report
         if self._excess(kept_bytes)[0] <= 0 or (self._can_review and not await self._can_review()):
@@ -324,10 +355,17 @@ class Retention:
         """Empty and delete the segments that end at `ends`. See `Compactor.empty`."""
         if not ends:
             return
-        queues = self._queues(expendable=False)
+        context, queues = self._context, self._queues(expendable=False)
         async for end in self._compactor.empty(ends, queues, is_short=is_short):
             await self._trim_log(end, reason)
             await self.delete_segments()
+            # This can take minutes. Messages that expire meanwhile need not be moved, and topics
+            # that consumers have drained must accept sends again.
+            age_s = context.clock.monotonic() - self._facts.measured_s
+            if end < ends[-1] and age_s >= context.config.timing.retention_check_s:
+                facts = await self._measure()
+                with self._despite_full_disk():
+                    await self._expire(facts)
 
     def _policies(self) -> dict[int, RetentionPolicy]:
         """Return the policies that differ from the cluster's retention, by topic ID."""

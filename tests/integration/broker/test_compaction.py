@@ -1,9 +1,11 @@
 """Retention per topic in a shared log: expiry, compaction, fail-over, snapshots and backups."""
 
+import asyncio
 import contextlib
 
 import pytest
 
+from broker.disk.compaction import Compactor
 from broker.replicated.commands import encode_delete_topic, encode_put_topic
 from dledger.codes import RequestCode, ResponseCode
 from dledger.message import decode_stored_batch
@@ -190,6 +192,33 @@ async def test_a_quiet_topic_is_moved_without_the_unexpired_messages_of_a_busy_o
         assert bodies(group.leader, "quiet") == group.sent["quiet"]
         assert bodies(group.leader, "busy") == group.sent["busy"][15:]
         assert log.offset_end - before < 10_000
+
+
+async def test_messages_that_are_consumed_during_a_long_compaction_are_not_moved(
+    tmp_path, monkeypatch
+):
+    async with running(tmp_path) as group:
+        await group.commit(0)
+        for _ in range(10):
+            await group.send("work", 1, 20_000)
+            await group.send("ordinary", 4, 10_000)
+        move, moves = Compactor._move_before, []
+
+        async def move_slowly(compactor, queues, end):
+            await move(compactor, queues, end)
+            moves.append(end)
+            if len(moves) == 1:
+                await group.commit(10)
+            await asyncio.sleep(SETTINGS["timing"]["retention_check_s"])
+
+        monkeypatch.setattr(Compactor, "_move_before", move_slowly)
+        log = group.leader.log
+        before = log.offset_end
+        await group.skip(4 * DAY)
+        await until(lambda: log.offset_min >= before - SEGMENT)
+        assert len(moves) > 5
+        assert bodies(group.leader, "work") == []
+        assert log.offset_end - before < 3 * 20_000
 
 
 async def test_a_log_that_is_mostly_backlog_is_not_rewritten(tmp_path):

@@ -954,7 +954,7 @@ def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_p
     async def ask_during_a_long_sweep():
         async with sweeper._parent_locks[parent.topic_id]:
             sweeper._coverage.clear()
-            await asyncio.wait_for(retention._shrink(0), 30)
+            await asyncio.wait_for(retention._shrink(), 30)
 
     run_on_broker = scene.cluster._hosts["broker-a-0"]._loop.run
     run_on_broker(ask_during_a_long_sweep())
@@ -964,7 +964,7 @@ def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_p
             sweeper._coverage.clear()
             async with asyncio.timeout(60):
                 while not evictions:
-                    await retention._shrink(0)
+                    await retention._shrink()
                     await asyncio.sleep(0.01)
 
     run_on_broker(ask_during_the_sweep_of_another_parent())

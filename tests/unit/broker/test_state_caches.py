@@ -87,7 +87,7 @@ KEPT = {
     "grpc/lease_renewal.py:LeaseReporter": ("what consumers hold by their receipts", "_is_running"),
     "delays/recall.py:RecallProcessor": (LEADER_ONLY, None),
     "disk/queue_positions.py:QueuePositions": ("a message keeps its origin", "_heads"),
-    "disk/retention.py:Retention": ("only schedules the next pass", "_checked"),
+    "disk/retention.py:Retention": ("each pass measures again", "_checked _facts"),
     "monitoring/backlogs.py:Backlogs": ("a stored message keeps its time", "_known"),
     "disk/segment_age.py:SegmentAges": ("files of the log, for one term", None),
     "clients/assignment.py:AssignmentProcessor": ("what nameservers say", "_routes"),
