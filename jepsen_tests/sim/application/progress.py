@@ -68,10 +68,15 @@ class Progress:
         await self._wait_for_deliveries()
 
     async def _wait_for_deliveries(self) -> None:
-        if await self._is_drained(skips_delays=True):
-            await self._skip_delays()
-            await self._is_drained(skips_delays=False)
-        await self._operator.wait(self._operator.process.spawn(self._cluster.take_census()))
+        while True:
+            is_drained = await self._is_drained(skips_delays=True)
+            if is_drained:
+                await self._skip_delays()
+                is_drained = await self._is_drained(skips_delays=False)
+            await self._operator.wait(self._operator.process.spawn(self._cluster.take_census()))
+            # The census can find an output of a retry that was not owed, stored just now.
+            if not is_drained or not any(self._waiting(skips_delays=False)):
+                break
         if rows := self._senders.waiting_rows:
             raise ProgressError("outbox", f"the outbox still has {', '.join(rows)}")
 
