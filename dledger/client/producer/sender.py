@@ -320,6 +320,7 @@ class BatchSender:
         self.requests = 0
         self.retries = 0
         self.hindrance = ""  # the last attempt's error, cleared on success
+        self._last_failure: tuple[MessageQueue | None, float, str] = None, 0.0, ""  # and its time
         # Chooses further refusals, by their remark and message count, that are not retried.
         self.is_final: Callable[[str, int], bool] | None = None
         # The topics of the outputs in flight, by a token. Other threads change it.
@@ -426,9 +427,7 @@ class BatchSender:
             request = attempt.request
         may_leave = may_leave and batch[0].may_change_group
         bound = False  # may be stored already, so retry only unchanged and in this queue
-        error: DLedgerError = RequestTimeoutError(
-            "the send timed out before any attempt could be made"
-        )
+        error: DLedgerError = self._unattempted_error(queue, batch[0])
         failures = hints = 0
         loop = asyncio.get_running_loop()
         # An attempt without enough time would turn a definite failure into an unknown outcome.
@@ -473,6 +472,7 @@ class BatchSender:
                 return Outcome(again=batch, count_max=int(advised[1]))
             failures += 1
             self.hindrance = str(error)
+            self._last_failure = queue, loop.time(), self.hindrance
             decision = classify_error(error)
             self._count(batch, decision.definite)
             bound = bound or (not decision.definite and self._deduplicates(queue.broker_name))
@@ -496,6 +496,14 @@ class BatchSender:
             elsewhere = await self._prepare_retry(queue, decision.step, address, batch[0], deadline)
             if elsewhere and may_leave and not bound:
                 return Outcome(again=batch, moves=True)
+
+    def _unattempted_error(self, queue: MessageQueue, item: Pending) -> RequestTimeoutError:
+        """Return the error of a send that times out while it waits for earlier ones."""
+        text = "the send timed out before any attempt could be made"
+        failed_queue, failed_at, failure = self._last_failure
+        if failed_queue == queue and failed_at >= item.deadline - self._config.send_timeout_s:
+            text += f", behind an earlier send to its queue that got: {failure}"
+        return RequestTimeoutError(text)
 
     def _make_request(
         self, queue: MessageQueue, batch: list[Pending], *, is_batch: bool

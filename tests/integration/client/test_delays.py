@@ -16,6 +16,7 @@ import pytest
 
 from broker.server import Broker
 from cli.main import run as run_cli
+from dledger import Producer
 from dledger.client.config import ProducerConfig, PushConsumerConfig, SessionConfig
 from dledger.client.consumer.push_consumer import AsyncPushConsumer
 from dledger.client.producer.producer import AsyncProducer
@@ -28,6 +29,7 @@ from dledger.errors import (
 )
 from dledger.message import Message, ReceivedMessage
 from dledger.model import ConsumeFrom
+from dledger.testing import LocalCluster
 from nameserver.server import NameserverConfig, NameserverServer
 from tests.support.brokers import broker_group, serving_leader
 from tests.support.waiting import until
@@ -113,6 +115,20 @@ async def test_delayed_messages_arrive_on_time_and_can_be_recalled(tmp_path: Pat
         assert got[b"datetime"] >= 0.9 - STEP_S
         (broker,) = brokers.values()
         assert broker.store.timers.count() == 1
+
+
+def test_a_send_that_times_out_behind_a_refused_one_names_the_refusal() -> None:
+    config = ProducerConfig(send_timeout_s=2.0)
+    with (
+        LocalCluster(replicas=1, settings={"timers": {"pending_max": 0}}) as cluster,
+        Producer("p", nameserver=cluster.nameserver, config=config) as producer,
+    ):
+        cluster.create_topic("t", queue_count=1)
+        producer.send(Message("t", b"first"))
+        delayed = [producer.submit(Message("t", b"later").with_delay(60)) for _ in range(3)]
+        errors = [str(each.exception()) for each in delayed]
+    assert "before any attempt" in errors[-1]
+    assert all("timers.pending_max" in text for text in errors)
 
 
 async def test_invalid_delays_are_rejected_by_the_client() -> None:
