@@ -277,11 +277,7 @@ class Operator:
                     is_cancelled = self._scenario.may_lack_room and any(
                         text in str(error) for text in _LACK_OF_ROOM
                     )
-                    if self._scenario.cluster.ids_max:  # it stops the copy, or the consumers
-                        await self._run(steps.RaiseIdLimit(at_s=step.at_s, number=step.number))
-                    if "start the consumers" in str(error):  # a release has stopped them
-                        for member in itertools.chain.from_iterable(self._members.values()):
-                            member.start()
+                    await self._help_retirement(step, error)
                     raise
                 if is_cancelled:  # the other broker group lacks the room
                     await join(admin, name, self._report, topics=True)
@@ -297,6 +293,14 @@ class Operator:
         cluster.censuses[name].record_retirement()
         cluster.stop_broker_group(name)
         await self._repeat(forget)
+
+    async def _help_retirement(self, step: Step, error: CommandError) -> None:
+        """Remove what may have stopped a retirement."""
+        if self._scenario.cluster.ids_max:  # it stops the copy, or the consumers
+            await self._run(steps.RaiseIdLimit(at_s=step.at_s, number=step.number))
+        if "start the consumers" in str(error):  # a release has stopped them
+            for member in itertools.chain.from_iterable(self._members.values()):
+                member.start()
 
     @_run.register
     async def _replace_replica(self, step: steps.ReplaceReplica) -> None:
