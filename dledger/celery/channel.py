@@ -185,7 +185,7 @@ class Channel(RoutingChannel):
         """Call a function that sends messages and waits, on behalf of the running task if any."""
         run = follow_ups.current_run()
         if run is None:
-            send()
+            self._send_outside_task(messages, send)
             return
         task_ids = {
             task_id_of(payload)
@@ -198,12 +198,21 @@ class Channel(RoutingChannel):
             else:
                 run.send(send, task_ids)
 
+    def _send_outside_task(self, messages: Sequence[_Outgoing], send: Callable[[], None]) -> None:
+        """A worker only logs a state that it cannot send, because the error could end it."""
+        try:
+            with self._as_outputs(messages if follow_ups.ended_requests() else ()):
+                follow_ups.outside_task(send)
+        except DLedgerError as error:
+            if not worker.is_worker() or not all(_is_reply(each) for _, each in messages):
+                raise
+            logger.warning("cannot send the state of a task: error=%s", error)
+
     @contextlib.contextmanager
     def _as_outputs(self, messages: Sequence[_Outgoing]) -> Iterator[None]:
-        producer = self.cluster_client.queues.producer
         with contextlib.ExitStack() as stack:
             for topic in {destination.topic for _, destination in messages}:
-                stack.enter_context(producer.sending_output(topic))
+                stack.enter_context(self.cluster_client.queues.producer.sending_output(topic))
             yield
 
     def _is_event(self, payload: dict[str, Any]) -> bool:

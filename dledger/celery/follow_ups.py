@@ -86,9 +86,58 @@ def received_request(fields: Mapping[str, Any]) -> Any | None:
     return _received.get((fields.get("properties") or {}).get(_PROPERTY, ""))
 
 
+def outside_task(call: Callable[[], object]) -> None:
+    """Call a function that sends a message, or prepares that, while no task runs in this thread.
+
+    A worker sends a task's final state and its error callbacks after it has counted the task as
+    ended, and before it acknowledges it. If that fails, Celery keeps the task for ever, or drops
+    its retry. So the task is requeued.
+    """
+    try:
+        call()
+    except (DLedgerError, ConnectionError) as error:
+        for request in ended_requests():
+            if not request.acknowledged:
+                _requeue(request, _mark_for(error))
+        raise
+
+
+def ended_requests() -> list[Any]:
+    """Return the `Request` of each task that has ended, and that Celery still refers to."""
+    if not _received:
+        return []
+    requests = (reference() for reference in _received.valuerefs())  # other threads add to it
+    return [request for request in requests if request is not None and _has_ended(request)]
+
+
+def _has_ended(request: Any) -> bool:
+    from celery.worker.state import active_requests, reserved_requests
+
+    # A pool process has a copy of its parent's requests.
+    is_ours = _marker_of(request).startswith(_marker_prefix(os.getpid()))
+    is_pending = request in reserved_requests or request in active_requests
+    return is_ours and bool(request.time_start) and not is_pending
+
+
+def _requeue(request: Any, mark: _Mark) -> None:
+    """Reject a task. Its own marker, or else `mark`, decides what happens to it."""
+    if not os.access(marker := _marker_of(request), os.F_OK):
+        with contextlib.suppress(OSError):  # it is then requeued without a delay
+            write_atomic(Path(marker), mark.value.encode())
+    request.reject(requeue=True)
+
+
+def _marker_of(request: Any) -> str:
+    return str(request.request_dict["properties"][_PROPERTY])
+
+
+def _mark_for(error: BaseException) -> _Mark:
+    return _Mark.DEAD_LETTER if is_invalid(error) else _Mark.REQUEUE
+
+
 def take_marker(request: Any) -> Disposition | None:
     """Return how a prepared task must end because a send failed, or None if none did."""
-    marker = request.request_dict["properties"][_PROPERTY]
+    marker = _marker_of(request)
     if not marker or not os.access(marker, os.F_OK):
         return None
     mark = _Mark.REQUEUE
@@ -147,7 +196,7 @@ class Run:
             call()
         except (DLedgerError, ConnectionError) as error:
             if self._marker and not self._has_successor:
-                self._record(keys, _Mark.DEAD_LETTER if is_invalid(error) else _Mark.REQUEUE)
+                self._record(keys, _mark_for(error))
             raise
         self._forget(keys)
 
@@ -275,9 +324,10 @@ def current_run() -> Run | None:
 
 def prepare_send(step: Callable[[], object]) -> None:
     """Connect or declare. An error counts as a failed send of the running task, if any."""
-    run = None if _is_optional.get() else current_run()
-    if run is None:
+    if _is_optional.get():
         step()
+    elif (run := current_run()) is None:
+        outside_task(step)
     else:
         run.prepare_send(step)
 

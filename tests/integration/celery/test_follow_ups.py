@@ -18,6 +18,7 @@ from tests.support.waiting import wait_until
 
 TASKS = """
 import os
+import time
 from functools import partial
 from types import SimpleNamespace
 from celery import Celery, chord
@@ -72,6 +73,11 @@ def offline():
     publication = SimpleNamespace(destination=Destination("mail"), needs_binding=False)
     Declarations(connect).ensure(publication, [])
     note("offline")
+
+@app.task(name="slow")
+def slow():
+    note("slow")
+    time.sleep(60)
 
 @app.task(name="fan")
 def fan():
@@ -242,6 +248,41 @@ def test_a_task_runs_again_if_its_state_was_refused_before_it_finished(shop, poo
     shop.wait_for(["tracked"])
     shop.wait_for(["reporting"], times=2)
     assert shop.notes()["finished"] == 1
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_task_runs_again_if_the_worker_cannot_send_its_final_state(shop, pool):
+    shop.fill()
+    shop.fill("celery%replies")
+    shop.task("retried").delay()  # its retry is refused, and Celery rejects it for that
+    shop.start_worker(pool, BACKEND="rpc://", CONFIRM="1")
+    shop.wait_for(["retry"], times=2)
+    shop.open()
+    shop.wait_for(["after-retry"])
+
+
+def test_the_error_callback_of_a_timed_out_task_is_sent_beyond_a_limit(shop):
+    shop.limit("other", 1)
+    shop.task("note", "waiting", queue="other").delay()
+    errback = shop.task("note", "errback", queue="other", immutable=True)
+    shop.task("slow").apply_async(time_limit=1, link_error=errback)
+    shop.start_worker("prefork", CONFIRM="1")
+    wait_until(
+        lambda: sum(each.offset_max for each in shop.admin.bounds(shop.topic("other"))) > 1,
+        within_s=60,
+    )
+    assert shop.notes() == {"slow": 1}
+
+
+def test_a_worker_outlives_an_expired_task_whose_state_is_refused(shop):
+    shop.fill("celery%replies")
+    shop.task("note", "expired").apply_async(expires=-1)
+    shop.task("note", "later").delay()
+    worker = shop.start_worker("solo", BACKEND="rpc://", CONFIRM="1")
+    shop.wait_for(["later"])
+    wait_until(lambda: not sum(q.lag for q in shop.admin.consumer_progress(shop.topic("celery"))))
+    assert worker.poll() is None
+    assert shop.notes() == {"later": 1}
 
 
 def test_the_body_of_a_chord_is_sent_when_its_queue_has_room(shop):
