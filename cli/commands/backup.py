@@ -260,6 +260,7 @@ def restore(
     for name in (name for name, each in manifests.items() if each.retired_ms is not None):
         part = "part" if name in existing else "no longer part"
         print_notice(f"{name} has been retired: at the restored time it was {part} of the cluster")
+    print_notice("stop all consumers before the first start, or they can skip new messages")
     if json_output:
         print_json(
             [

@@ -11,13 +11,14 @@ but none misses a message.
 The file format is:
 
     {"version": 1, "since_ms": 1000, "until_ms": 5000,
-     "offsets": [{"topic": "t", "broker": "broker-a", "queue": 0, "offset": 42}, …]}
+     "offsets": [{"topic": "t", "broker": "broker-a", "queue": 0, "offset": 42,
+                  "saved_ms": 2000}, …]}
 
 `since_ms` and `until_ms` give the lifetime of the last owner, to within about ten seconds.
 
 A restored cluster gives offsets out again. A resuming consumer therefore checks once per queue that
 no message before its offset is newer than the offset, and otherwise starts at the first such
-message. Until then, the entry has the time of its offset in `saved_ms`.
+message. `saved_ms` is the time of the offset; without it, `until_ms` applies.
 
 Durability: the file is replaced atomically and survives a crash of the process.
 """
@@ -58,10 +59,11 @@ class _Entry(msgspec.Struct, omit_defaults=True):
 
 
 class _Position(NamedTuple):
-    """An offset, and when it was saved unless it has been checked since."""
+    """An offset, when the consumer reached it, and whether it is known to be from this cluster."""
 
     offset: int
-    saved_ms: int = 0
+    saved_ms: int
+    is_checked: bool = False
 
 
 class _File(msgspec.Struct):
@@ -123,7 +125,7 @@ class LocalOffsets(Offsets):
             DLedgerError: An offset from an earlier run could not be checked.
         """
         position = self._offsets.get(queue)
-        if position is not None and position.saved_ms:
+        if position is not None and not position.is_checked:
             first_newer = await self._first_after(queue, position.saved_ms)
             if self._offsets[queue] is position:
                 await self.commit(group, queue, min(position.offset, first_newer))
@@ -147,8 +149,9 @@ class LocalOffsets(Offsets):
         epoch: int | None = None,
     ) -> None:
         """Set the offset of a queue in memory; `flush` writes it."""
-        if self._offsets.get(queue) != _Position(offset):
-            self._offsets[queue] = _Position(offset)
+        known = self._offsets.get(queue)
+        if known is None or known.offset != offset or not known.is_checked:
+            self._offsets[queue] = _Position(offset, self._wall_ms(), is_checked=True)
             self._dirty = True
 
     async def flush(self) -> None:
@@ -268,7 +271,7 @@ def _write(path: Path, content: _File) -> None:
 
 
 def _file(offsets: dict[MessageQueue, _Position], since_ms: int, until_ms: int) -> _File:
-    entries = [_Entry(*queue, *position) for queue, position in sorted(offsets.items())]
+    entries = [_Entry(*queue, at.offset, at.saved_ms) for queue, at in sorted(offsets.items())]
     return _File(1, entries, since_ms, until_ms)
 
 

@@ -130,9 +130,10 @@ def test_a_consumer_goes_back_to_the_messages_that_a_restored_cluster_has_stored
 ) -> None:
     first = machine.start()
     machine.read(first, 15, 3)
-    first.close()
     machine.clock.now_ms += 60_000
     machine.stored_ms[5:] = [machine.clock.now_ms] * 12
     machine.clock.now_ms += 60_000
+    machine.read(first, 15, 3)  # it still runs, with the address of the lost cluster
+    first.close()
     machine.start().close()  # it ends before it has reached a broker
     assert committed(machine.start()) == [5, 3]
