@@ -179,6 +179,7 @@ class Census:
             if copy.position.offset < ends.get(queue, 0)
         )
         log_bytes = log.offset_end - store.retained_offset
+        segment_bytes = max((each.end - each.base for each in log.segments()), default=0)
         for queue, end in ends.items():
             if store.topic_by_id(queue[0]) is None:
                 continue
@@ -187,6 +188,7 @@ class Census:
                 cause=cause,
                 offsets=self._offsets(store, queue),
                 log_bytes=log_bytes,
+                segment_bytes=segment_bytes,
                 removed_bytes=removed_bytes,
             )
             self._removals.setdefault(queue, []).append((end, removal))

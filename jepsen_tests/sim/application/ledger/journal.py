@@ -95,6 +95,7 @@ class Removal:
         cause: "retention" stands for all deletions that no operator has ordered.
         offsets: Each consumer group's committed offset in the queue just before.
         log_bytes: The size of the broker group's log just before.
+        segment_bytes: The size of its largest segment. One large entry can exceed the usual size.
         removed_bytes: The size of all messages that the same log entry deletes.
     """
 
@@ -102,6 +103,7 @@ class Removal:
     cause: Literal["retention", "topic-deleted", "retired", "restore"]
     offsets: dict[str, int] = field(default_factory=dict)
     log_bytes: int = 0
+    segment_bytes: int = 0
     removed_bytes: int = 0
 
 
