@@ -145,6 +145,10 @@ class DeadLetters:
             route = await self._session.route(DEAD_LETTER_PREFIX + group, refresh=True)
         except RouteNotFoundError:
             return []
+        names = set(route.groups)
+        if self._session.routes.is_unlisted(route.topic):  # its broker groups may be forgotten
+            running = (await self._session.cluster_info()).brokers
+            names &= {*running, *await self._session.missing_groups(running)}
         return [
             DeadLetterQueue(
                 group,
@@ -154,6 +158,7 @@ class DeadLetters:
                 await self._offsets.committed(REPLAY_GROUP, queue),
             )
             for queue in route.subscribe_queues
+            if queue.broker_name in names
         ]
 
     async def read(self, queue: DeadLetterQueue, start: int = 0) -> AsyncIterator[DeadLetter]:
@@ -192,7 +197,8 @@ class DeadLetters:
 
         Durability:
             On return, a majority has committed the message. After an error with an unknown outcome
-            the message may have been stored, so another replay may duplicate it.
+            the message may have been stored, so another replay may duplicate it. A failover during
+            the call can duplicate it too.
         """
         target = one_of(ReplayTarget, target, "target")
         message = letter.message

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger import ConsumeFrom, Message, MessageQueue, Producer, PushConsumer
+from dledger import Admin, ConsumeFrom, Message, MessageQueue, Producer, PushConsumer
 from dledger.errors import BrokerResponseError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import CopyIds
@@ -48,6 +48,15 @@ def test_a_running_producer_recalls_a_message_of_a_forgotten_broker_group(two):
         two.run("broker-group forget broker-b")
         producer.recall(handle)
     assert two.timers("broker-a") == []
+
+
+def test_a_running_admin_finds_no_dead_letters_in_a_forgotten_broker_group(two):
+    two.cluster.create_topic("%DLQ%g", queue_count=1, groups=["broker-b"])
+    with Admin(**two.place) as admin:
+        assert len(admin.dead_letters().queues("g")) == 1
+        two.cluster.stop("broker-b-0")
+        two.run("broker-group forget broker-b")
+        assert admin.dead_letters().queues("g") == []
 
 
 def test_a_moved_dead_letter_is_the_same_input(two):
