@@ -344,10 +344,10 @@ def _faults(name: str) -> Draw:
         draft.change_cluster(replicas=(3,), snapshot_s=(1.5, 300.0), latency_s=(0.001, 0.01))
         kinds = random.sample(FAULTS[name], random.choice((1, 2)))
         for _ in range(random.choice((1, 2, 4))):
-            fault = draft.add(
-                steps.Fault, kind=random.choice(kinds), broker_name=_broker_name(draft)
-            )
-            draft.add(steps.Fault, at_s=fault.at_s + random.uniform(0.3, 4.0), kind="heal")
+            kind, broker_name = random.choice(kinds), _broker_name(draft)
+            fault = draft.add(steps.Fault, kind=kind, broker_name=broker_name)
+            at_s = fault.at_s + random.uniform(0.3, 4.0)
+            draft.add(steps.Fault, at_s=at_s, kind="heal", broker_name=broker_name)
 
     return draw
 

@@ -17,10 +17,10 @@ from dledger.errors import DLedgerError, OffsetOutOfRangeError
 from dledger.message import Message, Property, ReceivedMessage
 from dledger.model import MessageQueue
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, OFFSET_FILES, SimulatedCluster
-from jepsen_tests.sim.application.ledger.journal import Delivery, Position, Sent
+from jepsen_tests.sim.application.ledger.journal import Delivery, Labels, Position, Sent
 from jepsen_tests.sim.application.ledger.outcomes import output_id
-from jepsen_tests.sim.application.payloads import body_of, id_of
-from jepsen_tests.sim.application.scenario import KEYS, Group
+from jepsen_tests.sim.application.payloads import ORIGIN, body_of, id_of
+from jepsen_tests.sim.application.scenario import DRAIN_TIMEOUT_S, KEYS, Group
 from jepsen_tests.sim.application.senders import record_result
 from jepsen_tests.sim.loop import Process
 
@@ -167,7 +167,7 @@ class Member:
             session=session,
             commit_interval_s=0.5,
             rebalance_interval_s=3.0,
-            drain_timeout_s=1.0,
+            drain_timeout_s=DRAIN_TIMEOUT_S,
             redelivery_min_s=_PAUSE_S,
             redelivery_max_s=2.0,
             offset_directory=str(cluster.directory / OFFSET_FILES) if is_broadcasting else "",
@@ -246,12 +246,14 @@ class Member:
             while True:
                 async with slots:  # at least one worker is free
                     pass
+                requested_s = self._journal.now()
                 try:
                     messages = await consumer.receive(2, invisible_s=self._group.lease_s, wait_s=5)
                 except DLedgerError:
                     await asyncio.sleep(_PAUSE_S)
                     continue
                 for message, delivery in [(each, self._record(each)) for each in messages]:
+                    delivery.requested_s = requested_s
                     await slots.acquire()
                     workers.create_task(work(message, delivery))
 
@@ -264,7 +266,12 @@ class Member:
             await consumer.change_invisible_duration(message, _PAUSE_S)
             return
         if not self._group.output or delivery.processed_s == math.inf:
-            await consumer.ack(message)  # refused after a failed ack-and-send
+            try:
+                await consumer.ack(message)  # refused after a failed ack-and-send
+            except DLedgerError as error:
+                if "receipt handle" in str(error) and not self._group.output:
+                    delivery.refused_s = self._journal.now()
+                raise
         delivery.acknowledged_s = self._journal.now()
 
     # --- The handler --------------------------------------------------------------------------
@@ -279,6 +286,7 @@ class Member:
             tag=message.tags,
             key=message.lite_topic or message.properties.get(Property.SHARDING_KEY, ""),
             unique_key=message.unique_key,
+            labels=Labels(tuple(message.keys), message.flag, message.properties.get(ORIGIN, "")),
             begin_s=self._journal.tick(),
             started_s=self._started_s,
         )

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import singledispatchmethod
 from random import Random
 from typing import Any, Final, TypeVar
@@ -184,22 +184,32 @@ class Operator:
     @_run.register
     async def _recreate_group(self, step: steps.RecreateGroup) -> None:
         async with self._without_members(step.group):
-            await self._operate(
-                "delete-group", lambda: self.admin.delete_group(step.group), group=step.group
+            group = self._scenario.group(step.group)
+            operation = await self._operate(
+                "delete-group", lambda: self.admin.delete_group(group.name), group=group.name
             )
-            await self._create_group(self._scenario.group(step.group))
+            await self._record_waiting(operation, group.topics)
+            await self._create_group(group)
 
     @_run.register
     async def _release(self, step: steps.ReleaseGroup) -> None:
         for member in self._members[step.group]:
             await member.stop(is_killed=False)
         async with self._without_members(step.group):
-            await self._operate(
+            operation = await self._operate(
                 "release",
                 lambda: self.admin.retention().release(step.topic, step.group),
                 topic=step.topic,
                 group=step.group,
             )
+            await self._record_waiting(operation, [step.topic])
+
+    async def _record_waiting(self, operation: Operation, topics: Iterable[str]) -> None:
+        for topic in sorted(topics):
+            with contextlib.suppress(DLedgerError):
+                groups = await self.admin.retention().waiting_for(topic)
+                if any(operation.group in each for each in groups.values()):
+                    operation.waiting.append(topic)
 
     @_run.register
     async def _replay(self, step: steps.ReplayDeadLetters) -> None:
@@ -243,7 +253,7 @@ class Operator:
             for name in self._cluster.running:
                 await self.admin.migration().set_settings(name, {"limits.dedup_ids_max": "10000"})
 
-        await self._repeat(raise_limit)
+        await self._operate("raise-id-limit", raise_limit)
 
     @_run.register
     async def _add_broker_group(self, _step: steps.AddBrokerGroup) -> None:
@@ -388,12 +398,13 @@ class Operator:
 
     async def _operate(
         self, action: Action, call: Callable[[], Awaitable[object]], **details: Any
-    ) -> None:
+    ) -> Operation:
         """Run a command that the ledger must know of."""
         operation = self._begin(action, **details)
         is_certain = await self._repeat(call)
         operation.done_s = self._journal.now()
         operation.end_s = operation.done_s if is_certain else math.inf
+        return operation
 
     async def _repeat(self, call: Callable[[], Awaitable[object]]) -> bool:
         """Repeat a call until it succeeds. Return False if an attempt may still take effect."""

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from random import Random
+from typing import Final
+
+ORIGIN: Final = "origin"  # the name of a user property
 
 
 def body_of(message_id: str, size_bytes: int = 0, variant: int = 0) -> bytes:

@@ -10,6 +10,7 @@ BROKER_NAMES: Final = ("broker-a", "broker-b")
 HOUR_S: Final = 3600.0
 DAY_S: Final = 24 * HOUR_S
 KEYS: Final = ("alice", "bob", "carol", "dave")  # shard keys and lite topics
+DRAIN_TIMEOUT_S: Final = 1.0  # after it, an ordered consumer hands a busy queue over
 SEGMENT_BYTES: Final = 64 * 1024
 
 TopicKind = Literal["plain", "priority", "lite"]

@@ -16,9 +16,9 @@ from dledger.errors import DLedgerError
 from dledger.message import Message, ReceivedMessage
 from dledger.outbox.new_rows import prepare_row
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
-from jepsen_tests.sim.application.ledger.journal import ROLLED_BACK, Failure, Sent
+from jepsen_tests.sim.application.ledger.journal import ROLLED_BACK, Failure, Labels, Sent
 from jepsen_tests.sim.application.outbox_table import OutboxTable
-from jepsen_tests.sim.application.payloads import body_of, id_of
+from jepsen_tests.sim.application.payloads import ORIGIN, body_of, id_of
 from jepsen_tests.sim.application.relays import Relay
 from jepsen_tests.sim.application.scenario import KEYS, SEGMENT_BYTES, Send
 from jepsen_tests.sim.world import definite
@@ -123,7 +123,8 @@ class Senders:
 
     def _record(self, step: Send, number: int) -> Sent:
         message_id = f"m{step.number}" + (f".{number}" if step.count > 1 else "")
-        is_ordered = step.key and not step.delay_s and step.kind in ("single", "outbox")
+        is_ordered = step.key and not step.delay_s and step.kind in ("single", "batch", "outbox")
+        source = "outbox" if step.kind == "outbox" else "producer"
         sent = self._journal.sent[message_id] = Sent(
             id=message_id,
             topic=step.topic,
@@ -132,18 +133,22 @@ class Senders:
             bodies=[body_of(message_id, step.size_bytes)],
             key=step.key,
             tag=step.tag,
+            labels=Labels((message_id, "shop"), step.number, f"step {step.number}"),
             is_task=step.is_task and self._cluster.scenario.topic(step.topic).has_tasks,
             delay_s=step.delay_s,
             ttl_s=step.ttl_s,
-            sequence=f"{step.kind} {step.key}" if is_ordered else "",
+            sequence=f"{source} {step.key}" if is_ordered else "",
             batch=f"the batch m{step.number}" if step.kind == "batch" else "",
         )
         return sent
 
     def _message(self, step: Send, sent: Sent) -> Message:
         topic = self._cluster.scenario.topic(step.topic)
-        properties = {TASK_PROPERTY: "1"} if sent.is_task else {}
-        message = Message(step.topic, sent.bodies[0], tags=step.tag, properties=properties)
+        keys, flag, origin = sent.labels or Labels((), 0, "")
+        properties = {ORIGIN: origin} | ({TASK_PROPERTY: "1"} if sent.is_task else {})
+        message = Message(
+            step.topic, sent.bodies[0], tags=step.tag, keys=keys, flag=flag, properties=properties
+        )
         if topic.kind == "lite":
             message = message.with_lite_topic(step.key or KEYS[0])
         if step.ttl_s:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from dataclasses import replace
 from random import Random
 from typing import Final
@@ -17,7 +16,12 @@ from dledger.errors import DLedgerError
 from dledger.model import MessageQueue
 from dledger.remoting.client import RemotingClient
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
-from jepsen_tests.sim.application.ledger.journal import Diagnosis, Explanation, LagReport
+from jepsen_tests.sim.application.ledger.journal import (
+    UNEXPLAINED,
+    Diagnosis,
+    Explanation,
+    LagReport,
+)
 from jepsen_tests.sim.application.ledger.outcomes import debts
 from jepsen_tests.sim.application.payloads import id_of
 
@@ -36,35 +40,43 @@ async def explain_messages(cluster: SimulatedCluster, admin: AsyncAdmin, random:
     for group, copy in random.sample(stored, min(len(stored), _EXPLAINED_MAX)):
         broker_name, topic, queue_id, offset = copy.position
         begin_s = journal.now()
-        with contextlib.suppress(DLedgerError):
+        try:
             queue = MessageQueue(topic, broker_name, queue_id)
             if (message := await admin.waiting().message_at(queue, offset)) is None:
                 continue
             why = (await outcome_of(admin, message, group.name)).why
-            journal.explanations.append(
-                Explanation(
-                    group=group.name,
-                    id=id_of(message.body),
-                    cause=why.cause.value,
-                    text=_text(why),
-                    begin_s=begin_s,
-                    end_s=journal.now(),
-                )
+            message_id, cause, text = id_of(message.body), why.cause.value, _text(why)
+        except DLedgerError as error:
+            message_id, cause, text = copy.id, UNEXPLAINED, str(error)
+        journal.explanations.append(
+            Explanation(
+                group=group.name,
+                id=message_id,
+                cause=cause,
+                text=text,
+                begin_s=begin_s,
+                end_s=journal.now(),
             )
+        )
 
 
 async def backlog_causes(cluster: SimulatedCluster, admin: AsyncAdmin, group: str) -> list[str]:
     """Record and return what `consumer why` says about each queue in which a group lags."""
     journal, begin_s = cluster.journal, cluster.journal.now()
     reasons = Reasons(await admin.waiting().standing(group))
-    topics = {queue.topic for _, queue in reasons.lagging_queues()}
+    found = [(name, each, reasons.of_queue(name, each)) for name, each in reasons.lagging_queues()]
     journal.lag_reports.append(
-        LagReport(group=group, topics=topics, begin_s=begin_s, end_s=journal.now())
+        LagReport(
+            group=group,
+            topics={queue.topic for _, queue, _ in found},
+            causes={reason.cause.value for _, _, reason in found},
+            begin_s=begin_s,
+            end_s=journal.now(),
+        )
     )
     return [
-        f"{group} lags by {queue.lag} in {queue.topic}/{name}/{queue.queue_id}: "
-        + _text(reasons.of_queue(name, queue))
-        for name, queue in reasons.lagging_queues()
+        f"{group} lags by {queue.lag} in {queue.topic}/{name}/{queue.queue_id}: {_text(reason)}"
+        for name, queue, reason in found
     ]
 
 

@@ -10,6 +10,7 @@ from typing import Final
 from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
     MOVING_OFFSETS,
+    Action,
     Delivery,
     Journal,
     Sent,
@@ -18,6 +19,10 @@ from jepsen_tests.sim.application.ledger.outcomes import SEEN_WITHIN_S, may_have
 from jepsen_tests.sim.application.scenario import Group
 
 _LEASING: Final = ("simple", "lite")
+_REPEATING: Final[list[Action]] = [
+    *MOVING_OFFSETS,
+    *("replay-group", "replay-topic", "retire", "delete-topic"),
+]
 _LATENCY_S: Final = 0.5  # the most by which a lease begins before its delivery, without faults
 _LOST_RESPONSES_MAX: Final = 8  # with one message, while faults last
 
@@ -73,6 +78,41 @@ def retry_limit(journal: Journal) -> Iterator[str]:
     for group, first, second in _leases(journal):
         if group.retry_max == 0 and "failed" in first.troubles:
             yield f"{group.name} has no retries, but got {first.id} again at {second.begin_s:.2f} s"
+
+
+def retry_count(journal: Journal) -> Iterator[str]:
+    """A lone, undisturbed member does not get a message again that has used up its retries."""
+    if journal.scenario.faults or journal.scenario.may_lack_room:
+        return
+    for (name, message_id), deliveries in journal.deliveries.items():
+        group, sent = journal.scenario.group(name), journal.sent[message_id]
+        is_limited = group.retry_max >= 0 and group.kind not in ("pull", "broadcasting")
+        if not is_limited or len(group.members) > 1 or len(journal.originals(sent)) > 1:
+            continue
+        operations = journal.find(*_REPEATING, during=(sent.begin_s, math.inf))
+        until_s = min((each.begin_s for each in operations), default=math.inf)
+        counted = [
+            each
+            for each in deliveries
+            if each.started_s == deliveries[0].started_s and each.begin_s < until_s
+        ]
+        if sum("failed" in each.troubles for each in counted[:-1]) > group.retry_max:
+            yield f"{name} has {group.retry_max} retries, but got {sent.id} {len(counted)} times"
+
+
+def receipts(journal: Journal) -> Iterator[str]:
+    """A receipt handle is valid until its lease ends, also after a failover."""
+    for each in itertools.chain.from_iterable(journal.deliveries.values()):
+        if each.refused_s == math.inf or not journal.has_steady_clocks:
+            continue
+        during = each.requested_s, each.refused_s
+        copies = journal.copies[each.id]
+        is_void = journal.find(*_REPEATING, "release", during=during) or any(
+            copy.removal is not None and copy.removal.at_s <= each.refused_s for copy in copies
+        )
+        lease_s = journal.scenario.group(each.group).lease_s
+        if not is_void and journal.elapsed_max(*during) + _LATENCY_S < lease_s:
+            yield f"{each.group} could not acknowledge {each.id} at {each.refused_s:.2f} s"
 
 
 def leases(journal: Journal) -> Iterator[str]:

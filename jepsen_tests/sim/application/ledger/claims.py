@@ -7,7 +7,13 @@ import math
 from collections.abc import Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger.journal import DEAD_LETTERS, Action, Explanation, Journal
+from jepsen_tests.sim.application.ledger.journal import (
+    DEAD_LETTERS,
+    UNEXPLAINED,
+    Action,
+    Explanation,
+    Journal,
+)
 from jepsen_tests.sim.application.ledger.outcomes import is_untouched
 
 _UNFINISHED: Final = ("Queued", "In flight", "No consumer", "Failing", "Retry scheduled")
@@ -15,6 +21,8 @@ _UNLISTED: Final = ("broadcasting", "pull")  # their start stores no offsets
 _FORGETTING: Final[list[Action]] = [
     *("reset-latest", "delete-group", "delete-topic", "release", "retire", "restore")
 ]
+_NEVER: Final = frozenset({"Skipped", "Routed", "Paused", "Disabled"})
+_REFUSING: Final[list[Action]] = ["delete-group", "delete-topic", "retire", "restore"]
 _REPORTED_S: Final = 2.0  # `doctor` reports a refusal for longer than this
 _SETTLED_S: Final = 2.0  # after this time, every replica shows an acknowledgement
 
@@ -46,8 +54,12 @@ def _contradiction(journal: Journal, claim: Explanation) -> str:
     if claim.cause == "Skipped by reset":
         resets = journal.find("reset-latest", "reset-earliest", group=group.name, during=before)
         return "" if resets else "there was no reset"
-    if claim.cause in ("Skipped", "Routed", "Paused", "Disabled"):
+    if claim.cause in _NEVER:
         return "no scenario does that"
+    if claim.cause in (UNEXPLAINED, "Refused"):
+        is_deleted = any(copy.removal for copy in journal.copies[sent.id])
+        is_disturbed = journal.scenario.faults or journal.find(*_REFUSING, during=before)
+        return "" if is_deleted or is_disturbed else "nothing was wrong"
     if claim.cause == "Replayed":
         replays = journal.find("replay-group", "replay-topic", group=group.name, during=before)
         return "" if replays else "there was no replay"
@@ -78,6 +90,13 @@ def lags(journal: Journal) -> Iterator[str]:
         for copy in journal.originals(sent):
             if copy.seen_s <= by_s and is_untouched(journal, sent, copy, [group], report.end_s):
                 yield f"at {report.end_s:.2f} s, {group.name} had no lag, but lacked {sent.id}"
+
+
+def causes(journal: Journal) -> Iterator[str]:
+    """`consumer why` names no cause that the scenario lacks."""
+    for report in journal.lag_reports:
+        for cause in sorted(report.causes & _NEVER):
+            yield f"at {report.end_s:.2f} s, the lag of {report.group} was explained as {cause!r}"
 
 
 def diagnoses(journal: Journal) -> Iterator[str]:

@@ -32,5 +32,17 @@ def topic_deletions(journal: Journal) -> Iterator[str]:
         for sent in journal.sent.values():
             for copy in journal.originals(sent) if sent.topic == deletion.topic else ():
                 removed_s = math.inf if copy.removal is None else copy.removal.at_s
-                if copy.seen_s < deletion.begin_s and removed_s > deletion.end_s:
+                is_timer = sent.delay_s and sent.kind == "single" and sent.status == "acknowledged"
+                stored_s = min(copy.seen_s, sent.end_s) if is_timer else copy.seen_s
+                if stored_s < deletion.begin_s and removed_s > deletion.end_s:
                     yield f"{sent.id} at {copy.position} outlived the deletion of its topic"
+
+
+def releases(journal: Journal) -> Iterator[str]:
+    """A topic stops waiting for a consumer group that is deleted or released."""
+    if journal.scenario.faults:
+        return  # a delayed request of a stopped member can enter the group again
+    for each in journal.operations:
+        for topic in each.waiting:
+            if topic != each.group or each.action == "release":  # else it may be a task queue
+                yield f"{topic} waits for {each.group} after {each.action} at {each.done_s:.2f} s"

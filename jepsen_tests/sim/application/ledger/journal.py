@@ -13,6 +13,7 @@ from jepsen_tests.sim.application.scenario import DAY_S, Scenario, Step
 DEAD_LETTERS: Final = "%DLQ%"
 TASKS_ONLY: Final = 0.5  # an unset `keep_until_consumed`: certain only for tasks
 ABANDONED: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
+UNEXPLAINED: Final = "an error"  # a value of `Explanation.cause`
 ROLLED_BACK: Final = "the transaction was rolled back"  # a value of `Sent.error`
 _TICK_S: Final = 1e-9
 
@@ -26,6 +27,7 @@ Action = Literal[
     "replay-group",
     "replay-topic",
     "delete-letters",
+    "raise-id-limit",
     "retire",
     "restore",
 ]
@@ -42,6 +44,14 @@ class Position(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.topic}/{self.broker_name}/{self.queue_id}@{self.offset}"
+
+
+class Labels(NamedTuple):
+    """What a message carries besides its body and its tag."""
+
+    keys: tuple[str, ...]
+    flag: int
+    origin: str  # a user property
 
 
 class Failure(NamedTuple):
@@ -76,6 +86,7 @@ class Sent:
     bodies: list[bytes] = field(default_factory=list)
     key: str = ""
     tag: str = ""
+    labels: Labels | None = None
     is_task: bool = False
     delay_s: float = 0.0
     ttl_s: float = 0.0
@@ -132,8 +143,10 @@ class Delivery:
     Attributes:
         key: The message's lite topic or shard key.
         started_s: When the member's process had started.
+        requested_s: When the call began that returned a leased message.
         processed_s: When the handler succeeded.
         acknowledged_s: When the broker confirmed an explicit acknowledgement.
+        refused_s: When the broker refused that acknowledgement for its receipt handle.
         end_s: When the consumer was done with it, unless it was killed before.
         troubles: Whether the handler "hung", "crashed" or "failed", and the types of the errors
             that ack-and-send raised.
@@ -147,9 +160,12 @@ class Delivery:
     begin_s: float
     key: str = ""
     unique_key: str = ""
+    labels: Labels | None = None
     started_s: float = 0.0
+    requested_s: float = 0.0
     processed_s: float = math.inf
     acknowledged_s: float = math.inf
+    refused_s: float = math.inf
     end_s: float = math.inf
     troubles: set[str] = field(default_factory=set)
 
@@ -163,6 +179,7 @@ class Operation:
     Attributes:
         done_s: When the command succeeded.
         letter: The dead letter of a replay.
+        waiting: The topics that still waited for the group after its deletion or release.
     """
 
     action: Action
@@ -174,6 +191,7 @@ class Operation:
     broker_name: str = ""
     seconds: float = 0.0
     letter: Position | None = None
+    waiting: list[str] = field(default_factory=list)
 
 
 @dataclass(kw_only=True)
@@ -212,10 +230,11 @@ class Diagnosis:
 
 @dataclass(kw_only=True)
 class LagReport:
-    """The topics in which `consumer why` has found a consumer group to lag."""
+    """The topics in which `consumer why` has found a consumer group to lag, and the causes."""
 
     group: str
     topics: set[str]
+    causes: set[str] = field(default_factory=set)
     begin_s: float
     end_s: float
 

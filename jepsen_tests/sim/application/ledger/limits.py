@@ -13,9 +13,11 @@ from jepsen_tests.sim.application.ledger.outcomes import age_max, is_untouched
 from jepsen_tests.sim.application.scenario import BROKER_NAMES
 
 _BACKLOG: Final = re.compile(r"its backlog of (\d+) plus")
+_EXCESS: Final = re.compile(r"its backlog of (\d+) plus (\d+) would exceed backlog.messages")
 _BACKLOG_LAG_S: Final = 2.0  # how old the measurement behind a refusal may be
 _IDS: Final = re.compile(r"limits.dedup_ids_max = (\d+) is reached")
 _IDS_PER_OUTPUT: Final = 2  # the input's and its own
+_ATTEMPTS_MAX: Final = 2  # that store a message with an id, if its window ends between them
 _ID_LATENESS: Final = 1.02  # of the window
 _ID_LAG_S: Final = 2.0  # until a leader has deleted expired ids
 _ALWAYS: Final = (0.0, math.inf)
@@ -54,6 +56,15 @@ def backlog_refusals(journal: Journal) -> Iterator[str]:
         claim = _BACKLOG.search(sent.error)
         if claim and int(claim[1]) > (count := _backlog_max(journal, sent.topic, sent.end_s)):
             yield f"at most {count} messages counted at {sent.end_s:.2f} s, but: {sent.error}"
+
+
+def backlog_reached(journal: Journal) -> Iterator[str]:
+    """A refusal names a backlog that would exceed a limit which was in effect."""
+    for sent in journal.sent.values():
+        if claim := _EXCESS.search(sent.error):
+            limits = journal.values(sent.topic, "backlog_messages_max", sent.begin_s, sent.end_s)
+            if int(claim[1]) + int(claim[2]) <= min(limits):
+                yield f"the limit was not reached: {sent.error}"
 
 
 def _backlog_max(journal: Journal, topic: str, at_s: float) -> int:
@@ -138,3 +149,41 @@ def timer_limit(journal: Journal) -> Iterator[str]:
         ]
         if len(pending) >= limit:
             yield f"{sent.id} was accepted while {', '.join(pending)} were pending"
+
+
+def timer_refusals(journal: Journal) -> Iterator[str]:
+    """The limit on timers refuses a send only if that many can have been requested."""
+    retries = sum(
+        len(each) for each in journal.deliveries.values() if any(d.troubles for d in each)
+    )
+    for refused in (failure for sent in journal.sent.values() for failure in sent.failures):
+        if "timers.pending_max" in refused.error:
+            count = retries + sum(
+                _ATTEMPTS_MAX if sent.kind in ("dedup-id", "outbox") else sent.copies_max
+                for sent in journal.sent.values()
+                if sent.delay_s and sent.begin_s <= refused.end_s
+            )
+            if count <= journal.scenario.cluster.timers_max:
+                yield f"at most {count} timers counted at {refused.end_s:.2f} s: {refused.error}"
+
+
+def id_limit(journal: Journal) -> Iterator[str]:
+    """A message with a new id is refused while the broker groups have their limit of ids."""
+    limit = journal.scenario.cluster.ids_max * sum(map(journal.has_stored, BROKER_NAMES))
+    changes = journal.find("delete-topic", "retire", "restore", "raise-id-limit", during=_ALWAYS)
+    until_s = min((each.begin_s for each in changes), default=math.inf)
+    accepted = [
+        sent
+        for sent in journal.sent.values()
+        if sent.kind == "dedup-id" and sent.status == "acknowledged" and sent.end_s < until_s
+    ]
+    for sent in accepted if limit and journal.has_steady_clocks else ():
+        known = [
+            each.id
+            for each in accepted
+            if each.end_s < sent.begin_s
+            and journal.elapsed_max(each.begin_s, sent.end_s)
+            < min(journal.values(each.topic, "dedup_window_s", each.begin_s, sent.end_s))
+        ]
+        if len(known) >= limit:
+            yield f"{sent.id} was accepted while the ids of {', '.join(known)} were known"

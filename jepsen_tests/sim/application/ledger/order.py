@@ -6,6 +6,7 @@ import itertools
 import math
 from collections import defaultdict
 from collections.abc import Iterator
+from typing import Final
 
 from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
@@ -17,6 +18,7 @@ from jepsen_tests.sim.application.ledger.journal import (
 )
 from jepsen_tests.sim.application.ledger.outcomes import may_have_expired, output_id
 from jepsen_tests.sim.application.scenario import (
+    DRAIN_TIMEOUT_S,
     AddBrokerGroup,
     Fault,
     RecreateTopic,
@@ -24,6 +26,9 @@ from jepsen_tests.sim.application.scenario import (
     RetireBrokerGroup,
     Step,
 )
+
+_ALWAYS: Final = (0.0, math.inf)
+_DUE_ERROR_S: Final = 0.05
 
 
 def _in_sequences(journal: Journal) -> Iterator[tuple[Sent, Copy]]:
@@ -89,7 +94,70 @@ def _may_be_finished(journal: Journal, first: Delivery, at_s: float) -> bool:
     return bool(
         (output is not None and output.begin_s <= at_s)
         or journal.copies_in(DEAD_LETTERS + name, sent.id)
-        or journal.find(*MOVING_OFFSETS, group=name, during=(0.0, max(at_s, first.begin_s)))
+        or journal.find(
+            *MOVING_OFFSETS, group=name, during=(sent.begin_s, max(at_s, first.begin_s))
+        )
         or min(removals, default=math.inf) <= at_s
         or may_have_expired(journal, sent, at_s)
     )
+
+
+def one_at_a_time(journal: Journal) -> Iterator[str]:
+    """The members of an ordered group never process two messages of a queue at once."""
+    if journal.scenario.faults:
+        return  # a member that is cut off loses its lock
+    queues: dict[tuple[object, ...], list[Delivery]] = defaultdict(list)
+    for each in itertools.chain.from_iterable(journal.deliveries.values()):
+        if journal.scenario.group(each.group).kind == "ordered":
+            queues[each.group, each.position[:3]].append(each)
+    for deliveries in queues.values():
+        deliveries.sort(key=lambda each: each.begin_s)
+        for first, second in itertools.pairwise(deliveries):
+            during = first.begin_s, second.begin_s
+            # An ack-and-send ends the message before its handler returns.
+            is_running = second.begin_s < first.processed_s < math.inf
+            if not is_running or journal.scenario.group(first.group).output:
+                continue
+            is_moved = journal.find(*MOVING_OFFSETS, "delete-topic", during=during)
+            if not is_moved and second.begin_s - first.begin_s < DRAIN_TIMEOUT_S:
+                yield f"{first.group} got {second.id} at {second.begin_s:.2f} s, during {first.id}"
+
+
+def due_order(journal: Journal) -> Iterator[str]:
+    """Delayed messages enter a queue in the order of their due times."""
+    if not journal.has_steady_clocks or journal.find("retire", "restore", during=_ALWAYS):
+        return
+    delayed = [
+        (sent, copies[0])
+        for sent in journal.sent.values()
+        if sent.delay_s and sent.kind == "single" and sent.status == "acknowledged"
+        if len(copies := journal.originals(sent)) == 1
+    ]
+    for (first, at), (second, other) in itertools.permutations(delayed, 2):
+        if at.position[:3] != other.position[:3] or at.position < other.position:
+            continue
+        if first.end_s <= second.begin_s:
+            lead_s = journal.elapsed_min(first.end_s, second.begin_s)
+        else:
+            lead_s = -journal.elapsed_max(second.begin_s, first.end_s)
+        if lead_s + second.delay_s - first.delay_s > _DUE_ERROR_S:
+            yield f"{second.id} at {other.position} overtook {first.id}, which was due earlier"
+
+
+def priorities(journal: Journal) -> Iterator[str]:
+    """A lone simple consumer gets a broker group's messages with higher priorities first."""
+    if journal.scenario.faults or journal.find(*MOVING_OFFSETS, "delete-topic", during=_ALWAYS):
+        return
+    firsts = [
+        deliveries[0]
+        for (name, message_id), deliveries in journal.deliveries.items()
+        if deliveries and (group := journal.scenario.group(name)).kind == "simple"
+        if len(group.members) == 1 and not journal.ends[name]
+        if journal.scenario.topic(journal.sent[message_id].topic).kind == "priority"
+    ]
+    for low, high in itertools.permutations(firsts, 2):
+        is_same_source = low.group == high.group and low.position[:2] == high.position[:2]
+        if is_same_source and low.position.queue_id < high.position.queue_id:
+            stored = (c.seen_s for c in journal.copies[high.id] if c.position == high.position)
+            if max(stored, default=math.inf) < low.requested_s < high.requested_s:
+                yield f"{low.group} got {low.id} before {high.id}, which has a higher priority"

@@ -198,8 +198,14 @@ def _has_stayed(journal: Journal, letter: Copy) -> bool:
 
 
 def _is_abandoned(journal: Journal, sent: Sent) -> bool:
+    """Return whether the broker has given up a transaction whose producer may have been unheard."""
+    scenario = journal.scenario
     return any(
         journal.elapsed_max(sent.begin_s, copy.seen_s) >= TRANSACTION_CHECKS_S
+        and (
+            scenario.faults
+            or journal.find("skip-time", "restore", during=(sent.begin_s, copy.seen_s))
+        )
         for copy in journal.copies_in(ABANDONED, sent.id)
     )
 

@@ -46,6 +46,8 @@ def intact(journal: Journal) -> Iterator[str]:
             yield f"{each.group} got {each.body[:40]!r} with the tag {each.tag!r}: nobody sent that"
         elif sent.key and each.key != sent.key:
             yield f"{each.group} got {each.id} with the key {each.key!r} instead of {sent.key!r}"
+        elif sent.labels and each.labels != sent.labels:
+            yield f"{each.group} got {each.id} with {each.labels} instead of {sent.labels}"
         elif sent.topic not in group.topics or group.tag not in ("*", sent.tag):
             yield f"{each.group} got {each.id} without subscribing to it"
 
@@ -125,6 +127,8 @@ def _copies_max(journal: Journal, sent: Sent, copies: list[Copy]) -> float:
     replays = [
         each for each in journal.find("replay-topic", during=during) if each.letter in letters
     ]
+    if replays and journal.scenario.faults:
+        return math.inf  # the client repeats a replay at a failover
     inputs = len(journal.originals(first)) if sent.input_id else 1
     return max(inputs, sent.copies_max) + len(replays)
 
@@ -255,20 +259,30 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "one-queue": order.one_queue,
     "queue-order": order.queue_order,
     "delivery-order": order.delivery_order,
+    "one-at-a-time": order.one_at_a_time,
+    "due-order": order.due_order,
+    "priorities": order.priorities,
     "dead-letters": attempts.dead_letters,
     "retry-limit": attempts.retry_limit,
+    "retry-count": attempts.retry_count,
     "leases": attempts.leases,
+    "receipts": attempts.receipts,
     "commits": attempts.commits,
     "reset": commands.resets_to_latest,
     "topic-deletion": commands.topic_deletions,
+    "release": commands.releases,
     "rebalance": survives_rebalance,
     "backlog-limit": limits.backlog_limit,
     "backlog-refusals": limits.backlog_refusals,
+    "backlog-reached": limits.backlog_reached,
+    "id-limit": limits.id_limit,
     "id-refusals": limits.id_refusals,
     "timer-limit": limits.timer_limit,
+    "timer-refusals": limits.timer_refusals,
     "delivered": delivered,
     "explain": claims.explanations,
     "why": claims.lags,
+    "why-cause": claims.causes,
     "doctor": claims.diagnoses,
 }
 

@@ -11,6 +11,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     Explanation,
     Failure,
     Journal,
+    Labels,
     LagReport,
     Operation,
     Position,
@@ -28,12 +29,12 @@ BACKLOG_ERROR = "its backlog of 2 plus 1 would exceed backlog.messages.max = 2"
 class Story:
     """A journal for the topic `t` with a retention of 10 s, and the consumer group `g`."""
 
-    def __init__(self, kind="push", policy=(), has_tasks=False, cluster=(), **group):
+    def __init__(self, kind="push", policy=(), has_tasks=False, cluster=(), topic=(), **group):
         scenario = Scenario(
             seed=0,
             seconds=1.0,
             cluster=Cluster(retention_s=10.0, **dict(cluster)),
-            topics=(Topic(name="t", has_tasks=has_tasks),),
+            topics=(Topic(name="t", has_tasks=has_tasks, **dict(topic)),),
             groups=(Group(name="g", kind=kind, members=(("t",),), **group),),
             steps=(),
         )
@@ -325,7 +326,7 @@ def test_a_group_without_retries_does_not_get_a_failed_message_again():
     copy = story.send("m", offset=0)
     story.deliver(copy, processed_s=math.inf, troubles={"failed"})
     story.deliver(copy, 3.0)
-    assert story.broken == ["retry-limit"]
+    assert story.broken == ["retry-limit", "retry-count"]
 
 
 @pytest.mark.parametrize(("ends", "broken"), [(0, ["dead-letters"]), (1, [])])
@@ -406,4 +407,107 @@ def test_a_new_member_starts_behind_the_committed_offset(started_s, broken):
     story.deliver(copy)
     copy.passed_s["g"] = 3.0
     story.deliver(copy, 5.0, started_s=started_s)
+    assert story.broken == broken
+
+
+def test_a_transaction_is_not_abandoned_while_its_producer_answers():
+    story = Story()
+    story.send("m", kind="transaction")
+    story.store("m", 0, 50.0, topic="TRANS_CHECK_MAX_TIME_TOPIC")
+    assert story.broken == ["stored", "delivered"]
+    story.operate("skip-time", 10.0, seconds=60.0)
+    assert story.broken == []
+
+
+@pytest.mark.parametrize(("flag", "broken"), [(7, []), (0, ["intact"])])
+def test_a_delivery_has_the_labels_of_its_message(flag, broken):
+    story = Story()
+    copy = story.send("m", offset=0, labels=Labels(("key",), 7, "here"))
+    story.deliver(copy, labels=Labels(("key",), flag, "here"))
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("retry_max", "broken"), [(1, []), (0, ["retry-count"])])
+def test_retries_end_at_their_limit(retry_max, broken):
+    story = Story(retry_max=retry_max)
+    copy = story.send("m", offset=0)
+    story.deliver(copy, processed_s=math.inf, troubles={"failed"})
+    story.deliver(copy, 3.0)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("refused_s", "broken"), [(11.0, []), (5.0, ["receipts"])])
+def test_a_receipt_handle_lasts_as_long_as_its_lease(refused_s, broken):
+    story = Story("simple", lease_s=8.0)
+    story.deliver(story.send("m", offset=0), requested_s=2.0, refused_s=refused_s)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("again_s", "broken"), [(4.0, []), (2.5, ["one-at-a-time"])])
+def test_an_ordered_group_processes_one_message_of_a_queue_at_a_time(again_s, broken):
+    story = Story("ordered")
+    copy = story.send("m", offset=0)
+    story.deliver(copy, 2.0, processed_s=3.0)
+    story.deliver(copy, again_s)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("delay_s", "broken"), [(3.0, []), (6.0, ["due-order"])])
+def test_delayed_messages_arrive_in_the_order_of_their_due_times(delay_s, broken):
+    story = Story()
+    story.send("first", 1.0, delay_s=5.0)
+    story.send("second", 2.0, delay_s=delay_s)
+    for offset, name in enumerate(["second", "first"]):
+        story.deliver(story.store(name, offset, 8.0), 9.0)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("stored_s", "broken"), [(2.5, []), (1.0, ["priorities"])])
+def test_a_waiting_message_with_a_higher_priority_comes_first(stored_s, broken):
+    story = Story("simple", topic={"kind": "priority", "queue_count": 2})
+    story.deliver(story.send("low", offset=0), 2.0, requested_s=2.0)
+    story.send("high")
+    story.deliver(story.store("high", 0, stored_s, queue_id=1), 3.0, requested_s=3.0)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("waiting", "broken"), [([], []), (["t"], ["release"])])
+def test_a_topic_does_not_wait_for_a_released_group(waiting, broken):
+    story = Story()
+    story.operate("release", 1.0, topic="t", group="g", waiting=waiting)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("ids_max", "broken"), [(2, []), (1, ["id-limit"])])
+def test_the_limit_on_ids_is_enforced(ids_max, broken):
+    story = Story(cluster={"ids_max": ids_max})
+    for offset in range(2):
+        story.deliver(story.send(f"m{offset}", 1.0 + offset, offset=offset, kind="dedup-id"), 5.0)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("earlier", "broken"), [(1, []), (0, ["timer-refusals"])])
+def test_the_limit_on_timers_refuses_nothing_before_it_is_reached(earlier, broken):
+    story = Story(cluster={"timers_max": 1})
+    for number in range(earlier):
+        story.send(f"m{number}", status="unknown", delay_s=500.0)
+    failures = [Failure(2.0, 3.0, "timers.pending_max is reached")]
+    story.send("m", 2.0, status="refused", delay_s=500.0, failures=failures)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("limit", "broken"), [(2, []), (3, ["backlog-reached"])])
+def test_a_refusal_names_a_backlog_at_the_limit(limit, broken):
+    story = Story(policy={"backlog_messages_max": limit})
+    for offset in range(2):
+        story.deliver(story.send(f"m{offset}", offset=offset), 9.0)
+    story.send("m", 2.0, status="refused", error=BACKLOG_ERROR)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("cause", "broken"), [("Queued", []), ("Paused", ["why-cause"])])
+def test_consumer_why_invents_no_cause(cause, broken):
+    story = Story()
+    report = LagReport(group="g", topics={"t"}, causes={cause}, begin_s=5.0, end_s=5.0)
+    story.journal.lag_reports.append(report)
     assert story.broken == broken
