@@ -19,10 +19,17 @@ from broker.replicated.group_clock import GroupClock
 from broker.replicated.pop_commands import Ack, Acked, _AckedQueue, _Checked
 from broker.replicated.pop_table import RunKey, offsets_of, pack_bits, run_row, unpack_bits
 from broker.replicated.pop_table import runs_by_time as runs_of
+from broker.send.backlog_limits import BacklogLimits
 from broker.topics.queue_changes import TopicChanges
 from broker.transactions.service import TransactionService
 from dledger.errors import DLedgerError
-from jepsen_tests.sim.regression_controls import FORGETFUL, Regression, aimed, patched
+from jepsen_tests.sim.regression_controls import (
+    FORGETFUL,
+    Regression,
+    aimed,
+    application_fault,
+    patched,
+)
 from store.log.commit_log import CommitLog
 from store.state.snapshots import SnapshotInfo
 from store.state.timer_table import Timer
@@ -154,9 +161,23 @@ def _read_wall(self: GroupClock) -> int:
 
 
 # The leader keeps leading while its proposals time out with an unknown outcome.
+async def _pretend_to_check_back(*_: Any) -> bool:
+    return True
+
+
 _UNKNOWN: dict[str, Any] = {"weights": {"stall": 1.0}, "proposal_timeout_ms": 400}
 
 COMPONENT_FAULTS: dict[str, Regression] = {
+    "never-checks-back": application_fault(
+        "the broker counts check-backs without sending them",
+        "transaction",
+        (TransactionService, "_send_check_back", _pretend_to_check_back),
+    ),
+    "doctor-is-silent": application_fault(
+        "`doctor` does not report a topic that refuses sends",
+        "backlog-limit offline-members diagnosis",
+        (BacklogLimits, "refusals", lambda _self: {}),
+    ),
     "transaction-ends-again": Regression(
         text="a commit or rollback is proposed again after an unknown outcome",
         patches=patched((TransactionService, "_propose_end", _end_again)),

@@ -23,6 +23,7 @@ _FORGETTING: Final[list[Action]] = [
 ]
 _NEVER: Final = frozenset({"Skipped", "Routed", "Paused", "Disabled"})
 _REFUSING: Final[list[Action]] = ["delete-group", "delete-topic", "retire", "restore"]
+_ANSWERED_S: Final = 0.5  # the first attempt of a send has its response by then
 _REPORTED_S: Final = 2.0  # `doctor` reports a refusal for longer than this
 _SETTLED_S: Final = 2.0  # after this time, every replica shows an acknowledgement
 
@@ -103,18 +104,24 @@ def diagnoses(journal: Journal) -> Iterator[str]:
     """`doctor` reports a problem while a topic refuses sends for its backlog."""
     if journal.scenario.faults:
         return  # a new leader does not know what its predecessor has refused
-    for diagnosis in journal.diagnoses:
-        during = diagnosis.begin_s - _REPORTED_S, diagnosis.begin_s
-        if diagnosis.problems or any(
-            each.end_s >= during[0] - _SETTLED_S for each in journal.operations
-        ):
+    refusals = [
+        (sent.topic, failure)
+        for sent in journal.sent.values()
+        for failure in sent.failures
+        if "would exceed backlog" in failure.error
+    ]
+    for diagnosis, (topic, refusal) in itertools.product(journal.diagnoses, refusals):
+        at_s = diagnosis.begin_s
+        # A producer repeats a refused send from its begin to its end.
+        is_refusing = refusal.begin_s + _ANSWERED_S <= at_s <= refusal.end_s + _REPORTED_S
+        if not is_refusing or any(topic in text for _, text in diagnosis.problems):
             continue
-        for sent in journal.sent.values():
-            is_refused = (
-                "would exceed backlog" in sent.error and during[0] <= sent.end_s <= during[1]
-            )
-            if is_refused and not _has_accepted(journal, sent.topic, during[0], during[1] + 1.0):
-                yield f"doctor found no problem at {diagnosis.begin_s:.2f} s, after: {sent.error}"
+        since_s = refusal.begin_s - _SETTLED_S
+        is_changed = any(
+            each.begin_s <= at_s and each.end_s >= since_s for each in journal.operations
+        )
+        if not is_changed and not _has_accepted(journal, topic, refusal.begin_s, at_s + 1.0):
+            yield f"doctor found no problem at {at_s:.2f} s, despite: {refusal.error}"
 
 
 def _has_accepted(journal: Journal, topic: str, begin_s: float, end_s: float) -> bool:

@@ -258,7 +258,7 @@ def test_an_explanation_must_agree_with_the_facts(cause, broken):
 def test_doctor_must_report_a_topic_that_refuses_sends():
     story = Story(policy={"backlog_messages_max": 0})
     error = "its backlog of 0 plus 1 would exceed backlog.messages.max = 0"
-    story.send("refused", 10.0, status="refused", error=error)
+    story.send("refused", 10.0, status="refused", error=error, failures=[Failure(7.0, 10.0, error)])
     story.journal.diagnoses.append(Diagnosis(begin_s=10.5, problems=[]))
     assert story.broken == ["doctor"]
 
