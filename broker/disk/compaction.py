@@ -21,6 +21,7 @@ from typing import Final
 from broker.context import BrokerContext
 from broker.dedup.log_rows import id_bytes_before, index_at, read_live_rows
 from broker.disk.queue_positions import QueuePositions
+from broker.disk.queue_walk import Submit
 from broker.replicated import id_ranges
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import MoveIds
@@ -62,9 +63,11 @@ class Compactor:
         context: BrokerContext,
         positions: QueuePositions,
         has_room: Callable[[int], Awaitable[bool]],
+        submit: Submit,
     ) -> None:
         """`has_room` returns whether the disks can take moved messages of a total size."""
         self._has_room = has_room
+        self._replicate = submit
         self._context = context
         self._positions = positions
 
@@ -167,7 +170,7 @@ class Compactor:
     ) -> None:
         if size_bytes > self._context.gate.move_room_bytes:
             raise DiskFullError("compaction waits: the log's room is left for acknowledgements")
-        await self._context.raft.submit(command)
+        await self._replicate(command)
 
     def _messages_before(self, queue: Queue, end: int) -> Iterator[MovedMessage]:
         index, read = self._context.store.index, self._context.log.read

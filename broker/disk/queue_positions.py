@@ -30,6 +30,10 @@ class QueuePositions:
         self._log = log
         self._heads: dict[Queue, tuple[int, int]] = {}  # queue offset and origin, which is fixed
 
+    def forget_all(self) -> None:
+        """Drop the cached origins. Those that were read from a lagging index are wrong."""
+        self._heads = {}
+
     def forget_deleted(self) -> None:
         """Drop the cached origins of queues that no longer exist."""
         queues = self._store.queues

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from broker import system_topics
 from broker.context import BrokerContext
+from broker.disk.queue_walk import Submit
 from broker.messages.retention_policy import policy_of
 from broker.replicated import commands
 from broker.runtime.consumer_activity import GroupQueue
@@ -51,7 +52,11 @@ class Decision(NamedTuple):
 
 
 async def trim_queues(
-    context: BrokerContext, minimums: Minimums, reason: str, decision: Decision | None = None
+    context: BrokerContext,
+    submit: Submit,
+    minimums: Minimums,
+    reason: str,
+    decision: Decision | None = None,
 ) -> None:
     """Replicate new minimum offsets. Count and log the messages that were not consumed.
 
@@ -75,7 +80,7 @@ async def trim_queues(
                 continue
             losses, deletions = _losses(context, consumption, some)
             deletions += history.trim_events(some)
-            await raft.submit(commands.encode_trim_queues([(*q, offset) for q, offset in some]))
+            await submit(commands.encode_trim_queues([(*q, offset) for q, offset in some]))
             reported.update(losses)
             events += deletions
     finally:

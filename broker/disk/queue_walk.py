@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable, Iterator
-from typing import Final, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from typing import Any, Final, TypeVar
 
 from broker.task_health import FATAL_ERRORS, TaskHealth
 from dledger.errors import DLedgerError
@@ -17,6 +17,7 @@ QUEUES_PER_ITERATION: Final = 32
 ITERATION_S: Final = 0.005
 
 T = TypeVar("T")
+Submit = Callable[[Any], Awaitable[object]]  # replicates a command of the pass
 
 
 async def paced(items: Iterable[T]) -> AsyncIterator[T]:

@@ -51,7 +51,7 @@ from broker.transactions.half_message_preservation import (
     preserve_half_messages,
 )
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger.errors import DiskFullError, DLedgerError
+from dledger.errors import DiskFullError, DLedgerError, NotLeaderError
 from dledger.model import TopicConfig
 from dledger.retention import FOREVER_MS
 from store.state.index_buffer import Queue
@@ -132,7 +132,7 @@ class Retention:
         self._deleter = SegmentDeleter(context, stores, snapshotter, maintenance, self._budget)
         self._ages = SegmentAges(context, stores)
         self._positions = QueuePositions(stores.store, stores.log)
-        self._compactor = Compactor(context, self._positions, budget.has_room_to_move)
+        self._compactor = Compactor(context, self._positions, budget.has_room_to_move, self._submit)
         self._reclaimer = SpaceReclaimer(context, self._positions, maintenance)
         self._checked = 0, 0  # the term and the end of the log at the leader's last pass
         self._facts = _Facts({}, {}, 0, 0.0)  # the latest; each pass measures first
@@ -161,6 +161,8 @@ class Retention:
         with context.tasks.health.attempt(TASK):
             try:
                 if context.raft.is_serving and store.index.last_index == store.applied_index:
+                    if self._checked[0] != context.raft.term:
+                        self._positions.forget_all()
                     self._checked = context.raft.term, self._stores.log.offset_end
                     await confirm_log_start(context, self._stores.log, self._budget)
                     await self._expire_and_shrink()
@@ -184,6 +186,17 @@ class Retention:
         """
         self._stores.log.roll()
         await self._ages.mark(self._stores.log.offset_end, self._retentions(self._policies()))
+
+    async def _submit(self, command: object) -> object:
+        """Replicate a command, unless the term has changed during the pass.
+
+        A former leader's index may lag behind a snapshot, so that messages seem to be lost. Nothing
+        that the pass has read since then may take effect, even if the replica leads again.
+        """
+        raft = self._context.raft
+        if raft.term != self._checked[0]:
+            raise NotLeaderError(raft.leader_id, self._checked[0])
+        return await raft.submit(command)
 
     async def _expire_and_shrink(self) -> None:
         facts = await self._measure()
@@ -349,7 +362,7 @@ class Retention:
         decision = None
         if self._stores.store.level >= Level.FOURTH_RELEASE:  # else no message is kept or moved
             decision = Decision(has_same_policy, self._first_stored)
-        await trim_queues(self._context, minimums, reason, decision)
+        await trim_queues(self._context, self._submit, minimums, reason, decision)
 
     async def _release(self, ends: Sequence[int], reason: str, *, is_short: bool) -> None:
         """Empty and delete the segments that end at `ends`. See `Compactor.empty`."""
@@ -506,8 +519,8 @@ class Retention:
             queues = self._queues(expendable=True)
             firsts = [(queue, self._positions.first_from(queue, end)) for queue in queues]
             minimums = [(q, first) for q, first in firsts if first > store.queue_bounds(*q)[0]]
-            await trim_queues(context, minimums, reason)
-            await context.raft.submit(commands.encode_trim_log(end))
+            await trim_queues(context, self._submit, minimums, reason)
+            await self._submit(commands.encode_trim_log(end))
             level = logging.WARNING if reason == _DISK else logging.INFO
             logger.log(
                 level, "old segments can be deleted: before_offset=%d reason=%s", end, reason

@@ -13,7 +13,13 @@ from dledger.model import TopicConfig
 from dledger.retention import KEEP_UNTIL_CONSUMED, RETENTION_MS
 from store.state import index_buffer
 from tests.integration.broker.test_backup import back_up, restored_group
-from tests.support.brokers import InspectableBroker, TestClient, broker_group, ready_leader
+from tests.support.brokers import (
+    InspectableBroker,
+    TestClient,
+    broker_group,
+    make_leader,
+    ready_leader,
+)
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -219,6 +225,35 @@ async def test_messages_that_are_consumed_during_a_long_compaction_are_not_moved
         assert len(moves) > 5
         assert bodies(group.leader, "work") == []
         assert log.offset_end - before < 3 * 20_000
+
+
+async def test_a_pass_that_outlives_its_term_deletes_nothing(tmp_path, monkeypatch):
+    async with running(tmp_path) as group:
+        first, *others = sorted(group.brokers.values(), key=lambda each: each is not group.leader)
+        retention = first._retention._retention
+        find_minimums, passes = retention._minimums, []
+
+        async def deposed_at_first(*arguments):
+            passes.append(first.raft.term)
+            if len(passes) > 1:
+                return await find_minimums(*arguments)
+            await make_leader(group.brokers, others[0].config.replica_id)
+            await group.connect()
+            for topic in ("work", "ordinary"):
+                await group.send(topic, 3)
+            await until(lambda: first.store.applied_index >= group.leader.store.applied_index)
+            with monkeypatch.context() as lagging:  # as after the installation of a snapshot
+                lagging.setattr(first.store.index, "extents", lambda *_: iter(()))
+                minimums = await find_minimums(*arguments)
+            await make_leader(group.brokers, first.config.replica_id)
+            assert minimums
+            return minimums
+
+        monkeypatch.setattr(retention, "_minimums", deposed_at_first)
+        await until(lambda: len(passes) > 2)
+        assert passes[0] < passes[1]
+        for topic in ("work", "ordinary"):
+            assert bodies(first, topic) == group.sent[topic]
 
 
 async def test_a_log_that_is_mostly_backlog_is_not_rewritten(tmp_path):

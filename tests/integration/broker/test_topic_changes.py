@@ -202,7 +202,13 @@ async def test_a_reset_that_races_a_trim_keeps_its_message_or_fails(tmp_path, mo
 
     async def trim():
         decision = Decision(lambda _: True, lambda _: 0)
-        await trim_queues(resets._context, [((topic.topic_id, 0), 1)], "test", decision)
+        await trim_queues(
+            resets._context,
+            resets._context.raft.submit,
+            [((topic.topic_id, 0), 1)],
+            "test",
+            decision,
+        )
 
     async def reset():
         header = ResetOffsetHeader(topic="t", group="g", timestamp_ms=-1, queue_id=0, offset=0)

@@ -1003,10 +1003,10 @@ def test_a_change_during_a_pass_of_retention_protects_the_messages(scene, monkey
         else:
             scene.admin.set_committed("late" if change == "join" else "early", queue, 0)
 
-    async def trim_queues(context, minimums, *others):
+    async def trim_queues(context, submit, minimums, *others):
         if not changed and any(of == topic_id for (of, _), _ in minimums):
             changed.append(await asyncio.to_thread(make_change))
-        await original(context, minimums, *others)
+        await original(context, submit, minimums, *others)
 
     topic, changed = f"racing-{change}", []
     scene.create(topic, keep_until_consumed=change != "keep")

@@ -435,7 +435,9 @@ def test_damage_in_the_released_head_of_a_retained_segment_is_removed(
         async def release() -> None:
             broker = cluster._host(leader)._broker
             queue, end = (broker.store.topic("t").topic_id, 0), broker.log.oldest_segment().end
-            await queue_trimmer.trim_queues(broker._services.context, [(queue, len(BODIES))], "")
+            await queue_trimmer.trim_queues(
+                broker._services.context, broker.raft.submit, [(queue, len(BODIES))], ""
+            )
             await broker.raft.submit(encode_trim_log(end))
             await broker._retention.run_once()
 

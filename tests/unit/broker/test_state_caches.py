@@ -86,7 +86,7 @@ KEPT = {
     "grpc/receive.py:_ReceiveCall": ("one call", None),
     "grpc/lease_renewal.py:LeaseReporter": ("what consumers hold by their receipts", "_is_running"),
     "delays/recall.py:RecallProcessor": (LEADER_ONLY, None),
-    "disk/queue_positions.py:QueuePositions": ("a message keeps its origin", "_heads"),
+    "disk/queue_positions.py:QueuePositions": ("emptied for each term", "_heads"),
     "disk/retention.py:Retention": ("each pass measures again", "_checked _facts"),
     "monitoring/backlogs.py:Backlogs": ("a stored message keeps its time", "_known"),
     "disk/segment_age.py:SegmentAges": ("files of the log, for one term", None),
