@@ -45,6 +45,8 @@ _numbers: Final = itertools.count()
 _is_optional: Final = ContextVar("dledger_optional_step", default=False)
 _runs: Final[weakref.WeakKeyDictionary[Any, Run]] = weakref.WeakKeyDictionary()  # by request
 _received: Final[weakref.WeakValueDictionary[str, Any]] = weakref.WeakValueDictionary()  # by marker
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_received.clear)  # a pool process acknowledges nothing
 
 
 class _Mark(Enum):
@@ -75,10 +77,10 @@ def _marker_prefix(_pid: int) -> str:
 
 def prepare(request: Any) -> None:
     """Tell a received task where its marker belongs."""
-    marker = f"{_marker_prefix(os.getpid())}{next(_numbers)}" if request.task.acks_late else ""
-    request.request_dict.setdefault("properties", {})[_PROPERTY] = marker
-    if marker:
-        _received[marker] = request
+    marker = f"{_marker_prefix(os.getpid())}{next(_numbers)}"
+    properties = request.request_dict.setdefault("properties", {})
+    properties[_PROPERTY] = marker if request.task.acks_late else ""
+    _received[marker] = request
 
 
 def received_request(fields: Mapping[str, Any]) -> Any | None:
@@ -97,7 +99,7 @@ def outside_task(call: Callable[[], object]) -> None:
         call()
     except (DLedgerError, ConnectionError) as error:
         for request in ended_requests():
-            if not request.acknowledged:
+            if request.task.acks_late and not request.acknowledged:
                 _requeue(request, _mark_for(error))
         raise
 
@@ -113,10 +115,8 @@ def ended_requests() -> list[Any]:
 def _has_ended(request: Any) -> bool:
     from celery.worker.state import active_requests, reserved_requests
 
-    # A pool process has a copy of its parent's requests.
-    is_ours = _marker_of(request).startswith(_marker_prefix(os.getpid()))
     is_pending = request in reserved_requests or request in active_requests
-    return is_ours and bool(request.time_start) and not is_pending
+    return bool(request.time_start) and not is_pending
 
 
 def _requeue(request: Any, mark: _Mark) -> None:

@@ -79,6 +79,10 @@ def slow():
     note("slow")
     time.sleep(60)
 
+@app.task(name="early", acks_late=False)
+def early():
+    slow()
+
 @app.task(name="fan")
 def fan():
     note("fan")
@@ -261,11 +265,12 @@ def test_a_task_runs_again_if_the_worker_cannot_send_its_final_state(shop, pool)
     shop.wait_for(["after-retry"])
 
 
-def test_the_error_callback_of_a_timed_out_task_is_sent_beyond_a_limit(shop):
+@pytest.mark.parametrize("name", ["slow", "early"])
+def test_the_error_callback_of_a_timed_out_task_is_sent_beyond_a_limit(shop, name):
     shop.limit("other", 1)
     shop.task("note", "waiting", queue="other").delay()
     errback = shop.task("note", "errback", queue="other", immutable=True)
-    shop.task("slow").apply_async(time_limit=1, link_error=errback)
+    shop.task(name).apply_async(time_limit=1, link_error=errback)
     shop.start_worker("prefork", CONFIRM="1")
     wait_until(
         lambda: sum(each.offset_max for each in shop.admin.bounds(shop.topic("other"))) > 1,
