@@ -112,8 +112,10 @@ def diagnoses(journal: Journal) -> Iterator[str]:
     ]
     for diagnosis, (topic, refusal) in itertools.product(journal.diagnoses, refusals):
         at_s = diagnosis.begin_s
-        # A producer repeats a refused send from its begin to its end.
-        is_refusing = refusal.begin_s + _ANSWERED_S <= at_s <= refusal.end_s + _REPORTED_S
+        # A producer repeats a refused send, unless it waits behind one that another limit refuses.
+        may_wait = journal.scenario.may_lack_room
+        first_s = refusal.end_s if may_wait else refusal.begin_s + _ANSWERED_S
+        is_refusing = first_s <= at_s <= refusal.end_s + _REPORTED_S
         if not is_refusing or any(topic in text for _, text in diagnosis.problems):
             continue
         since_s = refusal.begin_s - _SETTLED_S
