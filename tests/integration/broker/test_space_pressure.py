@@ -437,7 +437,8 @@ async def test_a_kept_backlog_leaves_room_for_the_next_stage(running):
         topic = TopicConfig(name="next", attributes=TOPICS["jobs"])
         await group.leader.raft.submit(encode_put_topic(topic))
         group.leave_free(WANTED + 3 * MIB)
-        await group.fill("jobs", 5 * BODY)
+        async with group.leader._retention._running:  # a pass would stop the sends earlier
+            await group.fill("jobs", 5 * BODY)
         group.leave_free(group.reserves().wanted + 900 * KIB)
         await group.run_retention(1)
         assert group.context.gate.kept.is_full

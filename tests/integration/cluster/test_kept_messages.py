@@ -1,6 +1,7 @@
 """Messages that are kept until consumed outlive their retention, whatever else happens."""
 
 import asyncio
+import itertools
 import json
 import math
 import sys
@@ -737,9 +738,13 @@ def test_only_inspected_messages_are_deleted_and_the_next_pass_continues(scene, 
     for _ in range(10):
         scene.fill("stepwise", 1000)
     scene.cluster.advance(days=4)
-    assert 0 < scene.left("stepwise")[0] < 10_000
-    for _ in range(20):
+    left = [10_000, *scene.left("stepwise")]
+    for _ in range(3):
         scene.cluster.advance(seconds=1)
+        left += scene.left("stepwise")
+    assert all(before > after > 0 for before, after in itertools.pairwise(left))
+    monkeypatch.setattr(guard, "INSPECTION_S", 60)
+    scene.cluster.advance(seconds=1)
     assert scene.left("stepwise") == [0]
 
 
