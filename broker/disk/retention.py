@@ -77,12 +77,14 @@ class _Facts(NamedTuple):
     Attributes:
         policies, unconsumed: From the methods of `Retention` with the same name.
         kept_bytes: The size of all that cannot be deleted early.
+        offset_end: The end of the log before that was measured. Later messages may be kept too.
         measured_s: The monotonic time at which the measurement ended.
     """
 
     policies: Mapping[int, RetentionPolicy]
     unconsumed: Mapping[Queue, int]
     kept_bytes: int
+    offset_end: int
     measured_s: float
 
 
@@ -135,7 +137,7 @@ class Retention:
         self._compactor = Compactor(context, self._positions, budget.has_room_to_move, self._submit)
         self._reclaimer = SpaceReclaimer(context, self._positions, maintenance)
         self._checked = 0, 0  # the term and the end of the log at the leader's last pass
-        self._facts = _Facts({}, {}, 0, 0.0)  # the latest; each pass measures first
+        self._facts = _Facts({}, {}, 0, 0, 0.0)  # the latest; each pass measures first
 
     @property
     def is_urgent(self) -> bool:
@@ -222,6 +224,7 @@ class Retention:
             count = await self._message_count(policies)
             await self._ages.replicate_time(self._retentions(policies), count)
         self._positions.forget_deleted()
+        offset_end = self._stores.log.offset_end
         unconsumed = await self._unconsumed(policies)
         context.gate.held_topics = frozenset(self._held_topics())
         sizes = await self._sizes(unconsumed | self._held_queues())
@@ -229,7 +232,8 @@ class Retention:
         await self._reserve(kept_bytes, policies)
         context.gate.observe_owed_rows(await owed_by_all_parents(context))
         self._budget.limit_kept(kept_bytes, self._holders(policies, sizes))
-        self._facts = _Facts(policies, unconsumed, kept_bytes, context.clock.monotonic())
+        now_s = context.clock.monotonic()
+        self._facts = _Facts(policies, unconsumed, kept_bytes, offset_end, now_s)
         return self._facts
 
     async def _reserve(self, kept_bytes: int, policies: Mapping[int, RetentionPolicy]) -> None:
@@ -243,7 +247,7 @@ class Retention:
             The prefixes of the log that may be worth compacting, each as the ends of its segments.
         """
         context, store = self._context, self._stores.store
-        policies, unconsumed, kept_bytes, _ = facts
+        policies, unconsumed, kept_bytes, *_ = facts
         retentions = self._retentions(policies)
         old = await self._age_boundary(self._ages.dated(), retentions[0])
         # A shorter retention than the cluster's frees space anywhere in the log.
@@ -289,7 +293,7 @@ class Retention:
         """Return the number of bytes to free, if positive, and the reason."""
         log, store, section = self._stores.log, self._stores.store, self._context.config.store
         bytes_short = self._budget.measure().bytes_short()
-        size_bytes = log.offset_end - max(store.retained_offset, log.offset_min)
+        size_bytes = self._facts.offset_end - max(store.retained_offset, log.offset_min)
         # Messages that cannot be deleted early do not count toward the size limit.
         bytes_over = section.retention_bytes and size_bytes - kept_bytes - section.retention_bytes
         is_for_disk = bytes_short > max(0, bytes_over) and (

@@ -94,8 +94,9 @@ def bodies(broker, name):
 
 
 @contextlib.asynccontextmanager
-async def running(directory):
-    async with broker_group(directory, **SETTINGS) as brokers:
+async def running(directory, **store):
+    settings = {**SETTINGS, "store": {**SETTINGS["store"], **store}}
+    async with broker_group(directory, **settings) as brokers:
         group = Group(brokers)
         await group.connect()
         for name, attributes in TOPICS.items():
@@ -254,6 +255,25 @@ async def test_a_pass_that_outlives_its_term_deletes_nothing(tmp_path, monkeypat
         assert passes[0] < passes[1]
         for topic in ("work", "ordinary"):
             assert bodies(first, topic) == group.sent[topic]
+
+
+async def test_kept_messages_that_arrive_during_a_pass_do_not_count_toward_the_size_limit(
+    tmp_path, monkeypatch
+):
+    async with running(tmp_path, retention_bytes=8 * SEGMENT) as group:
+        await group.send("quiet", 20, 10_000)
+        retention = group.leader._retention._retention
+        expire, passes = retention._expire, []
+
+        async def slow_at_first(facts):
+            passes.append(facts)
+            if len(passes) == 1:
+                await group.send("work", 100, 10_000)
+            return await expire(facts)
+
+        monkeypatch.setattr(retention, "_expire", slow_at_first)
+        await until(lambda: len(passes) > 2)
+        assert bodies(group.leader, "quiet") == group.sent["quiet"]
 
 
 async def test_a_log_that_is_mostly_backlog_is_not_rewritten(tmp_path):
