@@ -331,8 +331,7 @@ class Operator:
             backup, until_ms = Backup(cluster, self.admin), None
             try:
                 whole = instant = await backup.update()
-                if step.until and journal.has_steady_clocks:
-                    await self._date_changes()
+                if step.until and journal.has_steady_clocks and await self._date_changes():
                     earliest_s, until_ms = await cluster.take_census(), cluster.clock.wall_ms() + 1
                     instant = earliest_s, earliest_s + 0.002
                 for _ in range(_UPDATES):
@@ -356,12 +355,21 @@ class Operator:
             self._senders.restart()
             await cluster.start_restored(ends)
 
-    async def _date_changes(self) -> None:
-        """Send a message to each broker group. `--until` may omit the changes after the last."""
+    async def _date_changes(self) -> bool:
+        """Send a message to each broker group. `--until` may omit the changes after the last.
+
+        Return False if a disk is full. Delayed messages can keep it so until they are due.
+        """
         await self.admin.create_topic(_MARKERS, queue_count=1)
         for name in self._cluster.running:
             queue = MessageQueue(_MARKERS, name, 0)
-            await self.admin.interventions().send(Message(_MARKERS, b"now"), queue=queue)
+            try:
+                await self.admin.interventions().send(Message(_MARKERS, b"now"), queue=queue)
+            except DLedgerError as error:
+                if self._scenario.cluster.disk_bytes and "disk full" in str(error):
+                    return False
+                raise
+        return True
 
     @_run.register
     async def _skip_time(self, step: steps.SkipTime) -> None:

@@ -125,7 +125,8 @@ class Progress:
             await self._operate(DeleteDeadLetters(at_s=0.0, number=next(self._numbers)))
         if cluster.ids_max:
             await self._operate(RaiseIdLimit(at_s=0.0, number=next(self._numbers)))
-        if cluster.timers_max:
+        # One second's delayed messages can exceed their share of so small a disk, and fill it.
+        if cluster.timers_max or (cluster.disk_bytes and self._senders.waiting_rows):
             await self._skip_delays()
 
     async def prove_tools(self) -> None:
