@@ -65,6 +65,8 @@ _EXPENDABLE_TOPICS: Final = (
     "RMQ_SYS_TRANS_HALF_TOPIC",
     "RMQ_SYS_TRANS_OP_HALF_TOPIC",
 )
+# What the log entry of a single message adds to it. Compaction cannot free that cheaply.
+ENTRY_OVERHEAD_BYTES: Final = 320
 _AGE: Final = "retention"
 _DISK: Final = "the disk is nearly full"
 
@@ -77,6 +79,7 @@ class _Facts(NamedTuple):
     Attributes:
         policies, unconsumed: From the methods of `Retention` with the same name.
         kept_bytes: The size of all that cannot be deleted early.
+        kept_count: The number of messages among that.
         offset_end: The end of the log before that was measured. Later messages may be kept too.
         measured_s: The monotonic time at which the measurement ended.
     """
@@ -84,6 +87,7 @@ class _Facts(NamedTuple):
     policies: Mapping[int, RetentionPolicy]
     unconsumed: Mapping[Queue, int]
     kept_bytes: int
+    kept_count: int
     offset_end: int
     measured_s: float
 
@@ -137,7 +141,7 @@ class Retention:
         self._compactor = Compactor(context, self._positions, budget.has_room_to_move, self._submit)
         self._reclaimer = SpaceReclaimer(context, self._positions, maintenance)
         self._checked = 0, 0  # the term and the end of the log at the leader's last pass
-        self._facts = _Facts({}, {}, 0, 0, 0.0)  # the latest; each pass measures first
+        self._facts = _Facts({}, {}, 0, 0, 0, 0.0)  # the latest; each pass measures first
 
     @property
     def is_urgent(self) -> bool:
@@ -227,13 +231,16 @@ class Retention:
         offset_end = self._stores.log.offset_end
         unconsumed = await self._unconsumed(policies)
         context.gate.held_topics = frozenset(self._held_topics())
-        sizes = await self._sizes(unconsumed | self._held_queues())
+        first_kept, store = unconsumed | self._held_queues(), self._stores.store
+        sizes = await self._sizes(first_kept)
+        counts = [store.queue_bounds(*q)[1] - at async for q, at in paced(first_kept.items())]
+        kept_count = store.timers.count() + sum(counts)
         kept_bytes = self._unqueued_bytes() + sizes.total()
         await self._reserve(kept_bytes, policies)
         context.gate.observe_owed_rows(await owed_by_all_parents(context))
         self._budget.limit_kept(kept_bytes, self._holders(policies, sizes))
         now_s = context.clock.monotonic()
-        self._facts = _Facts(policies, unconsumed, kept_bytes, offset_end, now_s)
+        self._facts = _Facts(policies, unconsumed, kept_bytes, kept_count, offset_end, now_s)
         return self._facts
 
     async def _reserve(self, kept_bytes: int, policies: Mapping[int, RetentionPolicy]) -> None:
@@ -295,6 +302,7 @@ class Retention:
         bytes_short = self._budget.measure().bytes_short()
         size_bytes = self._facts.offset_end - max(store.retained_offset, log.offset_min)
         # Messages that cannot be deleted early do not count toward the size limit.
+        kept_bytes += ENTRY_OVERHEAD_BYTES * self._facts.kept_count
         bytes_over = section.retention_bytes and size_bytes - kept_bytes - section.retention_bytes
         is_for_disk = bytes_short > max(0, bytes_over) and (
             bytes_over <= 0 or section.retention_free_bytes > 0

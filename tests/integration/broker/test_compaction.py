@@ -276,6 +276,14 @@ async def test_kept_messages_that_arrive_during_a_pass_do_not_count_toward_the_s
         assert bodies(group.leader, "quiet") == group.sent["quiet"]
 
 
+async def test_the_entries_of_kept_messages_do_not_count_toward_the_size_limit(tmp_path):
+    async with running(tmp_path, retention_bytes=2 * SEGMENT) as group:
+        await group.send("quiet", 10, 10_000)
+        await group.send("work", 600, 1000)
+        await group.leader._retention.run_once()
+        assert bodies(group.leader, "quiet") == group.sent["quiet"]
+
+
 async def test_a_log_that_is_mostly_backlog_is_not_rewritten(tmp_path):
     async with running(tmp_path) as group:
         await group.send("work", 40, 10_000)
