@@ -195,7 +195,8 @@ class Reasons:
             return found.after(text + "; ", failure=error)
         resent = [each for each in view.resent if each.physical_offset > copy.physical_offset]
         if resent:
-            text = "replayed from the dead letters at {at}, as the new message {id}"
+            # A producer that repeats a send after its deduplication window leaves the same trace.
+            text = "replayed from the dead letters or sent again at {at}, as the new message {id}"
             at, new_id = At(resent[-1].store_timestamp_ms), resent[-1].offset_message_id
             return because(Cause.REPLAYED, State.PASSED, text, at=at, id=new_id)
         text = "moved to the dead letters at {at}"

@@ -63,7 +63,7 @@ def _contradiction(journal: Journal, claim: Explanation) -> str:
         return "" if is_deleted or is_disturbed else "nothing was wrong"
     if claim.cause == "Replayed":
         replays = journal.find("replay-group", "replay-topic", group=group.name, during=before)
-        return "" if replays else "there was no replay"
+        return "" if replays or len(journal.originals(sent)) > 1 else "there was no replay"
     if claim.cause == "Before start":
         return "" if group.consume_from == "latest" else "the group starts at the oldest message"
     if claim.cause in _UNFINISHED and len(journal.copies[sent.id]) == 1:
