@@ -179,7 +179,9 @@ class Census:
             if copy.position.offset < ends.get(queue, 0)
         )
         log_bytes = log.offset_end - store.retained_offset
-        segment_bytes = max((each.end - each.base for each in log.segments()), default=0)
+        oldest = log.offset_end - self._journal.scenario.cluster.retention_bytes
+        sizes = (each.end - each.base for each in log.segments() if each.base < oldest < each.end)
+        segment_bytes = next(sizes, 0)
         for queue, end in ends.items():
             if store.topic_by_id(queue[0]) is None:
                 continue

@@ -96,7 +96,8 @@ async def _evict_by_position(
     minimums = []
     for queue, limit in deletable_before.items():
         stops = [extent.stop for extent in self._positions.extents_before(queue, ends[count - 1])]
-        if (minimum := min(limit, max(stops, default=0))) > self._context.store.queues[queue][0]:
+        minimum = min(limit, max(stops, default=0))
+        if minimum > self._context.store.queue_bounds(*queue)[0]:
             minimums.append((queue, minimum))
     return Eviction(minimums, ends[:count], 0)
 

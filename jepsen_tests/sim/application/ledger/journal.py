@@ -106,7 +106,7 @@ class Removal:
         cause: "retention" stands for all deletions that no operator has ordered.
         offsets: Each consumer group's committed offset in the queue just before.
         log_bytes: The size of the broker group's log just before.
-        segment_bytes: The size of its largest segment. One large entry can exceed the usual size.
+        segment_bytes: The size of the segment in which the size limit ends. It may be oversized.
         removed_bytes: The size of all messages that the same log entry deletes.
     """
 
