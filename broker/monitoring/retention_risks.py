@@ -101,6 +101,7 @@ class RetentionRiskProcessor:
         life_ms = retention_ms(context, topic)
         if bytes_max := context.config.store.retention_bytes:
             [unit] = context.store.read_units(topic.topic_id, queue_id, offset, 1)
-            grown_bytes = context.log.offset_end - unit.physical_offset
+            counted_bytes = context.log.size_bytes - context.gate.kept.total_bytes
+            grown_bytes = max(1, min(counted_bytes, context.log.offset_end - unit.physical_offset))
             life_ms = min(life_ms, age_ms * bytes_max // grown_bytes)
         return max(0, life_ms - age_ms), age_ms

@@ -10,6 +10,7 @@ from broker.replicated.commands import encode_delete_topic, encode_put_topic
 from dledger.codes import RequestCode, ResponseCode
 from dledger.message import decode_stored_batch
 from dledger.model import TopicConfig
+from dledger.remoting.bodies.retention import decode_retention_risks
 from dledger.retention import KEEP_UNTIL_CONSUMED, RETENTION_MS
 from store.state import index_buffer
 from tests.integration.broker.test_backup import back_up, restored_group
@@ -282,6 +283,23 @@ async def test_the_entries_of_kept_messages_do_not_count_toward_the_size_limit(t
         await group.send("work", 600, 1000)
         await group.leader._retention.run_once()
         assert bodies(group.leader, "quiet") == group.sent["quiet"]
+
+
+async def test_kept_messages_raise_no_warning_about_the_size_limit(tmp_path):
+    async with running(tmp_path, retention_bytes=4 * SEGMENT) as group:
+
+        async def losses():
+            await group.leader._retention.run_once()
+            answer = await group.client.call(RequestCode.GET_RETENTION_RISKS)
+            return [loss.topic for loss in decode_retention_risks(answer.body).losses]
+
+        await group.send("quiet", 1)
+        fields = {"consumerGroup": "audit", "topic": "quiet", "queueId": 0, "commitOffset": 0}
+        assert (await group.client.call(RequestCode.UPDATE_CONSUMER_OFFSET, fields)).code == 0
+        await group.send("work", 40, 10_000)
+        assert await losses() == []
+        await group.send("ordinary", 20, 10_000)
+        assert await losses() == ["quiet"]
 
 
 async def test_a_log_that_is_mostly_backlog_is_not_rewritten(tmp_path):
