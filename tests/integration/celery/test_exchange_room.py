@@ -91,13 +91,13 @@ def test_accepted_tasks_wait_in_the_exchange_while_their_queue_has_no_room(site)
 
 def test_a_queue_at_its_limit_does_not_hold_the_messages_of_other_queues(site):
     def position():
-        return site.context.store.consumer_offsets("full").items()
+        return sum(site.admin.committed("full", each) or 0 for each in site.admin.queues(TOPIC))
 
     site.admin.retention().set("full", backlog_messages_max=1)
     site.publish("full")
     for _ in range(20):
         site.publish("empty")
-    wait_until(lambda: sum(offset for (topic, _), offset in position() if topic == TOPIC) == 21)
+    wait_until(lambda: position() == 21)
 
 
 def test_the_router_logs_nothing_while_the_disk_has_no_room_for_copies(site):

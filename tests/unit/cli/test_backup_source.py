@@ -166,7 +166,10 @@ def test_restore_names_the_broker_groups_that_the_plan_lacks(monkeypatch, tmp_pa
     monkeypatch.setattr(backup, "_configs", lambda *_: [])
     monkeypatch.setattr(backup, "read_plan", lambda _: planned)
     backup.restore(tmp_path, cluster=tmp_path / "new.toml")
-    assert capsys.readouterr().err == "not restored, because the plan lacks them: other\n"
+    assert capsys.readouterr().err.splitlines() == [
+        "not restored, because the plan lacks them: other",
+        "stop all consumers before the first start, or they can skip new messages",
+    ]
 
 
 def test_a_restore_is_undone_if_a_backup_updates_its_folder(monkeypatch, tmp_path):
