@@ -104,14 +104,9 @@ def diagnoses(journal: Journal) -> Iterator[str]:
     """`doctor` reports a problem while a topic refuses sends for its backlog."""
     if journal.scenario.faults:
         return  # a new leader does not know what its predecessor has refused
-    refusals = [
-        (sent.topic, failure)
-        for sent in journal.sent.values()
-        for failure in sent.failures
-        if "would exceed backlog" in failure.error
-    ]
-    for diagnosis, (topic, refusal) in itertools.product(journal.diagnoses, refusals):
-        at_s = diagnosis.begin_s
+    refusals = journal.failures("would exceed backlog")
+    for diagnosis, (sent, refusal) in itertools.product(journal.diagnoses, refusals):
+        topic, at_s = sent.topic, diagnosis.begin_s
         # A producer repeats a refused send, unless it waits behind one that another limit refuses.
         may_wait = journal.scenario.may_lack_room
         first_s = refusal.end_s if may_wait else refusal.begin_s + _ANSWERED_S

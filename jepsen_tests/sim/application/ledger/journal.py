@@ -15,6 +15,7 @@ TASKS_ONLY: Final = 0.5  # an unset `keep_until_consumed`: certain only for task
 ABANDONED: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 UNEXPLAINED: Final = "an error"  # a value of `Explanation.cause`
 ROLLED_BACK: Final = "the transaction was rolled back"  # a value of `Sent.error`
+ALWAYS: Final = (0.0, math.inf)  # a span of time
 _TICK_S: Final = 1e-9
 
 Action = Literal[
@@ -280,6 +281,11 @@ class Journal:
     def copies_in(self, topic: str, message_id: str) -> list[Copy]:
         """Return a message's copies in a topic."""
         return [copy for copy in self.copies[message_id] if copy.position.topic == topic]
+
+    def failures(self, text: str) -> Iterator[tuple[Sent, Failure]]:
+        """Yield the failed calls whose error contains a text, each with its message."""
+        for sent in self.sent.values():
+            yield from ((sent, each) for each in sent.failures if text in each.error)
 
     def has_stored(self, broker_name: str) -> bool:
         """Return whether a broker group has ever stored a message."""

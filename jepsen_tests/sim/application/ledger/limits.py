@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger.journal import Action, Copy, Failure, Journal, Sent
+from jepsen_tests.sim.application.ledger.journal import ALWAYS, Action, Copy, Failure, Journal, Sent
 from jepsen_tests.sim.application.ledger.outcomes import age_max, is_untouched
 from jepsen_tests.sim.application.scenario import BROKER_NAMES
 
@@ -20,12 +20,11 @@ _IDS_PER_OUTPUT: Final = 2  # the input's and its own
 _ATTEMPTS_MAX: Final = 2  # that store a message with an id, if its window ends between them
 _ID_LATENESS: Final = 1.02  # of the window
 _ID_LAG_S: Final = 2.0  # until a leader has deleted expired ids
-_ALWAYS: Final = (0.0, math.inf)
 
 
 def backlog_limit(journal: Journal) -> Iterator[str]:
     """A topic accepts no send that takes its backlog in a broker group over the limit."""
-    if journal.find("reset-latest", "retire", "restore", during=_ALWAYS):
+    if journal.find("reset-latest", "retire", "restore", during=ALWAYS):
         return
     accepted: dict[tuple[str, str], list[tuple[Sent, Copy]]] = defaultdict(list)
     for sent in sorted(journal.sent.values(), key=lambda each: each.end_s):
@@ -50,7 +49,7 @@ def backlog_refusals(journal: Journal) -> Iterator[str]:
     """A backlog limit counts only messages that may be unacknowledged."""
     moves: list[Action] = ["reset-earliest", "replay-topic", "retire", "restore"]
     moves += ["delete-group", "release"]  # without a group, every stored message counts
-    if journal.scenario.faults or journal.find(*moves, during=_ALWAYS):
+    if journal.scenario.faults or journal.find(*moves, during=ALWAYS):
         return
     for sent in journal.sent.values():
         claim = _BACKLOG.search(sent.error)
@@ -94,9 +93,9 @@ def _backlog_max(journal: Journal, topic: str, at_s: float) -> int:
 
 def id_refusals(journal: Journal) -> Iterator[str]:
     """The limit on deduplication ids counts only those of existing topics, within their windows."""
-    if journal.find("retire", "restore", during=_ALWAYS):
+    if journal.find("retire", "restore", during=ALWAYS):
         return
-    for refused in (failure for sent in journal.sent.values() for failure in sent.failures):
+    for _, refused in journal.failures("limits.dedup_ids_max"):
         if claim := _IDS.search(refused.error):
             count = sum(_ids_max(journal, each, refused) for each in journal.sent.values())
             if count <= int(claim[1]):
@@ -122,7 +121,7 @@ def _ids_max(journal: Journal, sent: Sent, refused: Failure) -> int:
 
 def _may_count(journal: Journal, sent: Sent, stored_s: float, at_s: float) -> bool:
     """Return whether an id that was stored by one time may still count at another."""
-    deletions = journal.find("delete-topic", topic=sent.topic, during=_ALWAYS)
+    deletions = journal.find("delete-topic", topic=sent.topic, during=ALWAYS)
     if any(stored_s <= each.begin_s and each.done_s <= at_s for each in deletions):
         return False
     window_s = max(journal.values(sent.topic, "dedup_window_s", sent.begin_s, stored_s))
@@ -134,7 +133,7 @@ def timer_limit(journal: Journal) -> Iterator[str]:
     limit = journal.scenario.cluster.timers_max * sum(map(journal.has_stored, BROKER_NAMES))
     if not limit or not journal.has_steady_clocks:
         return
-    if journal.find("delete-topic", "retire", "restore", during=_ALWAYS):
+    if journal.find("delete-topic", "retire", "restore", during=ALWAYS):
         return
     accepted = [
         sent
@@ -156,21 +155,20 @@ def timer_refusals(journal: Journal) -> Iterator[str]:
     retries = sum(
         len(each) for each in journal.deliveries.values() if any(d.troubles for d in each)
     )
-    for refused in (failure for sent in journal.sent.values() for failure in sent.failures):
-        if "timers.pending_max" in refused.error:
-            count = retries + sum(
-                _ATTEMPTS_MAX if sent.kind in ("dedup-id", "outbox") else sent.copies_max
-                for sent in journal.sent.values()
-                if sent.delay_s and sent.begin_s <= refused.end_s
-            )
-            if count <= journal.scenario.cluster.timers_max:
-                yield f"at most {count} timers counted at {refused.end_s:.2f} s: {refused.error}"
+    for _, refused in journal.failures("timers.pending_max"):
+        count = retries + sum(
+            _ATTEMPTS_MAX if sent.kind in ("dedup-id", "outbox") else sent.copies_max
+            for sent in journal.sent.values()
+            if sent.delay_s and sent.begin_s <= refused.end_s
+        )
+        if count <= journal.scenario.cluster.timers_max:
+            yield f"at most {count} timers counted at {refused.end_s:.2f} s: {refused.error}"
 
 
 def id_limit(journal: Journal) -> Iterator[str]:
     """A message with a new id is refused while the broker groups have their limit of ids."""
     limit = journal.scenario.cluster.ids_max * sum(map(journal.has_stored, BROKER_NAMES))
-    changes = journal.find("delete-topic", "retire", "restore", "raise-id-limit", during=_ALWAYS)
+    changes = journal.find("delete-topic", "retire", "restore", "raise-id-limit", during=ALWAYS)
     until_s = min((each.begin_s for each in changes), default=math.inf)
     accepted = [
         sent

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from jepsen_tests.sim.application.ledger.journal import (
+    ALWAYS,
     DEAD_LETTERS,
     MOVING_OFFSETS,
     Copy,
@@ -27,7 +28,6 @@ from jepsen_tests.sim.application.scenario import (
     Step,
 )
 
-_ALWAYS: Final = (0.0, math.inf)
 _DUE_ERROR_S: Final = 0.05
 
 
@@ -125,7 +125,7 @@ def one_at_a_time(journal: Journal) -> Iterator[str]:
 
 def due_order(journal: Journal) -> Iterator[str]:
     """Delayed messages enter a queue in the order of their due times."""
-    if not journal.has_steady_clocks or journal.find("retire", "restore", during=_ALWAYS):
+    if not journal.has_steady_clocks or journal.find("retire", "restore", during=ALWAYS):
         return
     delayed = [
         (sent, copies[0])
@@ -146,7 +146,7 @@ def due_order(journal: Journal) -> Iterator[str]:
 
 def priorities(journal: Journal) -> Iterator[str]:
     """A lone simple consumer gets a broker group's messages with higher priorities first."""
-    if journal.scenario.faults or journal.find(*MOVING_OFFSETS, "delete-topic", during=_ALWAYS):
+    if journal.scenario.faults or journal.find(*MOVING_OFFSETS, "delete-topic", during=ALWAYS):
         return
     firsts = [
         deliveries[0]

@@ -231,9 +231,8 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
         retention_s = min(journal.values(sent.topic, "retention_s", at_s, at_s))
         return f"its retention time is {retention_s:g} s"
     excess_bytes = removal.log_bytes - cluster.retention_bytes
-    if removal.removed_bytes > excess_bytes + SEGMENT_BYTES + max(
-        SEGMENT_BYTES, removal.segment_bytes
-    ):
+    rounding_bytes = SEGMENT_BYTES + max(SEGMENT_BYTES, removal.segment_bytes)
+    if removal.removed_bytes > excess_bytes + rounding_bytes:
         return f"{removal.removed_bytes:,} bytes went for an excess of {excess_bytes:,}"
     return ""
 
