@@ -188,7 +188,7 @@ class AckAndSendProcessor:
     ) -> AckAndSendResult:
         context = self._context
         acknowledgement = partial(self._ownership.acknowledgement, local.group, topic, request)
-        can_mark_alone = context.store.level >= Level.FIFTH_RELEASE
+        can_mark_alone = context.store.level >= Level.DATA_IN_LOG
         if not request.outputs and not (request.is_complete and can_mark_alone):
             await context.raft.read_barrier()  # a deposed leader would not know the owner
             acknowledgement()
@@ -196,7 +196,7 @@ class AckAndSendProcessor:
         remote = _by_destination(local, request.outputs)
         if remote and not await self._writer.is_completed(local.mark):
             if not can_mark_alone:
-                raise CannotForwardError(f"forwarding needs feature level {Level.FIFTH_RELEASE:d}")
+                raise CannotForwardError(f"forwarding needs feature level {Level.DATA_IN_LOG:d}")
             try:
                 await self._forwarder.check(remote)
             except OlderVersionError as error:

@@ -68,7 +68,7 @@ class Ownership:
         committed = self._context.store.consumer_offset(group, topic.name, request.queue_id)
         if request.receipt:
             ack = self._leased(group, topic, request, committed)
-            if self._context.store.level >= Level.FIFTH_RELEASE:
+            if self._context.store.level >= Level.DATA_IN_LOG:
                 return [attached_final_ack(ack)]
             if _message_key(group, topic, request) in self._pending_changes:
                 raise FlowControlError("the message's lease is being changed; try again")

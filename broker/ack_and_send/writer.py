@@ -149,7 +149,7 @@ class OutputWriter:
     ) -> bool:
         """Propose commands that have no message to go with; return whether the level allows it."""
         context = self._context
-        if context.store.level < Level.FIFTH_RELEASE:
+        if context.store.level < Level.DATA_IN_LOG:
             return False
         context.gate.check()
         self._admission.check_capacity(len(marks))

@@ -147,7 +147,7 @@ class CreationGuard:
         store, owners = self._context.store, self._owners
         if store.topic(name) or name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
             return False
-        if store.level < Level.FOURTH_RELEASE or not self._context.config.nameservers:
+        if store.level < Level.TOPIC_POLICIES or not self._context.config.nameservers:
             return False
         if is_lite or not owners.has_listed_groups:
             return True

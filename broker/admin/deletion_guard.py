@@ -59,7 +59,7 @@ class DeletionGuard:
         context, store = self._context, self._context.store
         limits: dict[Queue, int] = {}
         wanted: defaultdict[int, dict[int, range]] = defaultdict(dict)
-        for queue, minimum in minimums if store.level >= Level.FOURTH_RELEASE else ():
+        for queue, minimum in minimums if store.level >= Level.TOPIC_POLICIES else ():
             topic = store.topic_by_id(queue[0])
             if topic is not None and self._needs_review(topic):
                 limits[queue] = first_stored(queue)

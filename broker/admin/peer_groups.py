@@ -154,7 +154,7 @@ class PeerGroups:
                 len(context.store.topics),
             )
             is_due = now_s >= due_s or (context.raft.is_serving and topic_count > before)
-            if is_due and context.store.level >= Level.FOURTH_RELEASE:
+            if is_due and context.store.level >= Level.TOPIC_POLICIES:
                 await self.ask()
                 due_s = now_s + INTERVAL_S
 

@@ -426,7 +426,7 @@ class AccessProcessor:
 
         A newly created broker group reaches that level shortly after it starts.
         """
-        context, wanted = self._context, Level.SECOND_RELEASE
+        context, wanted = self._context, Level.USERS
         deadline = context.clock.monotonic() + LEVEL_WAIT_S
         while context.store.level < wanted:
             if context.clock.monotonic() >= deadline:

@@ -35,7 +35,7 @@ def reported_fence(context: BrokerContext) -> bool | None:
 
 
 def _can_replicate(context: BrokerContext) -> bool:
-    return context.raft.is_serving and context.store.level >= Level.FIFTH_RELEASE
+    return context.raft.is_serving and context.store.level >= Level.DATA_IN_LOG
 
 
 def _is_renewal_due(context: BrokerContext) -> bool:
@@ -84,7 +84,7 @@ class FenceProcessor:
         if context.fence.is_fenced:
             for name, groups in consumers.items():
                 await self._start_groups(name, groups)
-            if context.store.level >= Level.FIFTH_RELEASE:
+            if context.store.level >= Level.DATA_IN_LOG:
                 await replicate_fence(context)
                 await context.raft.submit(encode_entry(SetFenced(False)))
             else:

@@ -92,9 +92,9 @@ class Admission:
     def check_level(self) -> None:
         """Raise `MessageRejectedError` if some replica could not record ids."""
         level = self._context.store.level
-        if level < Level.FOURTH_RELEASE:
+        if level < Level.TOPIC_POLICIES:
             raise MessageRejectedError(
-                f"deduplication ids require feature level {Level.FOURTH_RELEASE:d}, but the broker "
+                f"deduplication ids require feature level {Level.TOPIC_POLICIES:d}, but the broker "
                 f"group is at level {level}: upgrade all its replicas first"
             )
 

@@ -84,7 +84,7 @@ class DedupProcessor:
         name = decode_body(command.body, str)
         if not name:
             raise InvalidParameterError("the name of the broker group must not be empty")
-        if self._context.store.level >= Level.FOURTH_RELEASE:
+        if self._context.store.level >= Level.TOPIC_POLICIES:
             is_own = name == self._context.config.broker_name
             await self._context.raft.submit(encode_entry(RemovePeer("" if is_own else name)))
         connection.reply(command)

@@ -40,7 +40,7 @@ class IdLimit(NamedTuple):
 def id_limit(context: BrokerContext) -> IdLimit:
     """Return the configured limit or, if fewer ids of the current size fit on the disk, that."""
     configured = context.config.limits.dedup_ids_max
-    if context.store.level < Level.FIFTH_RELEASE:
+    if context.store.level < Level.DATA_IN_LOG:
         return IdLimit(STATE_IDS_MAX if configured == DEDUP_IDS_MAX else configured)
     _, id_count, size_bytes = id_ranges.totals(context.store.rows)
     if not id_count:
@@ -70,7 +70,7 @@ def _room(context: BrokerContext, limit: int) -> int:
 
 def _state_id_count(context: BrokerContext) -> int:
     """Return the number of ids from before the upgrade. They take none of the share of the disk."""
-    is_upgraded = context.store.level >= Level.FIFTH_RELEASE
+    is_upgraded = context.store.level >= Level.DATA_IN_LOG
     return dedup_table.counts(context.store.rows)[1] if is_upgraded else 0
 
 

@@ -100,7 +100,7 @@ class Delays:
         So each destination queue gets its own derived producer ID.
 
         The ID is derived from the topic's name, so it stays the same if the topic is re-created. It
-        is derived from the topic's ID instead below `Level.THIRD_RELEASE`, or if the internal queue
+        is derived from the topic's ID instead below `Level.GROUP_CLOCK`, or if the internal queue
         already knows that form.
 
         Args:
@@ -110,7 +110,7 @@ class Delays:
             is_known: Returns whether the internal queue has seen a send with a given identity.
         """
         by_id = _identity(identity, topic.topic_id, queue_id)
-        if self._store.level < Level.THIRD_RELEASE or is_known(by_id):
+        if self._store.level < Level.GROUP_CLOCK or is_known(by_id):
             return by_id
         return _identity(identity, 0, queue_id, topic.name)
 

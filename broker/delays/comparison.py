@@ -1,6 +1,6 @@
 """The comparison of inline timers between the replicas of a broker group.
 
-Releases before `Level.FIFTH_RELEASE` kept a delayed message in the state, where only its body has a
+Releases before `Level.DATA_IN_LOG` kept a delayed message in the state, where only its body has a
 checksum. Once the log has lost its record, another replica's copy is the only way to verify the
 rest. The leader does that before the message replaces all copies.
 """

@@ -1,6 +1,6 @@
 """Background work on pending timers other than their delivery. Leader only.
 
-From `Level.FIFTH_RELEASE`, the leader moves the messages of inline timers into the log. The timers
+From `Level.DATA_IN_LOG`, the leader moves the messages of inline timers into the log. The timers
 themselves record the progress, so the next leader continues where this one stopped. It waits until
 the disks have room for all of them, so that the move causes no early deletion.
 
@@ -57,7 +57,7 @@ class TimerUpkeep:
 
     def _has_inline_timers(self) -> bool:
         store = self._context.store
-        return store.level >= Level.FIFTH_RELEASE and store.timers.inline_count() > 0
+        return store.level >= Level.DATA_IN_LOG and store.timers.inline_count() > 0
 
     async def migrate(self) -> None:
         """Move every intact inline message into the log, one small command at a time.

@@ -1,4 +1,4 @@
-"""Conversion of a new snapshot to the format of releases before `Level.FOURTH_RELEASE`.
+"""Conversion of a new snapshot to the format of releases before `Level.TOPIC_POLICIES`.
 
 While a broker group has older replicas, its snapshots keep that format. An older follower can then
 install them, and an upgraded replica can be downgraded.

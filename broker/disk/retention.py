@@ -372,7 +372,7 @@ class Retention:
             return _own_policy(topic) == policies.get(topic.topic_id)
 
         decision = None
-        if self._stores.store.level >= Level.FOURTH_RELEASE:  # else no message is kept or moved
+        if self._stores.store.level >= Level.TOPIC_POLICIES:  # else no message is kept or moved
             decision = Decision(has_same_policy, self._first_stored)
         await trim_queues(self._context, self._submit, minimums, reason, decision)
 
@@ -395,7 +395,7 @@ class Retention:
     def _policies(self) -> dict[int, RetentionPolicy]:
         """Return the policies that differ from the cluster's retention, by topic ID."""
         store = self._stores.store
-        if store.level < Level.FOURTH_RELEASE:
+        if store.level < Level.TOPIC_POLICIES:
             return {}
         topics = store.topics.values()
         return {topic.topic_id: policy for topic in topics if (policy := _own_policy(topic))}

@@ -131,13 +131,13 @@ class SegmentAges:
             gone = complete_by(store.rows, now_ms - retentions[0]) - 1
         else:
             gone = min(store.retained_offset, complete_by(store.rows, now_ms - max(retentions)) - 1)
-        wall_ms = self._context.clock.wall_ms() if store.level >= Level.FIFTH_RELEASE else 0
+        wall_ms = self._context.clock.wall_ms() if store.level >= Level.DATA_IN_LOG else 0
         command = TimeSeen(now_ms, complete, max(0, gone), wall_ms)
         await self._context.raft.submit(encode_entry(command))
 
     @property
     def _thins_marks(self) -> bool:
-        return self._stores.store.level >= Level.FIFTH_RELEASE
+        return self._stores.store.level >= Level.DATA_IN_LOG
 
     def dated(self) -> list[DatedSegment]:
         """Return the sealed segments with the store time of each one's newest message."""

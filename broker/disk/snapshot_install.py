@@ -138,7 +138,7 @@ class Installer:
     def open_newest(self, level: int) -> FileReader | None:
         """Open the newest snapshot for a follower at a feature level, if it can use it."""
         newest = self._snapshots.newest
-        if newest is None or (level < Level.FOURTH_RELEASE and not self._snapshots.has_old_format):
+        if newest is None or (level < Level.TOPIC_POLICIES and not self._snapshots.has_old_format):
             return None
         if newest == self._last_sent:
             self._stores.snapshot_resent.set()

@@ -78,7 +78,7 @@ class Snapshotter:
             return False
         if covered + 1 < log.first_index:  # a repair has removed entries that a replay would need
             return True
-        if store.level < Level.FOURTH_RELEASE and (newest is None or snapshots.has_old_format):
+        if store.level < Level.TOPIC_POLICIES and (newest is None or snapshots.has_old_format):
             # A snapshot in the old format costs a pass over the log, so only retention takes one.
             return False
         oldest, grown_bytes = log.oldest_segment(), log.offset_end - self._offset_end
@@ -153,7 +153,7 @@ class Snapshotter:
                 # Never replace it with an older one, from which the log no longer continues.
                 if newest is not None and self._is_superseded(info):
                     return newest
-                if stores.store.level < Level.FOURTH_RELEASE:
+                if stores.store.level < Level.TOPIC_POLICIES:
                     info = await self._in_old_format(info)
                 await self._maintenance.run(partial(stores.snapshots.commit, info))
             logger.info(

@@ -124,5 +124,5 @@ class SpaceReclaimer:
         return ends[: movable_count(usage.sizes, usage.live, room_bytes)]
 
     def _room_bytes(self) -> int:
-        can_move = self._context.store.level >= Level.FOURTH_RELEASE
+        can_move = self._context.store.level >= Level.TOPIC_POLICIES
         return self._context.gate.move_room_bytes if can_move else 0

@@ -179,7 +179,7 @@ class BindingProcessor:
         context = self._context
         is_read = self._has_offsets(source, queue) and not self._is_former_queue(source, queue)
         return (
-            context.store.level >= Level.FOURTH_RELEASE
+            context.store.level >= Level.TOPIC_POLICIES
             and (change.takes_over or not is_read)
             and context.store.topic(queue) is not None
             and context.may(command, of_topic(queue, PUB))

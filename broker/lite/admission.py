@@ -25,7 +25,7 @@ def admit_consumer(
         DLedgerError: The client may not consume these lite topics.
     """
     topic = readable_topic(context, topic_name, QUEUE_ID)
-    if not topic.is_lite or context.store.level < Level.FOURTH_RELEASE:
+    if not topic.is_lite or context.store.level < Level.TOPIC_POLICIES:
         raise InvalidParameterError(str(not_a_parent(topic.name)))
     if not 0 < len(client_id) <= CLIENT_ID_LENGTH_MAX:
         raise InvalidParameterError(f"a client id must have 1 to {CLIENT_ID_LENGTH_MAX} characters")

@@ -227,7 +227,7 @@ class LiteSweeper:
 
     async def sweep(self) -> None:
         """Make one pass. A failure is reported, and does not hold up the other parents."""
-        if self._context.store.level >= Level.FOURTH_RELEASE:
+        if self._context.store.level >= Level.TOPIC_POLICIES:
             async with self._sweeping:
                 await self._sweep()
 

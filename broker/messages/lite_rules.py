@@ -119,8 +119,8 @@ def check_parent(existing: TopicConfig | None, wanted: TopicConfig, level: int) 
         if lite.EXPIRATION in attributes:
             raise InvalidParameterError(f"{lite.EXPIRATION} needs message.type={lite.TYPE}")
         return
-    if level < Level.FOURTH_RELEASE:
-        raise LevelTooLowError("a parent of lite topics", Level.FOURTH_RELEASE, level)
+    if level < Level.TOPIC_POLICIES:
+        raise LevelTooLowError("a parent of lite topics", Level.TOPIC_POLICIES, level)
     if name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
         raise InvalidParameterError(f"topic {name} belongs to a consumer group: it cannot be lite")
     if retention.TTL_MS in attributes:

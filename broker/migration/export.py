@@ -62,7 +62,7 @@ class ExportProcessor:
         Durability: committed on a majority of both broker groups before the response.
         """
         request = decode_body(command.body, MoveMessages)
-        if self._context.store.level < Level.FOURTH_RELEASE:
+        if self._context.store.level < Level.TOPIC_POLICIES:
             raise RequestError(
                 "messages can be moved only when all replicas of "
                 f"{self._context.config.broker_name} run this version: upgrade them first"

@@ -175,7 +175,7 @@ class PopAckProcessor:
     @handles(Code.RELEASE_POPPED, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def release(self, connection: Connection, command: Command) -> None:
         """Set a new invisibility time, and undo the count of the message's current delivery."""
-        if self._context.store.level < Level.FOURTH_RELEASE:
+        if self._context.store.level < Level.TOPIC_POLICIES:
             code = int(ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
             remark = "RELEASE_POPPED needs all replicas of the broker group to be upgraded"
             connection.reply(command, code, remark=remark)
@@ -198,7 +198,7 @@ class PopAckProcessor:
         message_key = (header.consumer_group, header.topic, header.queue_id, header.queue_offset)
         if self._dead_letters.is_in_flight(message_key):
             raise StaleHandleError("the message is being moved to the dead letters")
-        if self._context.store.level < Level.FIFTH_RELEASE and message_key in self._pending_changes:
+        if self._context.store.level < Level.DATA_IN_LOG and message_key in self._pending_changes:
             # An ack-and-send that is still waiting for its batch would name the old lease.
             raise FlowControlError("the message is being acknowledged or changed; try again")
         self._context.gate.check()

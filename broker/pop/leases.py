@@ -166,7 +166,7 @@ class PopLeases:
 
     def _commands(self, report: ConsumerReport) -> list[RenewLeases | EndLeases]:
         store, now_ms = self._context.store, self._context.group_clock.now_ms()
-        if store.level < Level.SECOND_RELEASE:
+        if store.level < Level.USERS:
             return []  # no renewal: messages are redelivered when their invisibility ends
         commands: list[RenewLeases | EndLeases] = []
         if report.living:

@@ -195,7 +195,7 @@ class QueueView:
     ) -> None:
         """Read the consumer group's position. `first_offset` supplies it if none is stored."""
         self._state = state
-        self._is_new = state.level >= Level.SECOND_RELEASE
+        self._is_new = state.level >= Level.USERS
         self._criteria = criteria
         self._topic = topic
         self._queue_id = queue_id
@@ -276,7 +276,7 @@ class QueueView:
     def _can_join(self, messages: list[SelectedMessage], chosen: SelectedMessage) -> bool:
         """Return whether a message may be delivered together with those already selected.
 
-        Below `Level.SECOND_RELEASE`, they must all have the same delivery count.
+        Below `Level.USERS`, they must all have the same delivery count.
         """
         return self._is_new or not messages or messages[0].earlier == chosen.earlier
 

@@ -31,7 +31,7 @@ async def release_undelivered(
         group, topic: The consumer group and the topic of the pop.
         messages: The queue ID, run and offset of each message.
     """
-    if context.store.level < Level.FOURTH_RELEASE:
+    if context.store.level < Level.TOPIC_POLICIES:
         return
     changes = [Change(group, topic, *each, _VISIBLE_AT_ONCE, is_release=True) for each in messages]
     command = ChangeVisibility(context.clock.wall_ms(), changes, context.group_clock.stamp_ms())

@@ -63,7 +63,7 @@ class Exchange:
         outcome, awaited = Outcome.DECLINED, set()
         for peer_id in link.peer_ids():
             level = link.peer_level(peer_id)
-            if level is not None and level < Level.FIFTH_RELEASE:
+            if level is not None and level < Level.DATA_IN_LOG:
                 continue  # it would close the connection
             if level is not None and link.send(
                 peer_id, {"type": "repair_request", "damage": damage}

@@ -1,6 +1,6 @@
 """The offset commit that shares a log entry with a consumer's outputs. No I/O.
 
-Requires `Level.FOURTH_RELEASE`.
+Requires `Level.TOPIC_POLICIES`.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 
 
 class ChangeBindings(msgspec.Struct, frozen=True, array_like=True):
-    """Command that changes the bindings of a queue to an exchange. Needs `Level.FOURTH_RELEASE`.
+    """Command that changes the bindings of a queue to an exchange. Needs `Level.TOPIC_POLICIES`.
 
     Attributes:
         topic: The exchange's topic. If it does not exist, the command has no effect.

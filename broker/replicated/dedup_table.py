@@ -3,8 +3,8 @@
 A *row* holds the ids of up to 256 consecutive messages. It is attached to the log entry of these
 messages, or is a copy in a `PutIds` or `MoveIds` command.
 
-From `Level.FIFTH_RELEASE` on, rows stay in the log, and the state only counts them (`id_ranges`).
-At `Level.FOURTH_RELEASE`, they are copied into the state, where they remain until they expire. Each
+From `Level.DATA_IN_LOG` on, rows stay in the log, and the state only counts them (`id_ranges`).
+At `Level.TOPIC_POLICIES`, they are copied into the state, where they remain until they expire. Each
 replica indexes those *state rows* in memory (`broker.dedup.index`).
 
 Rows in `dedup_ids`, beside those of `id_ranges` and `fence`:
@@ -118,7 +118,7 @@ class PutIds(msgspec.Struct, frozen=True, array_like=True):
 class MoveIds(msgspec.Struct, frozen=True, array_like=True):
     """Command that copies the rows that still count out of old log entries. Result: None.
 
-    Requires `Level.FIFTH_RELEASE`.
+    Requires `Level.DATA_IN_LOG`.
 
     Attributes:
         first_index, stop_index: The entries, which start the oldest range and no longer count.
@@ -234,7 +234,7 @@ def apply_attached(
 def skip_attached(batch: WriteBatch, attached: DecodedAttachedCommand, index: int) -> None:
     """Void a row of the log entry `index`, whose messages were not stored."""
     row = attached_row(attached)
-    if batch.level >= Level.FIFTH_RELEASE and row.topic_id != attached.topic_id:
+    if batch.level >= Level.DATA_IN_LOG and row.topic_id != attached.topic_id:
         id_ranges.void(batch.rows, index, attached.topic_id, row.expires_ms)
 
 
@@ -296,7 +296,7 @@ def drop_topic(rows: RowChanges, topic_id: int) -> None:
 
 
 def _add(batch: WriteBatch, row: IdRow, now_ms: int, effects: AppliedEffects) -> None:
-    if batch.level < Level.FIFTH_RELEASE:
+    if batch.level < Level.DATA_IN_LOG:
         _add_state_row(batch.rows, row, effects)
     elif batch.has_topic(row.topic_id):
         id_ranges.add(batch.rows, effects.entry_index, now_ms, _ids_of(row))

@@ -23,7 +23,7 @@ def after_messages(digest: bytes, locations: Iterable[Buffer]) -> bytes:
     """Return the digest after a MESSAGES command whose messages were all stored.
 
     The last four bytes of the digest are a running CRC-32 of the messages' locations. Before
-    `Level.SECOND_RELEASE`, these commands were hashed like any other.
+    `Level.USERS`, these commands were hashed like any other.
 
     Args:
         digest: The digest before the command.

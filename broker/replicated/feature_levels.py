@@ -23,13 +23,16 @@ from dledger.errors import InvalidParameterError, StoreError
 
 
 class Level(IntEnum):
-    """The feature levels, named after the releases that introduced them."""
+    """The feature levels, each named after its main content.
 
-    FIRST_RELEASE = 0
-    SECOND_RELEASE = 1
-    THIRD_RELEASE = 2
-    FOURTH_RELEASE = 3
-    FIFTH_RELEASE = 4
+    `docs/operations/upgrade.md` lists all features of each level.
+    """
+
+    BASE = 0
+    USERS = 1  # also pop leases, and transactions that outlive the log's retention
+    GROUP_CLOCK = 2  # also recalls that survive a failover
+    TOPIC_POLICIES = 3  # retention, limits, deduplication ids, lite topics and bindings
+    DATA_IN_LOG = 4  # delayed messages and ids; also repair, forwarding and the groups of a topic
 
 
 NEWEST: Final = max(Level)

@@ -6,7 +6,7 @@ may be outdated. It is *fenced*: it serves consumers, but stores no sends.
 The ids of its earlier sends never count again, because they may belong to a topic that was deleted
 meanwhile. The marks of ack-and-send do, because their inputs are still here.
 
-Row in `dedup_ids`: "f" -> msgpack `FenceState`. Requires `Level.FIFTH_RELEASE`.
+Row in `dedup_ids`: "f" -> msgpack `FenceState`. Requires `Level.DATA_IN_LOG`.
 """
 
 from __future__ import annotations

@@ -21,10 +21,10 @@ Rows in `group_time`:
     "t"                        the offset of the mark at which thinning continues, u64
 
 A kept message can be far older than the log's first segment, and a retention or a time to live can
-be set for it at any time. From `Level.FIFTH_RELEASE`, old marks are therefore thinned, not dropped:
+be set for it at any time. From `Level.DATA_IN_LOG`, old marks are therefore thinned, not dropped:
 each remaining mark dates the messages before it to within `AGE_ERROR_PERCENT` of their age.
 
-Requires `Level.THIRD_RELEASE`.
+Requires `Level.GROUP_CLOCK`.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class TimeSeen(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
         complete: The log is complete up to this physical offset.
         gone: The marks up to this physical offset are old, so they need not all be kept.
         wall_ms: The leader's wall clock, which dates an idle log for a restore to a point in time.
-            0 below `Level.FIFTH_RELEASE`.
+            0 below `Level.DATA_IN_LOG`.
     """
 
     now_ms: _U62
@@ -85,7 +85,7 @@ def apply_time(batch: WriteBatch, command: TimeSeen) -> None:
         complete = _NUMBER.pack(command.complete)
         rows.put(GROUP_TIME, _NEWEST_MARK, complete)
         rows.put(GROUP_TIME, _MARK + complete, _NUMBER.pack(now_ms))
-    if batch.level >= Level.FIFTH_RELEASE:
+    if batch.level >= Level.DATA_IN_LOG:
         _thin_marks(rows, command.gone, now_ms)
         return
     for offset, _ in _old_marks(rows, 0, command.gone):
@@ -178,7 +178,7 @@ def _number(rows: RowReader | RowChanges, key: bytes) -> int | None:
 class GroupClock:
     """A replica's reading of the broker group's replicated clock. Implements `RaftListener`.
 
-    Below `Level.THIRD_RELEASE`, it reads the wall clock.
+    Below `Level.GROUP_CLOCK`, it reads the wall clock.
     """
 
     def __init__(
@@ -199,7 +199,7 @@ class GroupClock:
     @property
     def runs(self) -> bool:
         """Whether the broker group's feature level is high enough to use the replicated clock."""
-        return self._store.level >= Level.THIRD_RELEASE
+        return self._store.level >= Level.GROUP_CLOCK
 
     def now_ms(self) -> int:
         """Return the time on the broker group's clock.

@@ -1,4 +1,4 @@
-"""The table of offset histories; see `dledger.offset_history`. Needs `Level.FOURTH_RELEASE`.
+"""The table of offset histories; see `dledger.offset_history`. Needs `Level.TOPIC_POLICIES`.
 
 Row in `pop`: "e", the queue's key as in `pop_table` -> msgpack list of `OffsetEvent`.
 """

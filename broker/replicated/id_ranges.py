@@ -1,6 +1,6 @@
 """The replicated summary of the deduplication ids in the log. No I/O.
 
-From `Level.FIFTH_RELEASE` on, an id is stored only in the log entry that records it. The state says
+From `Level.DATA_IN_LOG` on, an id is stored only in the log entry that records it. The state says
 which parts of the log hold ids within their windows, and how many. Its size does not depend on the
 number of ids.
 

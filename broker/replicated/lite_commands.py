@@ -98,7 +98,7 @@ class GroupProgress(msgspec.Struct, frozen=True, array_like=True):
         cursor: No message below this offset is still to be delivered.
         correction: The change to `GroupRow.settled`.
         may_rewind: Whether `cursor` also applies if it is lower than the stored one. Requires
-            `Level.FIFTH_RELEASE`.
+            `Level.DATA_IN_LOG`.
     """
 
     group: _Name
@@ -129,7 +129,7 @@ class SweepLite(msgspec.Struct, frozen=True, array_like=True):
 def is_parent(batch: WriteBatch, topic_id: int) -> bool:
     """Return whether a topic's messages belong to lite topics."""
     topic = batch.topic_by_id(topic_id)
-    return topic is not None and topic.is_lite and batch.level >= Level.FOURTH_RELEASE
+    return topic is not None and topic.is_lite and batch.level >= Level.TOPIC_POLICIES
 
 
 def changed_runs(batch: WriteBatch) -> list[tuple[int, str, int]]:

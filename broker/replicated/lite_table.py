@@ -22,7 +22,7 @@ Row in `pop`, next to the consumer group's `QueueRow` for the parent's queue:
 
     "g", queue                -> msgpack GroupRow
 
-Requires `Level.FOURTH_RELEASE`.
+Requires `Level.TOPIC_POLICIES`.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ and finds it by its keys and by its original physical offset. All integers are b
     10            for each message: topic id u32, queue id u32, queue offset u64, tag hash i64,
                   then the message in stored format
 
-Requires `Level.FOURTH_RELEASE`.
+Requires `Level.TOPIC_POLICIES`.
 """
 
 from __future__ import annotations

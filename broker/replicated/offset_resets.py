@@ -12,7 +12,7 @@ When a member pulls from the new offset or commits it, a log entry ends the pend
 has to be online for a reset, and resets survive leader changes.
 
 A former owner of the queue may learn of the reset only after it has ended. From
-`Level.FIFTH_RELEASE` on, each reset therefore raises the queue's *offset epoch*. A client that
+`Level.DATA_IN_LOG` on, each reset therefore raises the queue's *offset epoch*. A client that
 states an older epoch is treated as if the reset were still pending.
 
 The key of a row is the group name, preceded by its length (u8), topic id u32, queue id u32. The
@@ -59,7 +59,7 @@ _NEWEST: Final[Key] = ("", 0, 0)
 class ResetOffsets(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Command that resets a consumer group's offsets in a topic, and adds to their histories.
 
-    Either list may be empty. `events` are (queue ID, event) pairs and need `Level.FOURTH_RELEASE`.
+    Either list may be empty. `events` are (queue ID, event) pairs and need `Level.TOPIC_POLICIES`.
 
     Result: the number of offsets stored; 0 if the topic does not exist.
     """
@@ -89,7 +89,7 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
     topic = batch.topic(command.topic)
     if topic is None:
         return 0
-    if batch.level >= Level.FOURTH_RELEASE:
+    if batch.level >= Level.TOPIC_POLICIES:
         for queue_id, event in command.events:
             history_table.apply_event(batch, command.group, topic.topic_id, queue_id, event)
     group = command.group.encode()
@@ -98,12 +98,12 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
     for queue_id, offset in command.offsets:
         key = consumer_offset_key(group, topic.topic_id, queue_id)
         batch.rows.put(OFFSET_RESETS, key, CONSUMER_OFFSET.pack(offset))
-        if batch.level >= Level.FIFTH_RELEASE and queue_id not in skips:
+        if batch.level >= Level.DATA_IN_LOG and queue_id not in skips:
             epoch = _EPOCH.pack(offset_epoch(batch.rows, _NEWEST) + 1)
             batch.rows.put(OFFSET_EPOCHS, key, epoch)
             batch.rows.put(OFFSET_EPOCHS, consumer_offset_key(b"", *_NEWEST[1:]), epoch)
         changed.append((topic.topic_id, queue_id))
-        if batch.level >= Level.SECOND_RELEASE:
+        if batch.level >= Level.USERS:
             restart_popping(batch.rows, queue_key(command.group, topic.topic_id, queue_id))
     if command.offsets:
         topic_groups.enter(batch, command.topic, command.group)
@@ -157,7 +157,7 @@ def without_stale_commits(
     The leader ignores such commits once it has applied the reset. Commits that arrive between the
     proposal and the apply follow the reset in the log, and would overwrite it.
     """
-    if batch.level < Level.THIRD_RELEASE or not batch.rows.scan(OFFSET_RESETS, b"", limit=1):
+    if batch.level < Level.GROUP_CLOCK or not batch.rows.scan(OFFSET_RESETS, b"", limit=1):
         return offsets
     return [offset for offset in offsets if not _is_stale(batch, offset)]
 

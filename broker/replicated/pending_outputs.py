@@ -9,7 +9,7 @@ Rows in `outputs`:
     "f"                                          -> the latest `OutputsForwarded.wall_ms`: u64
     "o", destination, set number u64, piece u16  -> a piece of msgpack OutputSet
 
-A destination is the broker group's name, 0x00, the topic and 0x00. Requires `Level.FIFTH_RELEASE`.
+A destination is the broker group's name, 0x00, the topic and 0x00. Requires `Level.DATA_IN_LOG`.
 """
 
 from __future__ import annotations

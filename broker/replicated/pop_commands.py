@@ -148,7 +148,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A new invisibility duration for one message.
 
     If `is_release`, the current delivery does not count towards the message's delivery limit. This
-    needs `Level.FOURTH_RELEASE`.
+    needs `Level.TOPIC_POLICIES`.
     """
 
     group: _Name
@@ -199,7 +199,7 @@ class _Checked:
         self.batch = batch
         self.group = group
         self.part = part
-        self.is_new = batch.level >= Level.SECOND_RELEASE
+        self.is_new = batch.level >= Level.USERS
         self.queue = queue_key(group, topic_id, part.queue_id)
         self.row: QueueRow | None = queue_row(batch.rows, self.queue)
         stored = batch.consumer_offset(group, topic_id, part.queue_id)
@@ -376,7 +376,7 @@ def _change(batch: WriteBatch, change: Change, now_ms: int, until_ms: int) -> in
     left = clear(rows, queue, change.key, 1 << bit)
     key = RunKey(change.offset, pop_ms)
     deliveries = next(times for times, bits in run.delivery_counts() if bits >> bit & 1)
-    if change.is_release and batch.level >= Level.FOURTH_RELEASE:
+    if change.is_release and batch.level >= Level.TOPIC_POLICIES:
         deliveries = max(0, deliveries - 1)
     put_run(rows, queue, key, RunRow(until_ms, deliveries, b"\1"))
     row = msgspec.structs.replace(

@@ -10,7 +10,7 @@ Rows in `recalls`, kept for `KEPT_MS` of the group clock:
 
 A name is the BLAKE2b-128 hash of the message's target topic and unique key.
 
-Requires `Level.THIRD_RELEASE`.
+Requires `Level.GROUP_CLOCK`.
 """
 
 from __future__ import annotations

@@ -132,7 +132,7 @@ def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> o
     """
     type_ = type(command)
     group_ms = getattr(command, _GROUP_TIME.get(type_, ""), 0)
-    if group_ms and batch.level >= Level.THIRD_RELEASE:
+    if group_ms and batch.level >= Level.GROUP_CLOCK:
         effects.clock_moved(group_clock.advance_clock(batch.rows, group_ms))
     if isinstance(command, pending_outputs.CompleteInput):
         for attached in command.decoded():
@@ -326,7 +326,7 @@ class BrokerStateMachine:
         # All replicas must checkpoint at the same index, so a bulk apply never crosses one.
         until_checkpoint = -index % self._digest_entries + 1
         results: list[object] = []
-        if batch.level >= Level.SECOND_RELEASE:
+        if batch.level >= Level.USERS:
             positions = range(at, min(at + until_checkpoint, len(entries)))
             count = apply_single_messages(batch, entries, positions, index, effects)
             results = [_ALL_STORED] * count
@@ -368,7 +368,7 @@ def _apply_entry(batch: WriteBatch, entry: Entry, effects: AppliedEffects) -> ob
     is_stored = result is _ALL_STORED and body[0] == CommandType.MESSAGES
     # The digest algorithm depends on the feature level, not on the running version, so that old and
     # new replicas agree during an upgrade. Raft's own entries are not hashed.
-    if is_stored and batch.level >= Level.SECOND_RELEASE:
+    if is_stored and batch.level >= Level.USERS:
         batch.set_digest(after_messages(batch.digest, effects.locations))
     elif body[0] >= RAFT_TYPES_END:
         batch.set_digest(after_entry(batch.digest, entry.index, entry.term, result, effects))
@@ -393,7 +393,7 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
     if type_ == CommandType.MESSAGES_WITH_COMMANDS:
         attachments, messages = decode_attached(body)
         applied = _apply_messages(batch, index, messages, effects)
-        if batch.level >= Level.THIRD_RELEASE:
+        if batch.level >= Level.GROUP_CLOCK:
             effects.clock_moved(advance_clock(batch.rows, attachments[0].time_ms))
         for attached in attachments:
             # An attached command takes effect if and only if its messages were stored. Otherwise a
@@ -455,7 +455,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             if topic is None or not only_create:
                 effects.topics.append(config.name)
                 topic = batch.put_topic(config)
-                if batch.level >= Level.SECOND_RELEASE:
+                if batch.level >= Level.USERS:
                     begin_generation(batch, topic)
             return topic
         case DeleteTopic(name):
@@ -466,7 +466,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             # Earlier entries of this batch may have written the topic. Do not report its queues.
             for queue in [queue for queue in effects.queues if queue[0] == topic.topic_id]:
                 del effects.queues[queue]
-            if batch.level >= Level.SECOND_RELEASE:
+            if batch.level >= Level.USERS:
                 # Before the deletion, while the queues' end offsets can still be read.
                 end_generation(batch, topic)
             topic_deleted(batch, topic.topic_id)
@@ -481,7 +481,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
         case DeleteGroup(name, delete_offsets):
             if delete_offsets:
                 group_deleted(batch, name)
-            elif batch.level >= Level.FIFTH_RELEASE:
+            elif batch.level >= Level.DATA_IN_LOG:
                 topic_generations.drop_group(batch.rows, name)
             topic_groups.drop_group(batch.rows, name)
             existed = batch.delete_group(name, delete_offsets=delete_offsets)
@@ -504,7 +504,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
         case RaiseLevel(level):
             # Stop rather than apply later entries with an outdated meaning.
             check_level(level)
-            is_seeding = batch.level < Level.FIFTH_RELEASE <= level
+            is_seeding = batch.level < Level.DATA_IN_LOG <= level
             batch.raise_level(level)
             if is_seeding or topic_groups.is_seeding(batch.rows):
                 topic_groups.seed(batch, bindings.is_bound)

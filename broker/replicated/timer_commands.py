@@ -13,13 +13,13 @@ timer for that time. The leader proposes the other commands. All integers are bi
 DELIVER_TIMERS removes its timers and stores their messages in the target queues. If any of its
 timers is gone, it does nothing, so a timer is delivered once however often it is proposed.
 CANCEL_TIMERS removes those of its timers that still exist, and records them as recalled. The flag
-`MOVED` (from `Level.FOURTH_RELEASE`) omits that record, since another broker group delivers them.
+`MOVED` (from `Level.TOPIC_POLICIES`) omits that record, since another broker group delivers them.
 
-From `Level.FOURTH_RELEASE`, deleting a topic turns its timers into orphans, which are never
+From `Level.TOPIC_POLICIES`, deleting a topic turns its timers into orphans, which are never
 delivered (`store.state.timer_table`). They exist until a command removes them, so a DELIVER_TIMERS
 that was proposed before the deletion still stores its messages for other topics.
 
-From `Level.FIFTH_RELEASE`, a timer refers to its message in the log, and TRIM_LOG stops short of
+From `Level.DATA_IN_LOG`, a timer refers to its message in the log, and TRIM_LOG stops short of
 the first such message. MOVE_TIMERS points those of its timers that still exist to its copies. It
 changes nothing else, so it may precede or follow any other command for the same timers.
 """
@@ -120,10 +120,10 @@ def apply_parked(
         at = physical_offset - first
         stored = command.messages[at : at + size]
         topic, unique_key = names_of(stored)
-        if batch.level >= Level.FOURTH_RELEASE and not batch.topic(topic.decode(errors="replace")):
+        if batch.level >= Level.TOPIC_POLICIES and not batch.topic(topic.decode(errors="replace")):
             continue  # the topic was deleted between the proposal and the apply
         key = timer_key(max(0, deliver_ms), physical_offset)
-        position = physical_offset if batch.level >= Level.FIFTH_RELEASE else None
+        position = physical_offset if batch.level >= Level.DATA_IN_LOG else None
         batch.timers.add(key, stored, topic, unique_key, position)
         if effects.timers_due_ms is None or deliver_ms < effects.timers_due_ms:
             effects.timers_due_ms = deliver_ms
@@ -144,7 +144,7 @@ def apply(
     view = memoryview(body)
     type_, timer_keys, rest = _decode(view)
     if type_ == CommandType.CANCEL_TIMERS:
-        is_moved = HEAD.unpack_from(view)[2] & MOVED and batch.level >= Level.FOURTH_RELEASE
+        is_moved = HEAD.unpack_from(view)[2] & MOVED and batch.level >= Level.TOPIC_POLICIES
         removed = (key for key in timer_keys if _cancel(batch, key, is_recall=not is_moved))
         return TimersCancelled(tuple(removed))
     timers = {key: timer for key in timer_keys if (timer := batch.timers.get(key))}
@@ -157,7 +157,7 @@ def apply(
 
 def apply_move(batch: WriteBatch, body: Buffer) -> None:
     """Apply a MOVE_TIMERS command. Raises like `decode_timer_move`."""
-    invariant(batch.level >= Level.FIFTH_RELEASE, "MOVE_TIMERS below its feature level")
+    invariant(batch.level >= Level.DATA_IN_LOG, "MOVE_TIMERS below its feature level")
     for key, stored, position in decode_timer_move(body):
         batch.timers.relocate(key, stored, position)
 
@@ -192,7 +192,7 @@ def _cancel(batch: WriteBatch, key: bytes, *, is_recall: bool) -> bool:
     timer = batch.timers.get(key)
     if timer is None:
         return False
-    if batch.timers.remove(key, timer) and is_recall and batch.level >= Level.THIRD_RELEASE:
+    if batch.timers.remove(key, timer) and is_recall and batch.level >= Level.GROUP_CLOCK:
         record_recall(batch.rows, timer.topic, timer.unique_key)
     return True
 

@@ -54,7 +54,7 @@ def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
 
     Its delayed messages end with it, so that they do not arrive in the next generation.
     """
-    if batch.level >= Level.FOURTH_RELEASE:
+    if batch.level >= Level.TOPIC_POLICIES:
         batch.timers.drop_topic(topic.name)
     rows, name = batch.rows, topic.name.encode()
     known = generation_of(rows, topic.name)
@@ -63,7 +63,7 @@ def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
         _, stop = batch.queue_bounds(topic.topic_id, queue_id)
         starts[queue_id] = -(-stop // QUEUE_START_ALIGNMENT) * QUEUE_START_ALIGNMENT
     groups = batch.groups_in(topic.topic_id)
-    if batch.level >= Level.FIFTH_RELEASE and not topic_groups.is_seeding(rows):
+    if batch.level >= Level.DATA_IN_LOG and not topic_groups.is_seeding(rows):
         awaited = topic_groups.groups_of(rows, topic.name)  # a released group keeps its offsets
         unbound = bindings.unbound_queues(rows, topic.topic_id)
         groups = [group for group in groups if group in awaited and group not in unbound]

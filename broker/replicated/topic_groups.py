@@ -16,7 +16,7 @@ Rows in `pop`. One name is hashed, because two names can exceed the size of a ke
     "W", hash of the group, topic -> empty: index by group
     "w" -> the last key of the consumer offsets that `seed` has read; only while it is unfinished
 
-Requires `Level.FIFTH_RELEASE`. The table is filled from the consumer offsets in steps: one for
+Requires `Level.DATA_IN_LOG`. The table is filled from the consumer offsets in steps: one for
 each command that raises the level to that or a higher one.
 """
 
@@ -88,7 +88,7 @@ def sources_of(rows: Rows, topic: str, group: str) -> Sources:
 
 def enter(batch: WriteBatch, topic: str, group: str) -> None:
     """Record that a consumer group uses a topic, unless the topic is missing."""
-    if batch.level >= Level.FIFTH_RELEASE and batch.topic(topic) is not None:
+    if batch.level >= Level.DATA_IN_LOG and batch.topic(topic) is not None:
         _add(batch.rows, topic, group, HERE)
 
 

@@ -106,7 +106,7 @@ class ChecksSent(msgspec.Struct, frozen=True, array_like=True):
 class KeepHalfMessages(msgspec.Struct, frozen=True, array_like=True):
     """Command that copies open half messages into the table before retention deletes them.
 
-    Requires `Level.SECOND_RELEASE`. Result: None.
+    Requires `Level.USERS`. Result: None.
     """
 
     messages: list[tuple[_U62, bytes]]

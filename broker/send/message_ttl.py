@@ -31,9 +31,9 @@ class TtlTopics:
             return
         if not may_expire(topic):
             return
-        if context.store.level < Level.FOURTH_RELEASE:
+        if context.store.level < Level.TOPIC_POLICIES:
             raise MessageRejectedError(
-                f"property {TTL_PROPERTY} requires feature level {Level.FOURTH_RELEASE:d}, but the "
+                f"property {TTL_PROPERTY} requires feature level {Level.TOPIC_POLICIES:d}, but the "
                 f"broker group is at level {context.store.level}: upgrade all its replicas first"
             )
         command = encode_with_attribute(context, topic, HAS_MESSAGE_TTL, "true")

@@ -58,8 +58,8 @@ def check_retention(before: Mapping[str, str], after: Mapping[str, str], level: 
             continue
         value = retention.parse_attribute(name, text)
         is_default = name == retention.RESERVE_HOURS and value <= 0
-        if level < Level.FOURTH_RELEASE and not is_default:
-            raise LevelTooLowError(f"attribute {name}", Level.FOURTH_RELEASE, level)
+        if level < Level.TOPIC_POLICIES and not is_default:
+            raise LevelTooLowError(f"attribute {name}", Level.TOPIC_POLICIES, level)
 
 
 def alter(attributes: Mapping[str, str], changes: Mapping[str, str]) -> dict[str, str]:

@@ -49,7 +49,7 @@ class Unconsumed(NamedTuple):
 
 def has_group_table(store: StateStore) -> bool:
     """Return whether the broker group has the table of `topic_groups`, and has filled it."""
-    return store.level >= Level.FIFTH_RELEASE and not topic_groups.is_seeding(store.rows)
+    return store.level >= Level.DATA_IN_LOG and not topic_groups.is_seeding(store.rows)
 
 
 def waits_for(store: StateStore, topic: str, group: str) -> bool:

@@ -65,7 +65,7 @@ def filtering(topic: TopicConfig, expression_type: str, expression: str) -> Mann
 
 
 class HistoryRecorder:
-    """Proposer of history events. It records nothing below `Level.FOURTH_RELEASE`."""
+    """Proposer of history events. It records nothing below `Level.TOPIC_POLICIES`."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
@@ -73,7 +73,7 @@ class HistoryRecorder:
     @property
     def is_enabled(self) -> bool:
         """Whether all replicas of the broker group can store histories."""
-        return self._context.store.level >= Level.FOURTH_RELEASE
+        return self._context.store.level >= Level.TOPIC_POLICIES
 
     def manner_of_commit(self, group: str, topic: TopicConfig, *, by_member: bool) -> Manner:
         """Return what an offset commit proves, according to the group's heartbeats."""

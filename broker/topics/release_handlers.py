@@ -65,7 +65,7 @@ class ReleaseProcessor:
         validate_topic(topic)
         validate_group(group)
         if not has_group_table(context.store):
-            raise LevelTooLowError("releasing a topic", Level.FIFTH_RELEASE, context.store.level)
+            raise LevelTooLowError("releasing a topic", Level.DATA_IN_LOG, context.store.level)
         if system_topics.group_of_retry_topic(topic) == group:
             raise InvalidParameterError(f"{topic} always waits for {group}: delete the group")
         if system_topics.is_dead_letter_topic(topic) and group == REPLAY_GROUP:

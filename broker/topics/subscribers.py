@@ -106,7 +106,7 @@ class Subscribers:
     async def _record(self, pairs: list[Pair]) -> None:
         context = self._context
         if not has_group_table(context.store):
-            raise LevelTooLowError("a subscription", Level.FIFTH_RELEASE, context.store.level)
+            raise LevelTooLowError("a subscription", Level.DATA_IN_LOG, context.store.level)
         new = [pair for pair in pairs if self._is_new(*pair)]
         groups = sorted({group for _, group in new})
         fitting = {group for group in groups if self._has_room(group)}

@@ -104,7 +104,7 @@ async def preserve_half_messages(context: BrokerContext, physical_offset: int) -
 
 async def _copy(context: BrokerContext, messages: list[tuple[int, bytes]], size_bytes: int) -> bool:
     # The messages take space in the log and in the state.
-    if context.store.level < Level.SECOND_RELEASE or 2 * size_bytes > context.gate.room_bytes:
+    if context.store.level < Level.USERS or 2 * size_bytes > context.gate.room_bytes:
         return False
     try:
         await context.raft.submit(encode_entry(KeepHalfMessages(messages)))

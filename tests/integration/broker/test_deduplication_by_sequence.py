@@ -147,7 +147,7 @@ async def test_a_delayed_message_is_deduplicated_across_an_upgrade(tmp_path, mon
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         with monkeypatch.context() as before:
-            before.setattr(admission, "Level", SimpleNamespace(THIRD_RELEASE=NEWEST + 1))
+            before.setattr(admission, "Level", SimpleNamespace(GROUP_CLOCK=NEWEST + 1))
             assert await send_delayed(client) == "0"
         assert await send_delayed(client) == "1"
         assert [await send_delayed(client, sequence=1) for _ in range(2)] == ["0", "1"]

@@ -22,7 +22,7 @@ async def test_the_scrub_finds_damage_and_it_is_repaired(tmp_path: Path, monkeyp
     monkeypatch.setattr(state_repair, "PAUSE_MIN_S", 0.05)
     settings = config(tmp_path)
     broker, client = await serving(settings)
-    await until(lambda: broker.store.level >= Level.FIFTH_RELEASE, "the level is raised")
+    await until(lambda: broker.store.level >= Level.DATA_IN_LOG, "the level is raised")
     await client.create_topic("orders", queues=1)
     assert (await client.send("orders", b"pay 100")).code == 0
     await client.close()
@@ -59,11 +59,11 @@ async def test_a_snapshot_that_is_sent_again_is_verified_at_once(
 ) -> None:
     monkeypatch.setattr(state_repair, "PAUSE_MIN_S", 3600)
     broker, client = await serving(config(tmp_path))
-    await until(lambda: broker.store.level >= Level.FIFTH_RELEASE, "the level is raised")
+    await until(lambda: broker.store.level >= Level.DATA_IN_LOG, "the level is raised")
     stores = broker._services.stores
     flip_at(stores.snapshots.data_file(await Snapshotter(stores, InlineMaintenance()).take()), 100)
     for _ in range(2):
-        broker.raft._snapshots.open_newest(Level.FIFTH_RELEASE).close()
+        broker.raft._snapshots.open_newest(Level.DATA_IN_LOG).close()
     await until(lambda: stores.repair_counts()["snapshot"] == 1, "the snapshot is removed")
     await client.close()
     await broker.stop()

@@ -76,7 +76,7 @@ async def test_the_offsets_of_the_previous_level_fill_the_table(tmp_path, monkey
     monkeypatch.setattr("broker.server.raise_level", stay)
     monkeypatch.setattr("tests.support.brokers.NEWEST", 0)
     async with broker_with(tmp_path) as (broker, client, _):
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.FOURTH_RELEASE))
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.TOPIC_POLICIES))
         await commit(client, "old", 0)
         await client.heartbeat("c", "old", {"other": "*"})
         await client.heartbeat("c", "brief", {"t": "*"})
@@ -84,7 +84,7 @@ async def test_the_offsets_of_the_previous_level_fill_the_table(tmp_path, monkey
         assert listed(broker) == []
         assert (await Consumption.load(broker._services.context)).groups_of("t") == {"old"}
         assert "feature level 4" in (await release(client, "old")).remark
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.FIFTH_RELEASE))
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.DATA_IN_LOG))
         assert "old" in listed(broker)
         await until(lambda: listed(broker) == ["brief", "old"], "the subscription is recorded")
 
@@ -98,17 +98,17 @@ async def test_the_table_is_filled_in_steps_and_offsets_count_meanwhile(tmp_path
     monkeypatch.setattr(topic_groups, "SEEDED_PER_COMMAND", 2)
     groups = ["a", "bb", "c", "dd", "e"]
     async with broker_with(tmp_path) as (broker, client, _):
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.FOURTH_RELEASE))
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.TOPIC_POLICIES))
         for group in groups:
             await commit(client, group, 0)
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.FIFTH_RELEASE))
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.DATA_IN_LOG))
         assert listed(broker) == ["a", "c"]
         assert (await Consumption.load(broker._services.context)).groups_of("t") == set(groups)
         assert (await release(client, "e")).code != 0, "a later step would undo it"
         await asyncio.wait_for(raise_level(broker.raft, broker.store), 30)
         assert listed(broker) == groups
         assert (await release(client, "e")).code == 0
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.FIFTH_RELEASE))
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.DATA_IN_LOG))
         assert listed(broker) == groups[:-1]
 
 
@@ -120,10 +120,10 @@ async def test_a_bound_queue_without_a_worker_enters_the_table(tmp_path, monkeyp
     monkeypatch.setattr("tests.support.brokers.NEWEST", 0)
     rules = [BindingRule(exchange="t", kind="fanout", routing_key="", queue="bound")]
     async with broker_with(tmp_path) as (broker, _, _):
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.FOURTH_RELEASE))
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.TOPIC_POLICIES))
         for queue, bound in (("bound", rules), ("unbound", [])):
             await broker.raft.submit(encode_entry(ChangeBindings("t", queue, bound, [], [0])))
-        await broker.raft.submit(encode_raise_level(feature_levels.Level.FIFTH_RELEASE))
+        await broker.raft.submit(encode_raise_level(feature_levels.Level.DATA_IN_LOG))
         assert listed(broker) == ["bound"]
 
 

@@ -456,7 +456,7 @@ async def test_at_level_3_an_extension_does_not_void_a_call(stage, monkeypatch, 
     async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
         messages = await consumer.receive(10)
         for name in ("pop.acks", "ack_and_send.ownership"):
-            level = SimpleNamespace(FOURTH_RELEASE=0, FIFTH_RELEASE=1 << 30)
+            level = SimpleNamespace(TOPIC_POLICIES=0, DATA_IN_LOG=1 << 30)
             monkeypatch.setattr(f"dledger.testing.server_loader.broker.{name}.Level", level)
         for message in messages:
             await asyncio.gather(extend(), consumer.ack_and_send(message, Message(stage.near, b"")))
@@ -469,7 +469,7 @@ def test_at_level_3_an_extension_waits_for_a_call_in_the_next_batch(stage, monke
     with stage.simple(config=config) as consumer:
         [message] = consumer.receive()
         module = "dledger.testing.server_loader.broker.pop.acks"
-        monkeypatch.setattr(f"{module}.Level", SimpleNamespace(FIFTH_RELEASE=1 << 30))
+        monkeypatch.setattr(f"{module}.Level", SimpleNamespace(DATA_IN_LOG=1 << 30))
         monkeypatch.setattr(f"{module}.PendingChanges.__contains__", lambda *_: True)
         monkeypatch.setattr(f"{module}.PopDeadLetters.is_in_flight", lambda *_: False)
         with pytest.raises(DLedgerError, match="being acknowledged"):

@@ -317,7 +317,7 @@ def test_an_upgrade_repairs_a_damaged_log_or_changes_nothing(tmp_path: Path, rep
 
 
 def test_released_peers_are_not_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(raft_setup, "NEWEST", Level.FOURTH_RELEASE)
+    monkeypatch.setattr(raft_setup, "NEWEST", Level.TOPIC_POLICIES)
     requests: list[object] = []
     monkeypatch.setattr(exchange.Exchange, "_on_message", lambda *parts: requests.append(parts))
     with LocalCluster(directory=tmp_path, settings=SETTINGS) as cluster:

@@ -38,10 +38,10 @@ def batch_with(kind):
 @pytest.mark.parametrize(
     ("command", "needed"),
     [
-        (bytes([CommandType.RELEASE_TOPIC, 1]), Level.FIFTH_RELEASE),
-        (MoveBuilder(), Level.FOURTH_RELEASE),
-        (TimerMoveBuilder(), Level.FIFTH_RELEASE),
-        (batch_with(ATTACHED_PIECE), Level.FIFTH_RELEASE),
+        (bytes([CommandType.RELEASE_TOPIC, 1]), Level.DATA_IN_LOG),
+        (MoveBuilder(), Level.TOPIC_POLICIES),
+        (TimerMoveBuilder(), Level.DATA_IN_LOG),
+        (batch_with(ATTACHED_PIECE), Level.DATA_IN_LOG),
     ],
 )
 def test_a_command_is_refused_below_its_level(command, needed):

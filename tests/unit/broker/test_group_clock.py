@@ -52,7 +52,7 @@ def test_the_clock_is_monotonic_and_marks_only_new_offsets(machine: Machine) -> 
 
 
 @pytest.mark.parametrize(
-    ("level", "since_ms"), [(Level.FOURTH_RELEASE, 3000), (Level.FIFTH_RELEASE, 1000)]
+    ("level", "since_ms"), [(Level.TOPIC_POLICIES, 3000), (Level.DATA_IN_LOG, 1000)]
 )
 def test_only_released_levels_drop_old_marks(tmp_path: Path, level: Level, since_ms: int) -> None:
     machine = Machine(tmp_path, level)
@@ -136,7 +136,7 @@ def test_a_long_time_without_a_leader_is_capped(machine: Machine) -> None:
 
 
 def test_the_wall_clock_is_used_below_the_required_feature_level(tmp_path: Path) -> None:
-    machine = Machine(tmp_path, Level.SECOND_RELEASE)
+    machine = Machine(tmp_path, Level.USERS)
     wall = ManualClock(wall_ms=1000)
     clock = GroupClock(machine.store, wall)
     clock.on_serving(1)

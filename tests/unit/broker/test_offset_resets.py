@@ -46,7 +46,7 @@ def test_a_reset_sets_the_offset_and_is_pending_until_followed(machine):
 
 
 def test_at_the_second_release_level_a_commit_overwrites_a_reset(tmp_path):
-    machine = Machine(tmp_path, level=Level.SECOND_RELEASE)
+    machine = Machine(tmp_path, level=Level.USERS)
     machine.apply(encode_put_topic(TopicConfig(name="t")), ResetOffsets("g", "t", [(0, 5)]))
     assert machine.apply(encode_commit_offsets([("g", "t", 0, 99)])) == [1]
     machine.store.close()

@@ -100,7 +100,7 @@ def test_a_silent_consumer_loses_its_leases(tmp_path: Path) -> None:
         assert leader.visible_in_ms() <= 0
         assert all_leases(leader.machine.store.rows) == []
 
-    play(tmp_path, scenario, Level.SECOND_RELEASE)
+    play(tmp_path, scenario, Level.USERS)
 
 
 def test_a_consumer_that_moves_to_another_replica_keeps_its_leases(tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ def test_a_consumer_that_moves_to_another_replica_keeps_its_leases(tmp_path: Pat
         leader.take(gone=[DisconnectedConsumer("a", is_certain=True)])
         assert leader.shown == ["t"]
 
-    play(tmp_path, scenario, Level.SECOND_RELEASE)
+    play(tmp_path, scenario, Level.USERS)
 
 
 def test_a_consumer_gets_a_grace_period_after_a_leaderless_interval(tmp_path: Path) -> None:
@@ -131,7 +131,7 @@ def test_a_consumer_gets_a_grace_period_after_a_leaderless_interval(tmp_path: Pa
         await asyncio.sleep(GRACE_MS / 1000 / 2)
         assert leader.shown == ["t"]
 
-    play(tmp_path, scenario, Level.SECOND_RELEASE)
+    play(tmp_path, scenario, Level.USERS)
 
 
 def test_leases_are_not_renewed_at_the_first_release_level(
@@ -142,4 +142,4 @@ def test_leases_are_not_renewed_at_the_first_release_level(
         assert leader.proposed == 0, "the older one would not know what it means"
         assert leader.visible_in_ms() == 60_000
 
-    play(tmp_path, scenario, Level.FIRST_RELEASE)
+    play(tmp_path, scenario, Level.BASE)

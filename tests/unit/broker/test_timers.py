@@ -407,18 +407,18 @@ def test_each_topic_gets_its_messages_in_order_of_delivery_time(run: Any) -> Non
     run(script)
 
 
-@pytest.mark.parametrize("level", [Level.THIRD_RELEASE, Level.FOURTH_RELEASE])
+@pytest.mark.parametrize("level", [Level.GROUP_CLOCK, Level.TOPIC_POLICIES])
 def test_delayed_messages_go_with_their_deleted_topic(run: Any, level: Level) -> None:
     async def script(bench: Bench) -> None:
         bench.apply(encode_raise_level(level))
         await bench.park(*[5000] * 600)
         bench.apply(encode_delete_topic("t"))
         bench.apply(encode_put_topic(TopicConfig(name="t")))
-        left, timers = 0 if level == Level.FOURTH_RELEASE else 600, bench.store.timers
+        left, timers = 0 if level == Level.TOPIC_POLICIES else 600, bench.store.timers
         assert timers.count() == left
         assert len(timers.due(1 << 62, count_max=1000, bytes_max=1 << 30)) == left
         assert len(timers.find(b"U1")) == (left > 0)
-        if level == Level.FOURTH_RELEASE:
+        if level == Level.TOPIC_POLICIES:
             await bench.drain()  # long before the orphans are due
             assert timers.used_bytes() == 0
         await bench.park(5000)
@@ -432,7 +432,7 @@ def test_delayed_messages_go_with_their_deleted_topic(run: Any, level: Level) ->
 
 def test_a_deletion_does_not_disturb_a_delivery_in_flight(run: Any) -> None:
     async def script(bench: Bench) -> None:
-        bench.apply(encode_raise_level(Level.FOURTH_RELEASE))
+        bench.apply(encode_raise_level(Level.TOPIC_POLICIES))
         bench.apply(encode_put_topic(TopicConfig(name="other")))
         await bench.park(5)
         await bench.park(5, target="other")
@@ -449,7 +449,7 @@ def test_a_deletion_does_not_disturb_a_delivery_in_flight(run: Any) -> None:
 
 def test_a_message_stored_just_after_the_deletion_is_discarded(run: Any) -> None:
     async def script(bench: Bench) -> None:
-        bench.apply(encode_raise_level(Level.FOURTH_RELEASE))
+        bench.apply(encode_raise_level(Level.TOPIC_POLICIES))
         bench.apply(encode_delete_topic("t"))
         await bench.park(5000)
         assert bench.store.timers.next_due_ms() is None
@@ -515,11 +515,11 @@ def replace_row(bench: Bench, key: bytes, row: bytes) -> None:
 @pytest.mark.parametrize(
     ("level", "old", "new"),
     [
-        (Level.FIFTH_RELEASE, b"tU0", b"uU0"),
-        (Level.FOURTH_RELEASE, b"REAL_TOPIC\x01t", b"REAL_TOPIC\x01u"),
-        (Level.FOURTH_RELEASE, b"REAL_QID\x010", b"REAL_QID\x01p"),
-        (Level.FOURTH_RELEASE, b"\x01U0", b"\x01U8"),
-        (Level.FOURTH_RELEASE, b"0\x03any", b"1\x03any"),
+        (Level.DATA_IN_LOG, b"tU0", b"uU0"),
+        (Level.TOPIC_POLICIES, b"REAL_TOPIC\x01t", b"REAL_TOPIC\x01u"),
+        (Level.TOPIC_POLICIES, b"REAL_QID\x010", b"REAL_QID\x01p"),
+        (Level.TOPIC_POLICIES, b"\x01U0", b"\x01U8"),
+        (Level.TOPIC_POLICIES, b"0\x03any", b"1\x03any"),
     ],
 )
 def test_a_damaged_timer_stays_while_the_others_are_delivered(
@@ -528,7 +528,7 @@ def test_a_damaged_timer_stays_while_the_others_are_delivered(
     async def script(bench: Bench) -> None:
         bench.apply(encode_raise_level(level))
         await bench.park(5, 6, 7)
-        if level < Level.FIFTH_RELEASE:
+        if level < Level.DATA_IN_LOG:
             bench.offset_min = len(bench.written)
         [timer] = bench.store.timers.find(b"U0")
         assert old in timer.row
@@ -552,7 +552,7 @@ def test_delivery_resumes_when_the_log_is_readable_again(run: Any, monkeypatch: 
         raise StoreError("being repaired")
 
     async def script(bench: Bench) -> None:
-        bench.apply(encode_raise_level(Level.FIFTH_RELEASE))
+        bench.apply(encode_raise_level(Level.DATA_IN_LOG))
         await bench.park(*[5] * 600)
         with monkeypatch.context() as patch:
             patch.setattr(bench, "read", unreadable)
@@ -573,7 +573,7 @@ def test_delivery_resumes_when_the_log_is_readable_again(run: Any, monkeypatch: 
 
 def test_slow_reads_end_the_iteration_and_no_topic_loses_its_turn(run: Any) -> None:
     async def script(bench: Bench) -> None:
-        bench.apply(encode_raise_level(Level.FIFTH_RELEASE))
+        bench.apply(encode_raise_level(Level.DATA_IN_LOG))
         bench.apply(encode_put_topic(TopicConfig(name="u")))
         await bench.park(*[5] * 200)
         await bench.park(*[6] * 200, target="u")
@@ -598,7 +598,7 @@ def test_a_move_that_races_with_a_delivery_neither_repeats_nor_loses_it(
     run: Any, is_move_first: bool
 ) -> None:
     async def script(bench: Bench) -> None:
-        bench.apply(encode_raise_level(Level.FIFTH_RELEASE))
+        bench.apply(encode_raise_level(Level.DATA_IN_LOG))
         await bench.park(5, 5000)
         timers, move = bench.store.timers, TimerMoveBuilder()
         for _, timer in timers.located(0, len(bench.written), count_max=2):
