@@ -200,8 +200,9 @@ class Channel(RoutingChannel):
 
     def _send_outside_task(self, messages: Sequence[_Outgoing], send: Callable[[], None]) -> None:
         """A worker only logs a state that it cannot send, because the error could end it."""
+        ends_task = worker.is_worker() and follow_ups.ended_requests()
         try:
-            with self._as_outputs(messages if follow_ups.ended_requests() else ()):
+            with self._as_outputs(messages if ends_task else ()):
                 follow_ups.outside_task(send)
         except DLedgerError as error:
             if not worker.is_worker() or not all(_is_reply(each) for _, each in messages):

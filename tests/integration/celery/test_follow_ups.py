@@ -10,10 +10,12 @@ from collections import Counter
 
 import pytest
 from celery import Celery
+from celery.worker.state import active_requests
 from kombu.exceptions import OperationalError
 
 from dledger import Admin
 from dledger.testing import LocalCluster
+from tests.support.celery_workers import start_worker
 from tests.support.waiting import wait_until
 
 TASKS = """
@@ -209,6 +211,22 @@ def test_chains_drain_a_queue_that_is_at_its_limit(shop):
     shop.start_worker("prefork")
     shop.wait_for([f"after-{word}" for word in "abcd"])
     assert set(shop.notes().values()) == {1}
+
+
+def test_a_limit_applies_in_a_process_whose_worker_has_stopped(shop):
+    requests = []  # Celery frees them only with the garbage collector
+
+    @shop.app.task(name="local", acks_late=True, shared=False)
+    def local():
+        requests.extend(active_requests)
+
+    with start_worker(shop.app):
+        local.delay()
+        wait_until(lambda: requests)
+    shop.limit("other", 1)
+    shop.task("note", "first", queue="other").delay()
+    with pytest.raises(OperationalError, match="BACKLOG"):
+        shop.task("note", "refused", queue="other").delay()
 
 
 def test_a_task_fans_out_beyond_the_limits_of_all_queues(shop):
