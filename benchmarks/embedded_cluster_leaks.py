@@ -29,7 +29,7 @@ _PORT_RELEASE_TIMEOUT_S = 30.0  # an unrelated connection may briefly take a rel
 
 # Each program records its server ports and, at exit, its remaining server threads.
 _NOTES = """
-import os, threading
+import os, threading, time
 from pathlib import Path
 
 def note(kind, *values):
@@ -40,9 +40,14 @@ def note_ports(cluster):
     note("ports", cluster.nameserver.rpartition(":")[2])
     note("ports", *(cluster.address(name).rpartition(":")[2] for name in cluster.replicas()))
 
+def server_threads():
+    return [t.name for t in threading.enumerate() if t.name.startswith("dledger-test")]
+
 def note_threads():
-    threads = [t.name for t in threading.enumerate() if t.name.startswith("dledger-test")]
-    note("threads", *threads)
+    deadline = time.monotonic() + 10  # a thread whose start was interrupted ends by itself
+    while server_threads() and time.monotonic() < deadline:
+        time.sleep(0.01)
+    note("threads", *server_threads())
 """
 _CONFTEST = "from notes import note_threads\ndef pytest_unconfigure(): note_threads()\n"
 _FIXTURE = """
@@ -173,7 +178,7 @@ def _prepare(kind: str, folder: Path) -> list[str]:
 
 
 def _lines(path: Path) -> list[str]:
-    return path.read_text().split() if path.exists() else []
+    return path.read_text().splitlines() if path.exists() else []
 
 
 def _gets_free(port: int) -> bool:

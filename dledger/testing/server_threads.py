@@ -54,8 +54,8 @@ class NameserverHost:
         Raises:
             ConfigError: The port is in use.
         """
-        self._loop.start()
         try:
+            self._loop.start()
             server = NameserverServer(self._config)
             self.run(server.start())
             self._server = server
@@ -145,14 +145,14 @@ class ReplicaHost:
         """
         if self._broker is not None:
             self.crash()  # clean up the failed instance
-        loop = _loop(self.config.replica_id)
-        loop.start()
+        self._loop = _loop(self.config.replica_id)
         try:
-            self._broker = loop.run(self._make())
+            self._loop.start()
+            self._broker = self._loop.run(self._make())
         except BaseException:
-            loop.stop()
+            self._loop.stop()
+            self._loop = None
             raise
-        self._loop = loop
 
     def stop(self) -> None:
         """Stop the replica gracefully, transferring leadership first. Do nothing if it is down."""

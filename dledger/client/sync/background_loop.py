@@ -108,6 +108,7 @@ class BackgroundLoop:
         self._thread: DaemonThread | None = None
         self._lock = threading.RLock()  # reentrant: a signal handler may close during start
         self._calls: dict[_Call, None] = {}
+        self._is_abandoned = False  # its start was interrupted
         self._closed_reason = "the client is closed or was not started"
 
     @property
@@ -145,8 +146,14 @@ class BackgroundLoop:
             ready = OneShotEvent()
             thread = DaemonThread(lambda: self._main(ready), self._name)
             self._thread = thread
-            thread.start()
-            ready.wait()
+            try:
+                thread.start()
+                ready.wait()
+            except BaseException:  # such as KeyboardInterrupt
+                self._is_abandoned = True
+                with contextlib.suppress(RuntimeError):  # it has ended, or has not begun
+                    self.stop()
+                raise
 
     def stop(self) -> None:
         """Stop the loop after its current iteration and join it. Further calls do nothing."""
@@ -281,6 +288,9 @@ class BackgroundLoop:
         loop = green_loop() if is_green() else self._make()
         self._loop = loop
         loop.call_soon(ready.open)
+        if self._is_abandoned:
+            self._loop = None
+            loop.stop()
         try:
             loop.run_forever()
         finally:

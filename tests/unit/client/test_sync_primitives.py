@@ -1,12 +1,15 @@
 """Tests for the blocking clients' synchronization primitives, including interrupted waits."""
 
+import asyncio
 import threading
 import time
 
 import pytest
 
+from dledger.client.sync.background_loop import BackgroundLoop
 from dledger.client.sync.primitives import ActivityCounter, BlockingQueue, OneShotEvent, Semaphore
 from dledger.runtime.daemon_thread import DaemonThread
+from tests.support.waiting import wait_until
 
 
 def test_the_semaphore_limits_concurrency_and_wakes_all_waiters():
@@ -83,3 +86,24 @@ def test_an_interrupted_put_does_not_block_a_put_from_the_signal_handler(monkeyp
     line.put(None)
     taker.join(60)
     assert (taken, taker.is_alive()) == (["interrupted"], False)
+
+
+@pytest.mark.parametrize("has_loop", [False, True])
+def test_an_interrupted_start_leaves_no_thread(monkeypatch, has_loop):
+    interrupted = threading.Event()
+
+    def make():
+        assert has_loop or interrupted.wait(60)
+        return asyncio.new_event_loop()
+
+    def interrupt(_event):
+        wait_until(lambda: loop.is_running == has_loop)
+        raise KeyboardInterrupt
+
+    loop = BackgroundLoop("interrupted start", make)
+    monkeypatch.setattr(OneShotEvent, "wait", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        loop.start()
+    interrupted.set()
+    wait_until(lambda: all(each.name != "interrupted start" for each in threading.enumerate()))
+    assert not loop.is_running
