@@ -6,7 +6,7 @@ Source: apache/rocketmq `RequestCode`, `ResponseCode`, `RemotingSysResponseCode`
 
 from __future__ import annotations
 
-from enum import IntEnum, IntFlag
+from enum import IntEnum, IntFlag, StrEnum
 
 # The announced version. 5.x clients enable SQL filters and standard JSON above 401.
 PROTOCOL_VERSION = 477
@@ -255,6 +255,18 @@ class Permission(IntFlag):
     PRIORITY = 8
 
 
+class Refusal(StrEnum):
+    """The reasons for a refusal that clients act on and that the response code does not tell."""
+
+    NO_SUCH_QUEUE = "no-such-queue"
+    BATCH_OVER_QUOTA = "batch-over-quota"
+    TIMERS_FULL = "timers-full"
+    BACKLOG_FULL = "backlog-full"  # by the topic's limit, or by the disk's share for kept topics
+    BACKLOG_NEARLY_FULL = "backlog-nearly-full"  # a smaller send may fit
+    MESSAGE_GONE = "message-gone"  # the message to redeliver is no longer stored
+    REPLY_NOT_DELIVERED = "reply-not-delivered"
+
+
 # dledger's extension fields, which other implementations ignore.
 #
 # EXT_NO_FORWARD: do not forward the request; respond with a definite "not leader" error and the
@@ -262,6 +274,8 @@ class Permission(IntFlag):
 # EXT_FORWARDED: the request was already forwarded once and must not be forwarded again.
 # EXT_OUTCOME: set on an error response. OUTCOME_REFUSED means that the operation did not and will
 # not take effect; OUTCOME_UNKNOWN means that it still may.
+# EXT_REFUSAL: the `Refusal` of an error response, if clients need more than its code.
+# EXT_ADVISED_COUNT: with `Refusal.BATCH_OVER_QUOTA`, the number of messages to send in one batch.
 # EXT_PRODUCER_ID, EXT_SEQUENCE: make a send idempotent. The id has 16 hex digits. The sequence is
 # the producer's number, in that queue, of the request's first message.
 # EXT_DEDUPLICATED: set on the response to an idempotent send; "1" for a duplicate, otherwise "0".
@@ -280,6 +294,8 @@ class Permission(IntFlag):
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
 EXT_OUTCOME = "dlOutcome"
+EXT_REFUSAL = "dlRefusal"
+EXT_ADVISED_COUNT = "dlAdvisedCount"
 EXT_LEADER_ADDRESS = "dlLeader"
 EXT_TERM = "dlTerm"
 EXT_PRODUCER_ID = "dlProducerId"

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from enum import Enum
-from typing import ClassVar
+from typing import ClassVar, Self
 
-from dledger.codes import ResponseCode
+from dledger.codes import Refusal, ResponseCode
 
 
 class DLedgerError(Exception):
@@ -24,11 +24,20 @@ class DLedgerError(Exception):
             outcome is unknown.
         retryable: True if the same request may succeed later or on another server.
         response_code: The code with which a server reports this error.
+        refusal: Why a server refused the request, if the code alone does not tell. Otherwise None.
+        advised_count: The batch size that the server advises, or 0.
     """
 
     definite: ClassVar[bool] = False
     retryable: ClassVar[bool] = False
     response_code: ClassVar[ResponseCode] = ResponseCode.SYSTEM_ERROR
+    refusal: Refusal | None = None
+    advised_count: int = 0
+
+    def because(self, refusal: Refusal | None, advised_count: int = 0) -> Self:
+        """Set the reason for the refusal, and return the error."""
+        self.refusal, self.advised_count = refusal, advised_count
+        return self
 
     def __reduce__(self) -> tuple[object, ...]:
         """Pickle the text and attributes, since subclasses have constructors of their own."""

@@ -18,6 +18,7 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import SendIdentity
 from broker.topics.catalog import NotCreatedYetError
 from dledger.clock import Clock
+from dledger.codes import Refusal
 from dledger.errors import FlowControlError
 from dledger.message import RecallHandle
 from dledger.model import TopicConfig
@@ -67,12 +68,12 @@ class Delays:
             raise FlowControlError(
                 "too many delayed messages are waiting: timers.pending_max = "
                 f"{config.pending_max} is reached"
-            )
+            ).because(Refusal.TIMERS_FULL)
         if timers.used_bytes() >= config.pending_bytes_max:
             raise FlowControlError(
                 "too many delayed messages are waiting: timers.pending_bytes_max = "
                 f"{config.pending_bytes_max} is reached"
-            )
+            ).because(Refusal.TIMERS_FULL)
         self._checked_index = self._store.applied_index
 
     def topic_of(self, parking: Parking) -> TopicConfig:

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from dledger.codes import ResponseCode
+from dledger.codes import Refusal, ResponseCode
 from dledger.errors import FlowControlError, InvalidParameterError, MessageRejectedError
 from dledger.model import GroupConfig, TopicConfig
 
@@ -123,12 +123,12 @@ class Quotas:
         for name, bucket, cost in pair.costs(count, size_bytes):
             if count > 1 and cost > bucket.rate * BATCH_MAX_S:
                 self.refused += 1
-                # dledger's producer reads the number from this text.
+                # Released producers read the number from this text.
                 advised = max(1, int(count * bucket.rate * _SHARE_S / cost))
                 raise MessageRejectedError(
                     f"[QUOTA] topic {topic.name}: a batch of {count} messages needs more than "
                     f"{BATCH_MAX_S:g} s of {name} = {bucket.rate:g}; send batches of {advised}"
-                )
+                ).because(Refusal.BATCH_OVER_QUOTA, advised)
         exceeded = pair.exceeded(now_s, count, size_bytes)
         if exceeded is not None:
             self.refused += 1

@@ -33,7 +33,7 @@ from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.topics.owed_rows import owed_row_bytes
 from dledger import retention
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Refusal
 from dledger.errors import DiskFullError, DLedgerError, FlowControlError
 from dledger.model import TopicConfig
 
@@ -176,7 +176,7 @@ class BacklogLimits:
             cause = _NO_ROOM
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
-            raise DiskFullError(self._refusal(topic, cause))
+            raise DiskFullError(self._refusal(topic, cause)).because(Refusal.BACKLOG_FULL)
         if gate.kept_and_owed.is_full:
             self._check_bound_queues(topic, stored, is_output=is_output)
         if not policy.has_backlog_limit:
@@ -186,7 +186,9 @@ class BacklogLimits:
         if is_exempt:
             return backlog
         if reason := backlog.exceeded(policy, count, size_bytes):
-            raise BacklogFullError(self._refusal(topic, reason))
+            has_room = backlog.is_known and min(backlog.room(policy)) > 0
+            refusal = Refusal.BACKLOG_NEARLY_FULL if has_room else Refusal.BACKLOG_FULL
+            raise BacklogFullError(self._refusal(topic, reason)).because(refusal)
         self._refusals.pop(topic.name, None)
         return backlog
 
@@ -221,7 +223,9 @@ class BacklogLimits:
         for routing in dict.fromkeys(map(routing_of, stored)) if full else ():
             for topic, rules in full:
                 if is_selected(routing, rules):
-                    raise DiskFullError(self._refusal(topic, _NO_ROOM))
+                    raise DiskFullError(self._refusal(topic, _NO_ROOM)).because(
+                        Refusal.BACKLOG_FULL
+                    )
 
     def backlog_for(self, topic: TopicConfig, count: int, size_bytes: int) -> Backlog:
         """Return a limited topic's backlog, measured again if a send would exceed the estimate."""

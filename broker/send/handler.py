@@ -51,6 +51,7 @@ from dledger.codes import (
     LANGUAGE,
     RETRY_PREFIX,
     Permission,
+    Refusal,
     RequestCode,
 )
 from dledger.codes import RequestCode as Code
@@ -581,7 +582,7 @@ def checked_queue(topic: TopicConfig, wanted: int) -> int:
     if not 0 <= wanted < limit:
         raise InvalidParameterError(
             f"request queueId[{wanted}] is illegal, topic {topic.name} has {limit} queues"
-        )
+        ).because(Refusal.NO_SUCH_QUEUE)
     return wanted
 
 

@@ -17,7 +17,7 @@ from broker.access.permissions import checks
 from broker.clients.remote_producers import RemoteProducers
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from dledger.codes import MESSAGE_BODY_BYTES_MAX, RequestCode, ResponseCode
+from dledger.codes import MESSAGE_BODY_BYTES_MAX, Refusal, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -42,6 +42,7 @@ class ReplyNotDeliveredError(RequestError):
     """The requesting client is not connected or did not accept the reply."""
 
     response_code = ResponseCode.SYSTEM_ERROR
+    refusal = Refusal.REPLY_NOT_DELIVERED
 
 
 class ReplyProcessor:

@@ -22,6 +22,7 @@ from broker.send.lite_admission import check_retry
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.consumption import check_room_for_copy
 from dledger.access.audit import EXT_OPERATION, Operation
+from dledger.codes import Refusal
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -45,6 +46,8 @@ logger = logging.getLogger(__name__)
 
 class NoSuchMessageError(RequestError):
     """The message to send back is not stored here. The request had no effect."""
+
+    refusal = Refusal.MESSAGE_GONE
 
 
 class SendBackProcessor:

@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from dledger.client.hooks import EVERYWHERE, SendHook, SendHookRunner
 from dledger.client.producer.producer import AsyncProducer
+from dledger.codes import Refusal
 from dledger.errors import DLedgerError
 from dledger.message import Message
 from dledger.model import MessageQueue
 from dledger.outbox.envelope import Envelope
 from dledger.outbox.hooks import RewrittenTwiceError, hooks_left, id_keeper, restarted
 from dledger.outbox.rows import Origin, Row
-
-_TIMERS_FULL: Final = re.compile(r"timers\.pending(_bytes)?_max")
-_BACKLOG: Final = re.compile(r"its backlog of (\d+) plus \d+ would exceed \S+ = (\d+)")
 
 
 class RelayProducer(AsyncProducer):
@@ -185,11 +182,11 @@ async def _is_stored_as_batch(producer: AsyncProducer, messages: list[Message], 
     return True
 
 
-def _spares_other_sends(remark: str, count: int) -> bool:
+def _spares_other_sends(refusal: Refusal | None, count: int) -> bool:
     """Return whether a refusal would not hit a single or smaller message, or an undelayed one."""
-    if (backlog := _BACKLOG.search(remark)) and int(backlog[1]) < int(backlog[2]):
-        return True
-    return (count > 1 and remark.startswith("[BACKLOG]")) or bool(_TIMERS_FULL.search(remark))
+    if refusal is Refusal.BACKLOG_FULL:
+        return count > 1
+    return refusal in (Refusal.BACKLOG_NEARLY_FULL, Refusal.TIMERS_FULL)
 
 
 def _way(row: Row, message: Message) -> Way:

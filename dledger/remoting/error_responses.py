@@ -1,13 +1,25 @@
 """Conversion between exceptions and error responses.
 
-An error response carries a code, a remark, and whether the request may have taken effect.
+An error response carries a code, a remark for people, and fields for programs: whether the request
+may have taken effect, and for some refusals the reason.
 """
 
 from __future__ import annotations
 
-from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, OUTCOME_UNKNOWN, ResponseCode
+from collections.abc import Mapping
+
+from dledger.codes import (
+    EXT_ADVISED_COUNT,
+    EXT_OUTCOME,
+    EXT_REFUSAL,
+    OUTCOME_REFUSED,
+    OUTCOME_UNKNOWN,
+    Refusal,
+    ResponseCode,
+)
 from dledger.errors import BrokerResponseError, DLedgerError, NotPermittedError
 from dledger.remoting.commands import Command
+from dledger.remoting.remarks import refusal_in
 
 
 def error_to_response(error: BaseException) -> tuple[int, dict[str, object], str]:
@@ -15,7 +27,12 @@ def error_to_response(error: BaseException) -> tuple[int, dict[str, object], str
     if isinstance(error, DLedgerError):
         code = error.code if isinstance(error, BrokerResponseError) else error.response_code
         outcome = OUTCOME_REFUSED if error.definite else OUTCOME_UNKNOWN
-        return code, {EXT_OUTCOME: outcome}, str(error) or type(error).__name__
+        fields: dict[str, object] = {EXT_OUTCOME: outcome}
+        if error.refusal is not None:
+            fields[EXT_REFUSAL] = error.refusal.value
+        if error.advised_count:
+            fields[EXT_ADVISED_COUNT] = str(error.advised_count)
+        return code, fields, str(error) or type(error).__name__
     return ResponseCode.SYSTEM_ERROR, {EXT_OUTCOME: OUTCOME_UNKNOWN}, f"internal error: {error!r}"
 
 
@@ -27,13 +44,21 @@ def response_error(response: Command, address: str = "") -> BrokerResponseError:
     can also mean that replication timed out.
     """
     try:
-        outcome = response.ext.get(EXT_OUTCOME)
+        fields: Mapping[str, str] = response.ext
     except DLedgerError:
-        outcome = None
+        fields = {}
+    outcome = fields.get(EXT_OUTCOME)
     if outcome is None:
         definite = response.code != ResponseCode.SYSTEM_ERROR
     else:
         definite = outcome == OUTCOME_REFUSED
     is_denied = response.code == ResponseCode.NO_PERMISSION
     kind = NotPermittedError if is_denied else BrokerResponseError
-    return kind(response.code, response.remark, address=address, definite=definite)
+    error = kind(response.code, response.remark, address=address, definite=definite)
+    if EXT_REFUSAL not in fields:
+        return error.because(*refusal_in(response.remark))
+    try:
+        advised_count = max(0, int(fields.get(EXT_ADVISED_COUNT, 0)))
+        return error.because(Refusal(fields[EXT_REFUSAL]), advised_count)
+    except ValueError:
+        return error  # a reason that only newer clients know

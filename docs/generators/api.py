@@ -45,7 +45,15 @@ PAGES: Final = {
     "api-messages.md": ("Messages and other types", r""),
 }
 # Members that only dledger itself uses.
-INTERNAL: Final = {"batches", "forked", "interpreter_ends", "reader", "send_half", "session"}
+INTERNAL: Final = {
+    "batches",
+    "because",
+    "forked",
+    "interpreter_ends",
+    "reader",
+    "send_half",
+    "session",
+}
 INTRODUCTION: Final = """# Python API
 
 Every client has a blocking class, such as `Producer`, and an asyncio class, such as

@@ -23,8 +23,8 @@ from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.session import ClientSession
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet
-from dledger.codes import DELAY_LEVELS_MS, RETRY_PREFIX, RequestCode
-from dledger.errors import BrokerResponseError, DLedgerError
+from dledger.codes import DELAY_LEVELS_MS, RETRY_PREFIX, Refusal, RequestCode
+from dledger.errors import DLedgerError
 from dledger.message import Property, ReceivedMessage, Rejection, encode_properties
 from dledger.message.dead_letter_ids import retry_properties
 from dledger.message.records import before_hooks
@@ -37,7 +37,6 @@ UNLIMITED = -1  # as `reconsume_max`
 _REASON_LENGTH_MAX = 512
 _FIRST_LEVEL = 3  # the delay level that brokers use for the first retry
 _CONFIG_TIMEOUT_S = 1.0
-_IS_GONE = "look message by offset failed"  # the remark of dledger and RocketMQ brokers
 
 
 class LocalRedelivery:
@@ -166,7 +165,7 @@ class BrokerRedelivery:
                 timeout_s=self._timeout_s,
             )
         except DLedgerError as error:
-            if isinstance(error, BrokerResponseError) and _IS_GONE in error.remark:
+            if error.refusal is Refusal.MESSAGE_GONE:
                 return await self._send_copy(message, broker_name, rejection)
             logger.warning(
                 (

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from dledger.client.cluster.pending_replies import PendingReplies
 from dledger.client.cluster.session import ClientSession
 from dledger.client.results import SendResult
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import Refusal, RequestCode
 from dledger.errors import BrokerResponseError, InvalidParameterError, RequestTimeoutError
 from dledger.message import (
     Message,
@@ -28,7 +28,6 @@ from dledger.remoting.headers import SendMessageHeaderV2
 logger = logging.getLogger(__name__)
 
 _MESSAGE_TYPE = "MSG_TYPE"
-_NOT_DELIVERED = "push reply message"  # starts the remark of dledger and RocketMQ brokers
 
 
 def reply_header(
@@ -135,7 +134,7 @@ async def send_reply(
         code = RequestCode.SEND_REPLY_MESSAGE_V2
         await session.call_leader(queue.broker_name, code, header, body)
     except BrokerResponseError as error:
-        if error.code != ResponseCode.SYSTEM_ERROR or not error.remark.startswith(_NOT_DELIVERED):
+        if error.refusal is not Refusal.REPLY_NOT_DELIVERED:
             raise
         logger.info("reply not delivered: id=%s reason=%s", request.message_id, error.remark)
         return False

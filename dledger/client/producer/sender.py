@@ -31,7 +31,6 @@ import functools
 import hashlib
 import logging
 import operator
-import re
 from collections import deque
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
@@ -52,6 +51,7 @@ from dledger.codes import (
     EXT_OUTPUT,
     EXT_PRODUCER_ID,
     EXT_SEQUENCE,
+    Refusal,
     RequestCode,
     ResponseCode,
 )
@@ -234,8 +234,6 @@ _MANY = 32  # responses for at least this many messages are paced
 Ended = Callable[["Attempt | Outcome"], None]
 _attempts = operator.attrgetter("attempts")
 _STALE_ROUTE_ATTEMPTS_MAX = 8  # with backoff, more than a second for the nameservers to catch up
-_NO_SUCH_QUEUE = re.compile(r"request queueId\[\d+\] is illegal")
-_ADVISED_COUNT = re.compile(r"\[QUOTA\].*; send batches of ([1-9]\d{0,8})$")
 _keys = operator.attrgetter("keys")
 _dedup_ids = operator.attrgetter("dedup_ids")
 _TIMERS = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
@@ -321,8 +319,8 @@ class BatchSender:
         self.retries = 0
         self.hindrance = ""  # the last attempt's error, cleared on success
         self._last_failure: tuple[MessageQueue | None, float, str] = None, 0.0, ""  # and its time
-        # Chooses further refusals, by their remark and message count, that are not retried.
-        self.is_final: Callable[[str, int], bool] | None = None
+        # Chooses further refusals, by their reason and message count, that are not retried.
+        self.is_final: Callable[[Refusal | None, int], bool] | None = None
         # The topics of the outputs in flight, by a token. Other threads change it.
         self.outputs: dict[object, str] = {}
 
@@ -467,9 +465,8 @@ class BatchSender:
                 if isinstance(exc, RequestTimeoutError):
                     self._isolation.record(queue.broker_name, NO_RESPONSE_S, loop.time())
                 error = exc
-            remark = error.remark if isinstance(error, BrokerResponseError) else ""
-            if len(batch) > 1 and not bound and (advised := _ADVISED_COUNT.match(remark)):
-                return Outcome(again=batch, count_max=int(advised[1]))
+            if len(batch) > 1 and not bound and error.advised_count:
+                return Outcome(again=batch, count_max=error.advised_count)
             failures += 1
             self.hindrance = str(error)
             self._last_failure = queue, loop.time(), self.hindrance
@@ -480,13 +477,15 @@ class BatchSender:
                 return self._fail(batch, error)
             is_hint = self._session.known_leader(queue.broker_name) != address
             hints = hints + 1 if is_hint and decision.step is Step.FIND_LEADER else 0
-            is_stale = decision.definite and not bound and _NO_SUCH_QUEUE.match(remark)
+            is_stale = decision.definite and not bound and error.refusal is Refusal.NO_SUCH_QUEUE
             if is_stale and batch[0].attempts < _STALE_ROUTE_ATTEMPTS_MAX:
                 # The topic has shrunk, or was recreated with fewer queues.
                 self._session.refresh_soon(queue.topic)
                 await self._pause(batch[0].attempts, deadline)
                 return Outcome(again=batch, moves=True)
-            is_final = self.is_final is not None and self.is_final(remark, total_messages(batch))
+            is_final = self.is_final is not None and self.is_final(
+                error.refusal, total_messages(batch)
+            )
             if is_final or decision.step is Step.GIVE_UP:
                 if len(batch) > 1 and not bound:
                     return await self._one_by_one(queue, batch, may_leave=may_leave)
@@ -792,7 +791,8 @@ def final_error(item: Pending, error: DLedgerError) -> DLedgerError:
         return error
     refused = classify_error(error).step in (Step.GIVE_UP, Step.ELSEWHERE)
     if refused and isinstance(error, BrokerResponseError) and item.unknown == 0:
-        return type(error)(error.code, error.remark, address=error.address)
+        copy = type(error)(error.code, error.remark, address=error.address)
+        return copy.because(error.refusal, error.advised_count)
     failed = SendFailedError(
         str(error), attempts=item.attempts, outcome_unknown_attempts=item.unknown
     )

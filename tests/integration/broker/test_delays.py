@@ -150,6 +150,7 @@ async def test_delay_limits_are_enforced_and_named_in_the_error(tmp_path):
         assert one.code == 0
         more = await client.send("t", b"x", properties={"TIMER_DELAY_SEC": "60"})
         assert (more.code, "pending_max" in more.remark) == (ResponseCode.SYSTEM_BUSY, True)
+        assert more.ext["dlRefusal"] == "timers-full"
         assert (await recall(client, "t", one.ext["recallHandle"])).code == 16
 
 
@@ -248,6 +249,7 @@ async def test_send_back_rejects_unknown_groups_and_invalid_offsets(tmp_path):
             message.physical_offset, before = offset, message.physical_offset
             lost = await send_back(client, "g", message)
             assert (lost.code, lost.ext["dlOutcome"]) == (1, "refused")
+            assert lost.ext["dlRefusal"] == "message-gone"
             message.physical_offset = before
 
 

@@ -131,6 +131,7 @@ async def test_a_full_backlog_refuses_every_kind_of_send_until_it_is_consumed(tm
         ):
             assert refused.code == ResponseCode.SYSTEM_BUSY
             assert refused.ext[EXT_OUTCOME] == OUTCOME_REFUSED
+            assert refused.ext["dlRefusal"] == "backlog-full"
             assert "topic t " in refused.remark
             assert "backlog.messages.max = 5" in refused.remark
         async with connected(address_of(broker)) as grpc:
@@ -188,6 +189,7 @@ async def test_a_short_disk_refuses_only_the_topics_that_are_kept(tmp_path):
         refused = await client.send("t", b"x", properties=plain)
         assert "the disk is nearly full" in refused.remark
         assert refused.ext[EXT_OUTCOME] == OUTCOME_REFUSED
+        assert refused.ext["dlRefusal"] == "backlog-full"
         async with connected(address_of(broker)) as grpc:
             assert "the disk is nearly full" in (await grpc.send(message()))[0].status.message
         assert (await client.send("other", b"x", properties=plain)).code == 0

@@ -48,8 +48,11 @@ def test_a_send_larger_than_the_quota_passes_and_delays_later_sends():
 def test_a_batch_of_more_than_two_seconds_is_rejected_with_a_size_that_passes(attributes):
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes=attributes)
-    with pytest.raises(MessageRejectedError, match=r"a batch of 41 .* send batches of 10$"):
+    with pytest.raises(
+        MessageRejectedError, match=r"a batch of 41 .* send batches of 10$"
+    ) as caught:
         quotas.send(topic, 41, 4100, 0.0)
+    assert (caught.value.refusal, caught.value.advised_count) == ("batch-over-quota", 10)
     quotas.send(topic, 40, 4000, 0.0)
 
 
