@@ -82,7 +82,7 @@ class Pending(msgspec.Struct):
         pinned: Whether `target` or `shard_key` selects the item's queue.
         deadline: Time limit on the event loop's clock, set when the item starts to count as in
             flight.
-        attempts, unknown, rejections: Counts of attempts, unknown outcomes and rejections.
+        attempts, unknown, refusals: Counts of attempts, unknown outcomes and refusals.
         dedup_ids: The deduplication id of each message, or none. Items with and without ids do not
             share a request.
     """
@@ -99,7 +99,7 @@ class Pending(msgspec.Struct):
     deadline: float = 0.0
     attempts: int = 0
     unknown: int = 0
-    rejections: int = 0
+    refusals: int = 0
     target: Target = None
     shard_key: str | None = None
     dedup_ids: tuple[str, ...] = ()

@@ -41,6 +41,7 @@ from dledger.client.producer.accumulator import (
     take_batch,
     total_messages,
 )
+from dledger.client.producer.batch_retries import final_error
 from dledger.client.producer.encoding import (
     MessageEncoder,
     delayed,
@@ -55,7 +56,6 @@ from dledger.client.producer.sender import (
     Attempt,
     BatchSender,
     Outcome,
-    final_error,
     producer_id_of,
     send_header,
 )

@@ -1,9 +1,8 @@
-"""Sending of one batch, with retries until it is stored, permanently rejected or timed out.
+"""Sending of one batch, with retries until it is stored, permanently refused or timed out.
 
 Idempotence. Every attempt carries the same producer id and the sequence number of the batch's first
-message, so the broker can deduplicate retries. This works only for the same messages in the same
-queue. After an attempt with an unknown outcome, the batch is therefore neither split nor moved
-until it is acknowledged or its last message times out.
+message, so the broker can deduplicate retries. `batch_retries` decides what follows a failed
+attempt.
 
 A batch with deduplication ids needs no sequence number: its ids identify the retries.
 
@@ -41,8 +40,16 @@ from dledger.client.cluster.broker_versions import BrokerVersions
 from dledger.client.cluster.session import SILENCE_S, ClientSession
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.accumulator import Pending, encode_elements, total_messages
+from dledger.client.producer.batch_retries import (
+    Action,
+    BatchRetries,
+    IsFinal,
+    Remedy,
+    count_attempt,
+    final_error,
+)
 from dledger.client.results import SendResult
-from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, backoff_s, classify_error
+from dledger.client.retry import backoff_s
 from dledger.clock import Clock
 from dledger.codes import (
     AUTO_CREATE_TOPIC,
@@ -51,17 +58,14 @@ from dledger.codes import (
     EXT_OUTPUT,
     EXT_PRODUCER_ID,
     EXT_SEQUENCE,
-    Refusal,
     RequestCode,
     ResponseCode,
 )
 from dledger.errors import (
-    BrokerResponseError,
     DLedgerError,
     MessageRejectedError,
     RemoteProtocolError,
     RequestTimeoutError,
-    SendFailedError,
 )
 from dledger.message import get_property
 from dledger.model import MessageQueue, SendStatus
@@ -227,13 +231,10 @@ STATUS = {
     int(ResponseCode.SLAVE_NOT_AVAILABLE): SendStatus.SLAVE_NOT_AVAILABLE,
     int(ResponseCode.FLUSH_SLAVE_TIMEOUT): SendStatus.FLUSH_SLAVE_TIMEOUT,
 }
-_NOT_LEADER_HINTS_MAX = 2  # consecutive hints to follow before probing all replicas
-_ATTEMPT_MIN_S = 0.2
 _MANY = 32  # responses for at least this many messages are paced
 # Receives the outcome if the first attempt succeeded, otherwise the attempt itself.
 Ended = Callable[["Attempt | Outcome"], None]
 _attempts = operator.attrgetter("attempts")
-_STALE_ROUTE_ATTEMPTS_MAX = 8  # with backoff, more than a second for the nameservers to catch up
 _keys = operator.attrgetter("keys")
 _dedup_ids = operator.attrgetter("dedup_ids")
 _TIMERS = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
@@ -258,12 +259,21 @@ class Outcome:
     count_max: int = 0
 
 
+def _is_batch(items: list[Pending]) -> bool:
+    return len(items) > 1 or bool(items[0].keys)
+
+
+def _may_have_timer(items: list[Pending]) -> bool:
+    """Check the raw bytes, which is quicker than decoding them. Few messages are delayed."""
+    return not _is_batch(items) and b"TIMER_D" in items[0].properties
+
+
 def send_header(
     config: ProducerConfig, group: str, queue: MessageQueue, batch: list[Pending], born_ms: int
 ) -> dict[str, object]:
     """Return the header fields of a send request, under their one-letter V2 names."""
     first = batch[0]
-    is_batch = len(batch) > 1 or bool(first.keys)
+    is_batch = _is_batch(batch)
     header: dict[str, object] = {
         "a": group,
         "b": queue.topic,
@@ -319,8 +329,7 @@ class BatchSender:
         self.retries = 0
         self.hindrance = ""  # the last attempt's error, cleared on success
         self._last_failure: tuple[MessageQueue | None, float, str] = None, 0.0, ""  # and its time
-        # Chooses further refusals, by their reason and message count, that are not retried.
-        self.is_final: Callable[[Refusal | None, int], bool] | None = None
+        self.is_final: IsFinal | None = None
         # The topics of the outputs in flight, by a token. Other threads change it.
         self.outputs: dict[object, str] = {}
 
@@ -339,15 +348,13 @@ class BatchSender:
         connection = self._session.ready(queue.broker_name)
         if connection is None:
             return False
-        first = batch[0]
-        is_batch = len(batch) > 1 or bool(first.keys)
         loop = asyncio.get_running_loop()
         now = loop.time()
-        in_time = min(first.deadline - now, self._config.attempt_timeout_s) > 2 * SILENCE_S
-        if not in_time or (not is_batch and b"TIMER_D" in first.properties):
+        in_time = min(batch[0].deadline - now, self._config.attempt_timeout_s) > 2 * SILENCE_S
+        if not in_time or _may_have_timer(batch):
             return False
 
-        request = self._make_request(queue, batch, is_batch=is_batch)
+        request = self._make_request(queue, batch)
         self.requests += 1
         address = connection.address
         attempt = Attempt(queue, batch, request, address, now, self._attempt_ended)
@@ -414,87 +421,96 @@ class BatchSender:
                 leader.
             attempt: The attempt started by `begin`, if any.
         """
-        if attempt is None:
-            is_batch = len(batch) > 1 or bool(batch[0].keys)
-            # Check the raw bytes first, because few messages are delayed.
-            may_wait = not is_batch and b"TIMER_D" in batch[0].properties
-            if may_wait and await self._would_be_early(queue.broker_name, batch[0]):
-                return self._fail(batch, unsupported_delay_error(queue.broker_name))
-            request = self._make_request(queue, batch, is_batch=is_batch)
-        else:
-            request = attempt.request
-        may_leave = may_leave and batch[0].may_change_group
-        bound = False  # may be stored already, so retry only unchanged and in this queue
-        error: DLedgerError = self._unattempted_error(queue, batch[0])
-        failures = hints = 0
-        loop = asyncio.get_running_loop()
-        # An attempt without enough time would turn a definite failure into an unknown outcome.
-        attempt_min_s = min(_ATTEMPT_MIN_S, self._config.send_timeout_s / 4)
-        while True:
-            deadline = batch[0].deadline
-            over = loop.time() + attempt_min_s
-            if bound:
-                deadline = max(item.deadline for item in batch)
-                self._fail([item for item in batch if item.deadline <= over], error)
-            if over >= deadline and attempt is None:
-                return self._expire(batch, error, over)
+        name, now = queue.broker_name, asyncio.get_running_loop().time
+        if attempt is None and await self._would_be_early(name, batch):
+            return self._fail(batch, unsupported_delay_error(name))
+        request = self._make_request(queue, batch) if attempt is None else attempt.request
+        unattempted = self._unattempted_error(queue, batch[0])
+        retries = BatchRetries(
+            batch, self._config, unattempted, may_leave=may_leave, is_final=self.is_final
+        )
+        while attempt is not None or now() < retries.last_start:
+            if retries.is_bound:
+                self._fail(retries.by_expiry(now())[0], retries.error)
             try:
                 address = (attempt and attempt.address) or await self._session.leader(
-                    queue.broker_name,
-                    deadline - attempt_min_s,
-                    confirm=hints >= _NOT_LEADER_HINTS_MAX,
+                    name, retries.last_start, confirm=retries.doubts_leader
                 )
-            except DLedgerError as exc:
-                error = exc if not failures else error
-                if loop.time() < deadline - attempt_min_s:
-                    return self._fail(batch, error)  # a permanent error, such as a closed client
-                continue
-            begun, attempt = attempt, None
-            self.requests += begun is None
-            self.retries += failures > 0
-            try:
-                response = await self._run_attempt(queue, address, request, deadline, begun)
-                if response.code in STATUS:
-                    self.hindrance = ""
-                    return self._succeed(queue, batch, response)
-                if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED and batch[0].dedup_ids:
-                    return self._fail(batch, unsupported_ids_error(queue.broker_name))
-                error = response_error(response, address)
-            except DLedgerError as exc:
-                self._session.record_failure(queue.broker_name, address, exc)
-                if isinstance(exc, RequestTimeoutError):
-                    self._isolation.record(queue.broker_name, NO_RESPONSE_S, loop.time())
-                error = exc
-            if len(batch) > 1 and not bound and error.advised_count:
-                return Outcome(again=batch, count_max=error.advised_count)
-            failures += 1
-            self.hindrance = str(error)
-            self._last_failure = queue, loop.time(), self.hindrance
-            decision = classify_error(error)
-            self._count(batch, decision.definite)
-            bound = bound or (not decision.definite and self._deduplicates(queue.broker_name))
-            if not decision.definite and not self._config.retry_unknown:
-                return self._fail(batch, error)
-            is_hint = self._session.known_leader(queue.broker_name) != address
-            hints = hints + 1 if is_hint and decision.step is Step.FIND_LEADER else 0
-            is_stale = decision.definite and not bound and error.refusal is Refusal.NO_SUCH_QUEUE
-            if is_stale and batch[0].attempts < _STALE_ROUTE_ATTEMPTS_MAX:
-                # The topic has shrunk, or was recreated with fewer queues.
-                self._session.refresh_soon(queue.topic)
-                await self._pause(batch[0].attempts, deadline)
-                return Outcome(again=batch, moves=True)
-            is_final = self.is_final is not None and self.is_final(
-                error.refusal, total_messages(batch)
-            )
-            if is_final or decision.step is Step.GIVE_UP:
-                if len(batch) > 1 and not bound:
-                    return await self._one_by_one(queue, batch, may_leave=may_leave)
-                return self._fail(batch, error)
-            if decision.step is Step.ELSEWHERE and not self._count_rejection(batch):
-                return self._fail(batch, error)
-            elsewhere = await self._prepare_retry(queue, decision.step, address, batch[0], deadline)
-            if elsewhere and may_leave and not bound:
-                return Outcome(again=batch, moves=True)
+            except DLedgerError as error:
+                retries.record_no_leader(error)
+                if now() < retries.last_start:  # a permanent error, such as a closed client
+                    return self._fail(batch, retries.error)
+                break
+            self.retries += retries.failures > 0
+            ended = await self._attempt(queue, batch, request, address, retries.deadline, attempt)
+            attempt = None
+            if isinstance(ended, Outcome):
+                return ended
+            if outcome := await self._recover(queue, batch, retries, address, ended):
+                return outcome
+        expired, others = retries.by_expiry(now())
+        self._fail(expired, retries.error)
+        return Outcome(done=expired, again=others)
+
+    async def _attempt(
+        self,
+        queue: MessageQueue,
+        batch: list[Pending],
+        request: Request,
+        address: str,
+        deadline: float,
+        begun: Attempt | None,
+    ) -> Outcome | DLedgerError:
+        """Make or continue one attempt. Return its error if a retry has to be considered."""
+        name = queue.broker_name
+        self.requests += begun is None
+        try:
+            response = await self._response(queue, address, request, deadline, begun)
+            if response.code in STATUS:
+                self.hindrance = ""
+                return self._succeed(queue, batch, response)
+        except DLedgerError as error:
+            self._session.record_failure(name, address, error)
+            if isinstance(error, RequestTimeoutError):
+                self._avoid(name)
+            return error
+        if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED and batch[0].dedup_ids:
+            return self._fail(batch, unsupported_ids_error(name))
+        return response_error(response, address)
+
+    async def _recover(
+        self,
+        queue: MessageQueue,
+        batch: list[Pending],
+        retries: BatchRetries,
+        address: str,
+        error: DLedgerError,
+    ) -> Outcome | None:
+        """Carry out the decision about a failed attempt. Return None to retry in this queue."""
+        session, name, deadline = self._session, queue.broker_name, retries.deadline
+        # Assume that a broker group deduplicates until a response shows otherwise.
+        deduplicates = self._config.idempotent and name not in self._without_deduplication
+        action, remedy, pauses = retries.decide(
+            error, address=address, leader=session.known_leader(name), deduplicates=deduplicates
+        )
+        if action is Action.SHRINK:
+            return Outcome(again=batch, count_max=error.advised_count)
+        now = asyncio.get_running_loop().time()
+        self.hindrance = str(error)
+        self._last_failure = queue, now, self.hindrance
+        if remedy is Remedy.SEEK_LEADER:
+            session.seek_leader(name)
+        elif remedy is Remedy.AVOID_GROUP:
+            self._avoid(name)
+        elif remedy is Remedy.REFRESH_ROUTE:
+            session.refresh_soon(queue.topic)
+        if pauses:
+            await asyncio.sleep(max(0.0, min(backoff_s(batch[0].attempts), deadline - now)))
+        if action is Action.SPLIT:
+            return await self._one_by_one(queue, batch, may_leave=retries.may_leave)
+        if action is Action.FAIL:
+            return self._fail(batch, error)
+        return Outcome(again=batch, moves=True) if action is Action.MOVE else None
 
     def _unattempted_error(self, queue: MessageQueue, item: Pending) -> RequestTimeoutError:
         """Return the error of a send that times out while it waits for earlier ones."""
@@ -504,12 +520,10 @@ class BatchSender:
             text += f", behind an earlier send to its queue that got: {failure}"
         return RequestTimeoutError(text)
 
-    def _make_request(
-        self, queue: MessageQueue, batch: list[Pending], *, is_batch: bool
-    ) -> Request:
+    def _make_request(self, queue: MessageQueue, batch: list[Pending]) -> Request:
         """Return the code, header and body for all attempts, with the next sequence number."""
         body = batch[0].body if len(batch) == 1 else encode_elements(batch)
-        code = RequestCode.SEND_BATCH_MESSAGE if is_batch else RequestCode.SEND_MESSAGE_V2
+        code = RequestCode.SEND_BATCH_MESSAGE if _is_batch(batch) else RequestCode.SEND_MESSAGE_V2
         header = send_header(self._config, self._group, queue, batch, self._clock.wall_ms())
         header[EXT_NO_FORWARD] = "1"
         if self.outputs and queue.topic in self.outputs.copy().values():
@@ -522,7 +536,7 @@ class BatchSender:
             header[EXT_SEQUENCE] = self._take_sequence(queue, total_messages(batch))
         return code, header, body
 
-    async def _run_attempt(
+    async def _response(
         self,
         queue: MessageQueue,
         address: str,
@@ -530,7 +544,7 @@ class BatchSender:
         deadline: float,
         attempt: Attempt | None,
     ) -> Command:
-        """Make or continue one attempt, and record the leader's response and latency."""
+        """Return the response to a new or begun attempt, and record it and its latency."""
         session, name = self._session, queue.broker_name
         now = asyncio.get_running_loop().time()
         began = now if attempt is None else attempt.began
@@ -557,13 +571,8 @@ class BatchSender:
         self._isolation.record(queue.broker_name, now - began, now)
         self.latency_s[queue.broker_name] = now - began
 
-    def _count_rejection(self, batch: list[Pending]) -> bool:
-        """Count a rejection and return whether `refusals_max` allows another attempt."""
-        if max(item.rejections for item in batch) >= self._config.refusals_max:
-            return False
-        for item in batch:
-            item.rejections += 1
-        return True
+    def _avoid(self, broker_name: str) -> None:
+        self._isolation.record(broker_name, NO_RESPONSE_S, asyncio.get_running_loop().time())
 
     def is_healthy(self, broker_name: str) -> bool:
         """Return whether a broker group has a known leader and is not avoided for being slow."""
@@ -572,9 +581,10 @@ class BatchSender:
         now_s = asyncio.get_running_loop().time()
         return not self._config.isolate_slow_groups or self._isolation.is_free(broker_name, now_s)
 
-    async def _would_be_early(self, broker_name: str, item: Pending) -> bool:
-        """Return whether the broker would ignore the message's delay and deliver it at once."""
-        if not any(get_property(item.properties, name) is not None for name in _TIMERS):
+    async def _would_be_early(self, broker_name: str, batch: list[Pending]) -> bool:
+        """Return whether the broker would ignore a message's delay and deliver it at once."""
+        item, timers = batch[0], _TIMERS if _may_have_timer(batch) else ()
+        if all(get_property(item.properties, name) is None for name in timers):
             return False
         try:
             async with asyncio.timeout_at(item.deadline):
@@ -596,46 +606,10 @@ class BatchSender:
         self._sequences[queue] = first + count
         return first
 
-    def _deduplicates(self, broker_name: str) -> bool:
-        """Return whether retries are deduplicated. Assume so until a response shows otherwise."""
-        return self._config.idempotent and broker_name not in self._without_deduplication
-
-    async def _prepare_retry(
-        self, queue: MessageQueue, step: Step, address: str, first: Pending, deadline: float
-    ) -> bool:
-        """Wait or refresh the route before a retry; return whether to try another broker group.
-
-        Args:
-            queue: The destination of the failed attempt.
-            step: The next step according to the retry policy.
-            address: The replica that was tried.
-            first: The batch's first item, whose attempts in all queues determine the backoff.
-            deadline: The batch's deadline.
-        """
-        if step is Step.FIND_LEADER:
-            name = queue.broker_name
-            leader = self._session.known_leader(name)
-            if leader != address:
-                if leader is None:
-                    self._session.seek_leader(name)
-                if first.attempts > IMMEDIATE_RETRIES_MAX:
-                    await self._pause(first.attempts, deadline)
-                return leader is None
-            # The leader accepts no writes, for example because its disk is full.
-            self._isolation.record(name, NO_RESPONSE_S, asyncio.get_running_loop().time())
-        elif step is Step.ELSEWHERE:
-            self._session.refresh_soon(queue.topic)
-        await self._pause(first.attempts, deadline)
-        return step is not Step.WAIT
-
-    async def _pause(self, failures: int, deadline: float) -> None:
-        left = deadline - asyncio.get_running_loop().time()
-        await asyncio.sleep(max(0.0, min(backoff_s(failures), left)))
-
     async def _one_by_one(
         self, queue: MessageQueue, batch: list[Pending], *, may_leave: bool
     ) -> Outcome:
-        """Send a rejected batch item by item, so that only the invalid messages fail."""
+        """Send a refused batch item by item, so that only the invalid messages fail."""
         total = Outcome()
         for index, item in enumerate(batch):
             part = await self.deliver(queue, [item], may_leave=may_leave)
@@ -645,13 +619,6 @@ class BatchSender:
                 total.again = batch[index:]
                 break
         return total
-
-    @staticmethod
-    def _count(batch: list[Pending], definite: bool) -> None:
-        for item in batch:
-            item.attempts += 1
-            if not definite:
-                item.unknown += 1
 
     def _succeed(self, queue: MessageQueue, batch: list[Pending], response: Command) -> Outcome:
         if batch[0].dedup_ids and response.body:
@@ -663,7 +630,7 @@ class BatchSender:
             stored = MessageQueue(queue.topic, queue.broker_name, int(ext["queueId"]))
             ids = ext["msgId"].split(",")
         except (KeyError, ValueError) as exc:
-            self._count(batch, definite=False)
+            count_attempt(batch, definite=False)
             error = RemoteProtocolError(
                 f"successful send response has a missing or invalid field: {exc!r}"
             )
@@ -731,7 +698,7 @@ class BatchSender:
             if len(listed) != total_messages(batch):
                 raise RemoteProtocolError("the send response does not list every message")
         except RemoteProtocolError as error:
-            self._count(batch, definite=False)
+            count_attempt(batch, definite=False)
             return self._fail(batch, error)
         remaining, count = iter(listed), 0
         for item in batch:
@@ -748,13 +715,6 @@ class BatchSender:
             if not item.future.done():
                 item.future.set_exception(final_error(item, error))
         return Outcome(done=batch)
-
-    def _expire(self, batch: list[Pending], error: DLedgerError, now: float) -> Outcome:
-        """Fail the messages that have timed out, and return the others for a retry."""
-        expired = [item for item in batch if item.deadline <= now]
-        outcome = self._fail(expired, error)
-        outcome.again = [item for item in batch if item.deadline > now]
-        return outcome
 
 
 def result_of(topic: str, stored: StoredSend, item: Pending) -> SendResult:
@@ -783,18 +743,3 @@ def unsupported_delay_error(broker_name: str) -> MessageRejectedError:
     return MessageRejectedError(
         f"{broker_name} supports delays by level only: set the property DELAY to 1..18"
     )
-
-
-def final_error(item: Pending, error: DLedgerError) -> DLedgerError:
-    """Return the exception for a message whose last attempt failed with `error`."""
-    if item.attempts == 0 and error.definite:
-        return error
-    refused = classify_error(error).step in (Step.GIVE_UP, Step.ELSEWHERE)
-    if refused and isinstance(error, BrokerResponseError) and item.unknown == 0:
-        copy = type(error)(error.code, error.remark, address=error.address)
-        return copy.because(error.refusal, error.advised_count)
-    failed = SendFailedError(
-        str(error), attempts=item.attempts, outcome_unknown_attempts=item.unknown
-    )
-    failed.__cause__ = error
-    return failed
