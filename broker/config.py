@@ -224,10 +224,10 @@ class LimitsSection:
         inflight_per_connection_max: In-flight requests per connection, not counting long polls. At
             the limit, the server stops reading from the connection.
         pending_bytes_max: Total size of the messages that are being replicated.
-        parked_pulls_max: Pulls waiting for messages, about 1 KiB each. The limit applies to pops
-            separately.
-        parked_pulls_per_connection_max: Waiting pulls per connection. A push consumer has one for
-            each of its queues.
+        parked_pulls_max: Requests waiting for messages, about 1 KiB each. The limit applies to
+            pulls, pops and lite pops separately.
+        parked_pulls_per_connection_max: Waiting requests of each of these kinds per connection. A
+            push consumer has one for each of its queues.
         pull_bytes_max: Largest pull response, unless it consists of a single larger message.
         pull_count_max: Messages per pull response.
         queue_count_max: Queues per topic.

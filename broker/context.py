@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sized
 from dataclasses import dataclass, field
 
 from broker.access.authorizer import Authorizer
@@ -16,7 +16,6 @@ from broker.replicated.group_clock import GroupClock
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.consumer_activity import Activity
 from broker.runtime.fence import Fence
-from broker.runtime.long_polls import LongPolls
 from broker.runtime.message_ages import MessageAges
 from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Counters, Statistics
@@ -46,7 +45,6 @@ class BrokerContext:
         appender: Batches messages into proposals.
         gate: Decides whether writes are accepted.
         clients: The connected clients, by producer or consumer group.
-        long_polls: Pulls that are waiting for messages.
         tasks: The owner of background tasks.
         on_fatal: Stops the broker after a fatal error.
         host: The host advertised to clients.
@@ -54,6 +52,7 @@ class BrokerContext:
         boot_ms: The wall clock time at which the broker started.
         statistics: Traffic statistics.
         grpc_address: The `host:port` advertised to gRPC clients; empty without a gRPC port.
+        waiting_tables: The requests that wait for messages, by kind.
         activity: Recent consumer activity, for diagnostics.
         quotas: Rate limits of topics and consumer groups.
         topic_orders: The fixed queue counts of order topics.
@@ -76,7 +75,6 @@ class BrokerContext:
     appender: Appender
     gate: WriteGate
     clients: ClientRegistry
-    long_polls: LongPolls
     tasks: Tasks
     on_fatal: Callable[[BaseException], None]
     host: str
@@ -84,6 +82,7 @@ class BrokerContext:
     boot_ms: int
     statistics: Statistics
     grpc_address: str = ""
+    waiting_tables: list[Sized] = field(default_factory=list)
     activity: Activity = field(default_factory=Activity)
     quotas: Quotas = field(default_factory=Quotas)
     topic_orders: TopicOrders = field(default_factory=TopicOrders)
@@ -139,6 +138,11 @@ class BrokerContext:
         if not shown:
             self.require(command, SEE_ALL)
         return shown
+
+    @property
+    def long_poll_count(self) -> int:
+        """The number of pulls, pops and lite pops that wait for messages."""
+        return sum(map(len, self.waiting_tables))
 
     @property
     def address(self) -> str:

@@ -28,6 +28,7 @@ from typing import Final
 from broker.access.authorizer import on_behalf_of
 from broker.interfaces import RaftView
 from broker.runtime.statistics import Counters
+from broker.service import Service
 from broker.tasks import Tasks
 from dledger.codes import (
     EXT_FORWARDED,
@@ -172,8 +173,8 @@ class ForwarderLimits:
     bytes_max: int
 
 
-class Forwarder:
-    """Proxy that forwards requests to the leader. Implements `RaftListener`.
+class Forwarder(Service):
+    """Proxy that forwards requests to the leader.
 
     `handle_here` receives a waiting request if this replica becomes the leader.
     """
@@ -250,14 +251,11 @@ class Forwarder:
         }
         connection.reply(command, ResponseCode.SERVICE_NOT_AVAILABLE, ext, str(error))
 
-    # --- RaftListener -----------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
         """Wake all waiting requests, because this replica now leads."""
         self._waiting.wake_all()
-
-    def on_stopped_serving(self) -> None:
-        """Do nothing: there is no new leader yet."""
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Retry a few waiting requests with the new leader.

@@ -327,14 +327,8 @@ class Broker:
             await self._shut_down(self._services, is_orderly=False)
 
     async def _shut_down(self, services: Services, *, is_orderly: bool) -> None:
-        services.pulls.close()
-        services.pops.close()
-        services.lite.close()
-        services.holds.close()
-        services.exchanges.close()
-        services.commits.close()
-        services.timers.close()
-        services.clients.close()
+        for service in services.listeners:
+            service.close()
         await self._stop_listening(self.config.timing.drain_s if is_orderly else 0)
         if services.context.authorizer is not None:
             services.context.authorizer.audit.flush()
@@ -366,13 +360,9 @@ class Broker:
             self._dispatcher.handle(connection, command)
 
     def connection_lost(self, connection: Connection) -> None:
-        """Drop a closed connection's long polls and its consumer and producer group memberships."""
-        services = self._services
-        if services is not None:
-            services.pulls.connection_lost(connection)
-            services.pops.connection_lost(connection)
-            services.lite.connection_lost(connection)
-            services.clients.connection_lost(connection)
+        """Notify the services of a closed connection."""
+        for service in self._services.listeners if self._services else ():
+            service.on_connection_lost(connection.id)
 
     # --- RaftListener -------------------------------------------------------------------------
 
@@ -508,6 +498,7 @@ class Broker:
             client=client,
             catalog=catalog,
             commits=commits,
+            forwarder=forwarder,
             shared_address=shared,
             unique_keys=self._unique_keys,
             redirect=dispatcher.redirect,
@@ -515,28 +506,14 @@ class Broker:
         dispatcher.connect(routes_of(services.handlers, dispatcher.background), forwarder)
         context.appender.check_space = context.gate.check_messages
         context.appender.is_awaited = lambda *queue: (
-            context.long_polls.has_waiting(*queue)
+            services.pulls.polls.table.has_waiting(*queue)
             or services.pops.has_waiting(*queue)
             or services.lite.is_awaited(queue[0])
             or services.exchanges.is_exchange(queue[0])
         )
-        listeners = (
-            services.lock_clock,
-            services.transactions,
-            forwarder,
-            services.registrar,
-            shared,
-            services.timers,
-            services.clients,
-            services.pops,
-            services.holds,
-            services.lite_subscriptions,
-            services.lite,
-            services.exchanges,
-            self,
-        )
-        for listener in listeners:
-            raft.add_listener(listener)
+        for service in services.listeners:
+            raft.add_listener(service)
+        raft.add_listener(self)
         self._dispatcher = dispatcher
         if config.grpc_port is not None:
             self._grpc = GrpcListener(
@@ -570,9 +547,8 @@ class Broker:
         services = self._services
         if services is not None:
             self._settings_changed(services)
-            services.registrar.topics_changed()
-            services.pulls.state_replaced()
-            services.pops.topics_changed()
+            for service in services.listeners:
+                service.on_state_replaced()
 
     def _make_forwarder(
         self,
@@ -611,45 +587,28 @@ class Broker:
         services = self._services
         if services is None:
             return
+        context = services.context  # first, because the services read it
         if effects.queues:
-            services.context.message_ages.record_applied()
-            services.pulls.queues_grew(effects.queues)
-            services.pops.queues_grew(effects.queues)
-            services.exchanges.queues_grew(effects.queues)
-        services.ids.applied(effects)
-        services.lite.applied(effects)
+            context.message_ages.record_applied()
+        if effects.group_ms is not None:
+            context.group_clock.applied(effects.group_ms)
+        if effects.fence:
+            context.fence.reload()
+        if effects.settings:
+            self._settings_changed(services)
+        for service in services.listeners:
+            service.on_applied(effects)
         if effects.checkpoint is not None:
             # Deferred, because proposing is not allowed during an apply.
             asyncio.get_running_loop().call_soon(self._log_digest, *effects.checkpoint)
-        if effects.timers_due_ms is not None:
-            services.timers.parked(effects.timers_due_ms)
-        if effects.group_ms is not None:
-            services.context.group_clock.applied(effects.group_ms)
-        if effects.settings:
-            self._settings_changed(services)
-        if effects.fence:
-            services.context.fence.reload()
-            services.registrar.register_soon()
-        if effects.resets or effects.topics or effects.groups:
-            services.pulls.queues_reset(effects.resets)
-        if effects.topics or effects.groups:
-            services.deletions.changed(effects.topics, effects.groups)
-            services.subscribers.groups_changed(effects.groups)
-        if effects.topics:
-            services.registrar.topics_changed(effects.topics)
-            services.pulls.topics_changed()
-            services.pops.topics_changed()
 
     @staticmethod
     def _settings_changed(services: Services) -> None:
         services.context.config = services.live.current()
         if services.context.authorizer is not None:
             services.context.authorizer.users_changed()
-            services.registrar.users_changed()
-            # Waiting long polls were authorized under the old rules, so end them.
-            services.pulls.release()
-            services.pops.release()
-            services.lite.release()
+            for service in services.listeners:
+                service.on_access_changed()
 
     def _log_digest(self, index: int, digest: bytes) -> None:
         """On the leader, propose the state hash at `index`, so that each replica checks its own."""

@@ -48,6 +48,7 @@ from broker.disk.snapshot_install import Installer
 from broker.disk.stores import Stores
 from broker.exchanges.handler import BindingProcessor
 from broker.exchanges.router import ExchangeRouter
+from broker.forwarding import Forwarder
 from broker.lite.delivery import LiteDelivery
 from broker.lite.subscriptions import LiteSubscriptions
 from broker.lite.sweeper import LiteSweeper
@@ -80,13 +81,13 @@ from broker.replicated.live_settings import LiveSettings
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.queue_locks import LockClock
 from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.long_polls import LongPolls
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import SAMPLE_S, Statistics
 from broker.runtime.timer_bodies import TimerBodies
 from broker.send.handler import SendProcessor
 from broker.send.reply import ReplyProcessor
 from broker.send.send_back import SendBackProcessor
+from broker.service import Service
 from broker.tasks import Tasks
 from broker.topics.catalog import Catalog
 from broker.topics.deletion_cleanup import DeletionCleanup
@@ -114,8 +115,8 @@ from store.state.state_store import StateStore
 class Services:
     """The services and handlers of a running broker.
 
-    `handlers` holds all request handlers. A handler also has a field of its own if the server or
-    the gRPC service calls it directly.
+    `handlers` holds all request handlers, and `listeners` all services that react to events. Either
+    also has a field of its own if it is called directly.
     """
 
     context: BrokerContext
@@ -126,28 +127,25 @@ class Services:
     catalog: Catalog
     live: LiveSettings
     topics: TopicChanges
-    subscribers: Subscribers
     peer_groups: PeerGroups
     task_queues: TaskQueues
     commits: OffsetCommits
     encoder: MessageEncoder
     timers: TimerDelivery
     timer_upkeep: TimerUpkeep
-    deletions: DeletionCleanup
     transactions: TransactionService
-    lock_clock: LockClock
     registrar: Registrar
     clients: ClientProcessor
     sends: SendProcessor
     pulls: PullProcessor
     pops: PopProcessor
     holds: PopLeases
-    lite_subscriptions: LiteSubscriptions
     lite: LiteDelivery
     lite_sweeper: LiteSweeper
     exchanges: ExchangeRouter
     ids: IdTable
     handlers: tuple[object, ...]
+    listeners: tuple[Service, ...]
 
     @property
     def log(self) -> CommitLog:
@@ -239,10 +237,6 @@ def make_context(
             groups_max=lambda: context.config.limits.groups_max,
             members_max=limits.members_max,
         ),
-        long_polls=LongPolls(
-            parked_max=limits.parked_pulls_max,
-            parked_per_owner_max=limits.parked_pulls_per_connection_max,
-        ),
         tasks=tasks,
         on_fatal=on_fatal,
         host=host,
@@ -268,6 +262,7 @@ def make_services(
     client: RemotingClient,
     catalog: Catalog,
     commits: OffsetCommits,
+    forwarder: Forwarder,
     shared_address: SharedAddress,
     unique_keys: UniqueKeyGenerator,
     redirect: Callable[[Connection, Command], None],
@@ -302,6 +297,7 @@ def make_services(
     timer_comparison = TimerComparison(context, client)
     transactions = TransactionService(context, catalog, encoder, producers, store_host=store_host)
     lock_clock = LockClock(store.rows, context.clock)
+    raft.add_listener(lock_clock)
     topics = TopicChanges(context, client, lambda: peer_groups.unknown)
     in_flight = PendingChanges(context.raft, context.log)
     pops, pop_acks, holds, pop_dead_letters, letter_writer = _make_pop_handlers(
@@ -345,6 +341,32 @@ def make_services(
     exchanges: ExchangeRouter = ExchangeRouter(context, sends.backlogs, store_host=store_host)
     pulls = PullProcessor(context, catalog, offsets.commit_from_pull, resets.pending)
     outputs = OutputWriter(context, sends, admission)
+    output_forwarder = OutputForwarder(context, outputs, other_groups, client)
+    registrar = Registrar(context, catalog, client, config.nameservers, shared_address)
+    listeners = (
+        peers,
+        admission,
+        ids,
+        output_forwarder,
+        transactions,
+        forwarder,
+        registrar,
+        shared_address,
+        timers,
+        clients,
+        pulls.polls,
+        pulls,
+        pops.polls,
+        pops,
+        holds,
+        lite_subscriptions,
+        lite.polls,  # before `lite`, whose state the last responses read
+        lite,
+        exchanges,
+        commits,
+        DeletionCleanup(context),
+        subscribers,
+    )
     handlers = (
         sends,
         pulls,
@@ -399,7 +421,7 @@ def make_services(
         AckAndSendProcessor(
             context,
             outputs,
-            OutputForwarder(context, outputs, other_groups, client),
+            output_forwarder,
             Ownership(context, lock_clock, in_flight, letter_writer, offsets.record_member_commit),
             reader,
             other_groups,
@@ -416,28 +438,25 @@ def make_services(
         catalog=catalog,
         live=live,
         topics=topics,
-        subscribers=subscribers,
         peer_groups=peer_groups,
         task_queues=task_queues,
         commits=commits,
         encoder=encoder,
         timers=timers,
         timer_upkeep=TimerUpkeep(context, timer_comparison),
-        deletions=DeletionCleanup(context),
         transactions=transactions,
-        lock_clock=lock_clock,
-        registrar=Registrar(context, catalog, client, config.nameservers, shared_address),
+        registrar=registrar,
         clients=clients,
         sends=sends,
         pulls=pulls,
         pops=pops,
         holds=holds,
-        lite_subscriptions=lite_subscriptions,
         lite=lite,
         lite_sweeper=LiteSweeper(context, lite_subscriptions, lite),
         exchanges=exchanges,
         ids=ids,
         handlers=handlers,
+        listeners=listeners,
     )
 
 

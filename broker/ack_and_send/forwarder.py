@@ -29,6 +29,7 @@ from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailabl
 from broker.replicated import pending_outputs
 from broker.replicated.commands import encode_entry
 from broker.replicated.pending_outputs import Destination, OutputsForwarded
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.remote_topics import topic_route
 from dledger.codes import RequestCode, ResponseCode
@@ -103,8 +104,8 @@ class _Drain:
     task: asyncio.Task[None] | None = None
 
 
-class OutputForwarder:
-    """Sender of the outputs for other broker groups. Implements `RaftListener`."""
+class OutputForwarder(Service):
+    """Sender of the outputs for other broker groups."""
 
     def __init__(
         self,
@@ -122,7 +123,6 @@ class OutputForwarder:
         self._proposed: Counter[Destination] = Counter()  # sets that may not be applied yet
         self._checks: dict[Destination, _SharedCheck] = {}  # not sent yet
         self._waiters: dict[tuple[Destination, bytes], asyncio.Future[Locations]] = {}  # by mark
-        context.raft.add_listener(self)
 
     # --- leadership -------------------------------------------------------------------------
 
@@ -137,9 +137,6 @@ class OutputForwarder:
             task.cancel()
         self._scanning = None
         self._drains.clear()
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     # --- requests of consumers --------------------------------------------------------------
 

@@ -31,6 +31,7 @@ from broker.runtime.client_registry import (
     SubscriptionDiffersError,
     latest,
 )
+from broker.service import Service
 from broker.topics.catalog import Catalog
 from broker.topics.subscribers import Subscribers
 from dledger.codes import LANGUAGE, RequestCode, ResponseCode
@@ -93,7 +94,7 @@ class ConsumerNotOnlineError(RequestError):
     response_code = ResponseCode.CONSUMER_NOT_ONLINE
 
 
-class ClientProcessor:
+class ClientProcessor(Service):
     """Handlers that maintain the client registry and notify members of changes."""
 
     def __init__(self, context: BrokerContext, catalog: Catalog, subscribers: Subscribers) -> None:
@@ -253,11 +254,11 @@ class ClientProcessor:
 
     # --- events -----------------------------------------------------------------------------
 
-    def connection_lost(self, connection: Connection) -> None:
+    def on_connection_lost(self, connection_id: int) -> None:
         """Remove a closed connection from all producer and consumer groups."""
-        self._connections.pop(connection.id, None)
-        self._fingerprints.pop(connection.id, None)
-        for group in self._context.clients.connection_lost(connection.id):
+        self._connections.pop(connection_id, None)
+        self._fingerprints.pop(connection_id, None)
+        for group in self._context.clients.connection_lost(connection_id):
             self._notify_later(group)
 
     def expire(self) -> None:
@@ -265,13 +266,7 @@ class ClientProcessor:
         for group in self._context.clients.expire(self._now_ms()):
             self._notify_later(group)
 
-    # --- RaftListener -----------------------------------------------------------------------
-
-    def on_serving(self, term: int) -> None:
-        """Do nothing on becoming leader. The broker calls `notify_all` when it is ready."""
-
-    def on_stopped_serving(self) -> None:
-        """Do nothing on losing leadership. Only the leader schedules rebalance notifications."""
+    # --- events -----------------------------------------------------------------------------
 
     def on_leader_changed(self, leader_id: str | None, term: int) -> None:
         """Remember the most recent leader other than this replica."""

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Callable
 
 from broker.config import parse_address
+from broker.service import Service
 from broker.tasks import Tasks
 from dledger.errors import ConfigError, InvalidParameterError
 from dledger.message import pack_host
@@ -31,10 +32,10 @@ RETRY_S = 0.05
 RETRY_MAX_S = 2.0
 
 
-class SharedAddress:
+class SharedAddress(Service):
     """Listener on the broker group's shared address, which moves with leadership.
 
-    It listens only while this replica is the leader. Implements `RaftListener`.
+    It listens only while this replica is the leader.
     """
 
     def __init__(self, address: str | None, server: RemotingServer, tasks: Tasks) -> None:
@@ -77,7 +78,7 @@ class SharedAddress:
         except InvalidParameterError:
             return b""
 
-    # --- RaftListener -----------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
         """Start listening on the shared address as soon as the previous leader has released it."""
@@ -100,9 +101,6 @@ class SharedAddress:
                 self._address,
             )
             self._on_changed()
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing: `on_serving` and `on_stopped_serving` report this replica's role changes."""
 
     # --- internals --------------------------------------------------------------------------
 

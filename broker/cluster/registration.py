@@ -27,6 +27,8 @@ from broker.access.users import read_rules, read_users
 from broker.cluster.fencing import replicate_fence, reported_fence
 from broker.cluster.leader_address import SharedAddress
 from broker.context import BrokerContext
+from broker.replicated.applied_effects import AppliedEffects
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from dledger.access.user_sync import SharedUser, encode_users
@@ -125,8 +127,8 @@ class _Target:
         self.is_known: bool | None = None
 
 
-class Registrar:
-    """The tasks that keep this replica registered with nameservers. Implements `RaftListener`."""
+class Registrar(Service):
+    """The tasks that keep this replica registered with nameservers."""
 
     def __init__(
         self,
@@ -185,7 +187,18 @@ class Registrar:
         self._topics_changed_ms = self._context.clock.wall_ms()
         self.register_soon()
 
-    def users_changed(self) -> None:
+    def on_applied(self, effects: AppliedEffects) -> None:
+        """Schedule a registration if topics have changed, or the broker group was fenced."""
+        if effects.topics:
+            self.topics_changed(effects.topics)
+        elif effects.fence:
+            self.register_soon()
+
+    def on_state_replaced(self) -> None:
+        """Schedule a registration of all topics."""
+        self.topics_changed()
+
+    def on_access_changed(self) -> None:
         """Schedule sending the user list to the nameservers that authenticate clients."""
         self._users_version += 1
         self.register_soon()
@@ -205,7 +218,7 @@ class Registrar:
                 target.known = target.sent_users_version = None
                 target.wanted.set()
 
-    # --- RaftListener -----------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
         """Register as the leader immediately."""
@@ -214,9 +227,6 @@ class Registrar:
     def on_stopped_serving(self) -> None:
         """Register as a follower immediately."""
         self._role_changed()
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing: `on_serving` and `on_stopped_serving` report this replica's role changes."""
 
     # --- internals --------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ from broker.dedup.limit import id_limit
 from broker.dedup.peers import IDS_PER_QUERY, TIMEOUT_S, PeerUnavailableError, TopicPeers
 from broker.dedup.table import IdTable, Prefetched, PrefetchNeededError
 from broker.replicated.feature_levels import Level
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import (
     DLedgerError,
@@ -75,8 +76,8 @@ class Append:
     resolved_at: int = 0
 
 
-class Admission:
-    """Serializer of the requests that share a deduplication id. Implements `RaftListener`."""
+class Admission(Service):
+    """Serializer of the requests that share a deduplication id."""
 
     def __init__(self, context: BrokerContext, table: IdTable, peers: TopicPeers) -> None:
         self._context = context
@@ -87,7 +88,6 @@ class Admission:
         # By the IDs of a request's topics: the waiting requests, and the claimed ids.
         self._waiting: dict[tuple[int, ...], list[Lookup]] = {}
         self._claims: dict[tuple[int, ...], set[bytes]] = {}
-        context.raft.add_listener(self)
 
     def check_level(self) -> None:
         """Raise `MessageRejectedError` if some replica could not record ids."""
@@ -166,12 +166,6 @@ class Admission:
         """Forget the appends of earlier terms, which are applied or discarded by now."""
         self._appending.clear()
         self._ended.clear()
-
-    def on_stopped_serving(self) -> None:
-        """Do nothing: requests in flight fail when they next reach the log."""
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     # --- internals --------------------------------------------------------------------------
 

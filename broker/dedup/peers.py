@@ -30,6 +30,7 @@ from broker.context import BrokerContext
 from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import AddPeers, Peers, peers_of
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, FlowControlError
@@ -61,14 +62,13 @@ class PeerUnavailableError(FlowControlError):
         )
 
 
-class TopicPeers:
-    """Client for the broker groups that share the deduplication ids of topics. A `RaftListener`."""
+class TopicPeers(Service):
+    """Client for the broker groups that share the deduplication ids of topics."""
 
     def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
         self._context = context
         self._others = others
         self._joined_terms: dict[int, int] = {}  # by topic ID: the term of the latest `join`
-        context.raft.add_listener(self)
 
     def is_alone(self, topics: Iterable[TopicConfig]) -> bool:
         """Return whether these topics have no peers, and need no `join`."""
@@ -145,12 +145,6 @@ class TopicPeers:
         """Announce this broker group again."""
         self._joined_terms.clear()
         self._context.tasks.spawn(self._rejoin_all(term), TASK)
-
-    def on_stopped_serving(self) -> None:
-        """Do nothing: the announcements end with the term."""
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     async def _join(self, topic: TopicConfig, *, is_recorded: bool) -> None:
         if not is_recorded:

@@ -19,6 +19,7 @@ from broker.replicated import dedup_table, id_ranges
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import DIGEST_BYTES, ExpireIds, IdRow
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.errors import DLedgerError, FlowControlError
 from dledger.message import RecallHandle, offset_message_id
@@ -76,7 +77,7 @@ def _steps(digests: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     return (digests[at : at + IDS_PER_STEP] for at in range(0, len(digests), IDS_PER_STEP))
 
 
-class IdTable:
+class IdTable(Service):
     """A reader of the applied ids, whose `run` indexes the state rows and deletes expired ids."""
 
     def __init__(self, context: BrokerContext) -> None:
@@ -98,7 +99,7 @@ class IdTable:
         """The number of stored ids."""
         return dedup_table.id_count(self._rows)
 
-    def applied(self, effects: AppliedEffects) -> None:
+    def on_applied(self, effects: AppliedEffects) -> None:
         """Update the index of the state rows after log entries were applied."""
         if effects.ids_added:
             self._index.rows_added()

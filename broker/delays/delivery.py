@@ -28,6 +28,7 @@ from broker.delays.round_robin import Selection, TopicRoundRobin
 from broker.interfaces import RaftView
 from broker.messages import delays as delay_rules
 from broker.messages.copies import queue_for
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.timer_commands import (
     MOVED,
@@ -37,6 +38,7 @@ from broker.replicated.timer_commands import (
     encode_cancel,
 )
 from broker.runtime.timer_bodies import READ_S, TimerBodies, until_deadline
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS, TaskHealth
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, InvariantError, NotFoundError, NotLeaderError
@@ -61,8 +63,8 @@ class TimerInFlightError(NotFoundError):
     """The delayed message is already being delivered or recalled."""
 
 
-class TimerDelivery:
-    """Scheduler that delivers delayed messages when they are due. Implements `RaftListener`."""
+class TimerDelivery(Service):
+    """Scheduler that delivers delayed messages when they are due."""
 
     def __init__(
         self,
@@ -106,8 +108,10 @@ class TimerDelivery:
         """Stop delivering delayed messages. The next leader delivers the remaining messages."""
         self._reset(None)
 
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Do nothing. Delivery depends only on whether this replica serves as leader."""
+    def on_applied(self, effects: AppliedEffects) -> None:
+        """Schedule the delayed messages that were stored."""
+        if effects.timers_due_ms is not None:
+            self.parked(effects.timers_due_ms)
 
     def close(self) -> None:
         """Stop delivering."""

@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import functools
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -25,10 +25,12 @@ from broker.messages.envelopes import Routing, addressed_copy, is_selected, rout
 from broker.messages.retention_policy import policy_of
 from broker.pop.selection import Choice, PopCriteria, QueueView, SelectedMessage
 from broker.replicated import bindings
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ack
 from broker.replicated.pop_table import RunKey, pack_bits
 from broker.send.backlog_limits import Backlog, BacklogLimits
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.task_queues import has_task_body, may_lack_workers
 from dledger.errors import DLedgerError, TopicNotFoundError
@@ -45,8 +47,8 @@ _SKIP_INTERVAL_S: Final = 0.05  # between log entries that only skip messages
 _ROUTINGS_CACHED: Final = 4096
 
 
-class ExchangeRouter:
-    """The router of all exchanges. Implements `RaftListener`. Call on the event loop."""
+class ExchangeRouter(Service):
+    """The router of all exchanges. Call on the event loop."""
 
     def __init__(self, context: BrokerContext, limits: BacklogLimits, *, store_host: bytes) -> None:
         """`store_host` is the packed broker address used in message IDs."""
@@ -63,10 +65,10 @@ class ExchangeRouter:
         """Return whether new messages in a topic have to be routed."""
         return topic_id in self._queues
 
-    def queues_grew(self, queues: Iterable[tuple[int, int]]) -> None:
-        """Route the new messages of the given (topic ID, queue ID) pairs."""
+    def on_applied(self, effects: AppliedEffects) -> None:
+        """Route the new messages."""
         if self._queues:
-            for topic_id, _ in queues:
+            for topic_id, _ in effects.queues:
                 for queue in self._queues.get(topic_id, ()):
                     self._wake(topic_id, queue)
 
@@ -98,9 +100,6 @@ class ExchangeRouter:
     def on_stopped_serving(self) -> None:
         """Stop routing. The next leader continues."""
         self.close()
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     def close(self) -> None:
         """Stop routing."""

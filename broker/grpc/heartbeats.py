@@ -116,7 +116,7 @@ class HeartbeatHandlers:
     def on_stream_closed(self, client: GrpcClient) -> None:
         """Unregister a producer that can no longer receive transaction checks."""
         if client.groups is not None and client.groups.producers:
-            self._clients.connection_lost(cast("Connection", client))
+            self._clients.on_connection_lost(client.id)
             client.groups = None
 
     def _set_groups(self, client: GrpcClient, groups: HeartbeatData) -> None:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterator, Mapping
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from broker import system_topics
 from broker.context import BrokerContext
@@ -28,11 +28,11 @@ from broker.grpc.remoting_requests import RemotingResponse, Request
 from broker.grpc.routes import RouteHandlers
 from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.statuses import CallRejectedError
-from broker.lite.delivery import LiteDelivery
 from broker.messages.lite_rules import group_rules
-from broker.pop.handler import COUNT_MAX, INVISIBLE_MAX_MS, PopProcessor
+from broker.pop.handler import COUNT_MAX, INVISIBLE_MAX_MS
 from broker.pop.request_state import ANY_QUEUE
 from broker.pull.latest_offset import first_seen_ms
+from broker.pull.long_polls import LongPolls
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row, runs_by_time, valid_cursor
@@ -73,8 +73,8 @@ class ReceiveHandlers:
     def __init__(
         self,
         context: BrokerContext,
-        pops: PopProcessor,
-        lite: LiteDelivery,
+        pops: LongPolls[Any],
+        lite: LongPolls[Any],
         renewal: LeaseReporter,
         routes: RouteHandlers,
     ) -> None:
@@ -272,7 +272,7 @@ class _ReceiveCall:
         self,
         call: ServiceCall,
         context: BrokerContext,
-        pops: PopProcessor | LiteDelivery,
+        polls: LongPolls[Any],
         renewal: LeaseReporter,
         *,
         auto_renew: bool,
@@ -280,7 +280,7 @@ class _ReceiveCall:
         self.is_closed = False
         self._context = context
         self._call = call
-        self._pops = pops
+        self._polls = polls
         self._renewal = renewal
         self._auto_renew = auto_renew
         self._request: Request | None = None
@@ -333,7 +333,7 @@ class _ReceiveCall:
         if self._response is not None and not self._response.done():
             self._response.set_result(None)
             if self._request is not None:
-                self._pops.withdraw(cast("Connection", self._call.client), self._request)
+                self._polls.withdraw(cast("Connection", self._call.client), self._request)
 
 
 def filter_language(expression: pb.FilterExpression) -> str:

@@ -62,7 +62,7 @@ def make_service(
         routes,
         membership,
         SendHandlers(context, GrpcFastPath(context, services.encoder, message_ids), groups),
-        ReceiveHandlers(context, services.pops, services.lite, renewal, routes),
+        ReceiveHandlers(context, services.pops.polls, services.lite.polls, renewal, routes),
         LiteHandlers(context, groups),
         AckHandlers(context, renewal),
         OffsetHandlers(context),

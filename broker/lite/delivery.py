@@ -17,7 +17,7 @@ from typing import Final, cast
 
 from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import BrokerContext
-from broker.handler_registry import HandledBy, handles, respond
+from broker.handler_registry import HandledBy, handles
 from broker.lite.admission import admit_consumer
 from broker.lite.ready_topics import EVERYONE, ReadyTopics
 from broker.lite.subscriptions import LiteSubscriptions
@@ -27,21 +27,24 @@ from broker.pop.handler import BYTES_MAX, COUNT_MAX, check_lease, poll_time_ms, 
 from broker.pop.selection import DeadLetterCandidate
 from broker.pop.undelivered import release_undelivered
 from broker.pull.admission import check_group, count_fetched, read_limits
+from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.lite_commands import PopLite, is_blocked, lite_name
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable
 from broker.replicated.pop_leases import holder_of
 from broker.replicated.pop_table import RunKey
+from broker.runtime.alarm import Alarm
 from broker.runtime.repair_wait import retry_during_repair
-from broker.task_health import FATAL_ERRORS
+from broker.runtime.waiting_requests import WaitingRequest
+from broker.service import Service
 from broker.topics.catalog import Catalog
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
-from dledger.errors import DLedgerError, FlowControlError, OffsetOutOfRangeError, RepairPendingError
+from dledger.errors import DLedgerError, OffsetOutOfRangeError, RepairPendingError
 from dledger.lite import WILDCARD
 from dledger.message import stored_reconsume_times
-from dledger.model import QueueUnit
+from dledger.model import QueueUnit, TopicConfig
 from dledger.remoting.bodies.lite import EXT_EVICTED, PopLiteHeader
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
@@ -54,22 +57,22 @@ _Result = tuple[int, tuple[tuple[int, int], ...]]  # of `PopLite`
 _Key = tuple[int, str]  # topic id, consumer group
 
 
-@dataclass(slots=True, eq=False)
-class _Pop:
-    """A validated request. `source` is `client`, or `EVERYONE` with a wildcard subscription."""
+class _Pop(WaitingRequest):
+    """A validated request. `reader` is `client`, or `EVERYONE` with a wildcard subscription."""
 
-    connection: Connection
-    command: Command
-    header: PopLiteHeader
-    topic_id: int
-    client: bytes
-    deadline_s: float
-    source: bytes = EVERYONE
-    timer: asyncio.TimerHandle | None = None
+    __slots__ = ("client", "header", "reader")
+
+    def __init__(
+        self, connection: Connection, command: Command, header: PopLiteHeader, topic: TopicConfig
+    ) -> None:
+        super().__init__(connection, command, header.consumer_group, topic)
+        self.header = header
+        self.client = holder_of(header.client_id)
+        self.reader = EVERYONE
 
     @property
     def key(self) -> _Key:
-        return self.topic_id, self.header.consumer_group
+        return self.topic.topic_id, self.group
 
 
 @dataclass(slots=True)
@@ -77,23 +80,20 @@ class _Consumers:
     """The leader's view of one consumer group below one parent.
 
     Attributes:
+        alarm: Rings when the next blocked lite topic is due.
         ready: None until a pop has found the group's replicated state to be current.
-        waiting: The long-polling pops by `_Pop.source`, oldest first.
         proposed: The lite topics in pops that are not applied yet.
         evicted: By client, the lite topics that it has lost and not been told about.
-        timer: Fires when the next blocked lite topic is due, at `timer_ms`.
     """
 
+    alarm: Alarm
     ready: ReadyTopics | None = None
-    waiting: dict[bytes, dict[_Pop, None]] = field(default_factory=dict)
     proposed: set[str] = field(default_factory=set)
     evicted: dict[bytes, list[str]] = field(default_factory=dict)
-    timer: asyncio.TimerHandle | None = None
-    timer_ms: int = 0
 
 
-class LiteDelivery:
-    """Handler that serves pops from lite topics. Implements `RaftListener`."""
+class LiteDelivery(Service):
+    """Handler that serves pops from lite topics."""
 
     def __init__(
         self,
@@ -109,52 +109,42 @@ class LiteDelivery:
         self._catalog = catalog
         self._subscriptions = subscriptions
         self._dead_letters = dead_letters
-        self._redirect = redirect
+        self.polls: LongPolls[_Pop] = LongPolls(
+            context, serve=self._serve, respond_empty=self._respond, redirect=redirect
+        )
         self._parents: dict[int, dict[str, _Consumers]] = {}  # by topic id and consumer group
-        self._by_connection: dict[int, dict[_Pop, None]] = {}
-        self._waiting_count = 0
-        self._to_wake: dict[tuple[_Key, bytes], None] = {}
 
     @handles(Code.POP_LITE_MESSAGE, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def pop(self, connection: Connection, command: Command) -> None:
         """Deliver messages from the client's lite topics, or wait until there are some.
 
         Raises:
-            DLedgerError: The request was rejected.
+            DLedgerError: The request was refused.
         """
         context, header = self._context, command.header(PopLiteHeader)
         check_lease(header.invisible_ms, min(header.message_count_max, header.per_topic_max))
         group = header.consumer_group
         topic, _ = admit_consumer(context, header.topic, group, header.client_id)
         check_group(context, self._catalog, group)
-        client = holder_of(header.client_id)
-        self._subscriptions.seen(topic.topic_id, group, client)
-        wait_s = poll_time_ms(context, command, header.poll_ms) / 1000
-        deadline_s = context.clock.monotonic() + wait_s
-        self._run(_Pop(connection, command, header, topic.topic_id, client, deadline_s))
+        pop = _Pop(connection, command, header, topic)
+        self._subscriptions.seen(*pop.key, pop.client)
+        pop.deadline_ms = self.polls.deadline_ms(poll_time_ms(context, command, header.poll_ms))
+        self.polls.resume(pop)
 
     # --- delivery -------------------------------------------------------------------------------
 
-    def _run(self, pop: _Pop) -> None:
-        """Serve a new or resumed pop. A failure ends this pop only."""
-        if pop.connection.is_closing:
-            return
-        try:
-            self._context.gate.check()
-            self._serve(pop)
-        except FATAL_ERRORS as error:
-            self._context.on_fatal(error)
-        except DLedgerError as error:
-            respond(pop.connection, pop.command, error, self._redirect)
-
     def _serve(self, pop: _Pop) -> None:
-        context, header, group = self._context, pop.header, pop.header.consumer_group
+        """Serve a new or resumed pop."""
+        context, header, group = self._context, pop.header, pop.group
+        context.gate.check()
         topic, rules = admit_consumer(context, header.topic, group, header.client_id)
-        pop.topic_id = topic.topic_id
+        pop.topic = topic
         table = LiteTable(context.store.rows, topic.topic_id)
-        consumers = self._parents.setdefault(topic.topic_id, {}).setdefault(group, _Consumers())
+        groups = self._parents.setdefault(topic.topic_id, {})
+        if (consumers := groups.get(group)) is None:
+            consumers = groups[group] = _Consumers(Alarm(partial(self._wake_due, pop.key)))
         gets_all = rules.follows_all or table.has_wildcard(group, pop.client)
-        pop.source = EVERYONE if gets_all else pop.client
+        pop.signature = pop.reader = EVERYONE if gets_all else pop.client
         offset = context.store.consumer_offset(group, topic.name, QUEUE_ID)
         state = table.current_group(group, offset)
         if state is None:  # new, or reset
@@ -162,35 +152,35 @@ class LiteDelivery:
             return
         if consumers.ready is None or consumers.ready.generation != state.generation:
             consumers.ready = ReadyTopics(table, group, state.generation)
-            self._wake_all(pop.key)
+            self.polls.wake_all(pop.key)
         counts, is_unfinished = self._select(pop, consumers.ready, consumers.proposed, table, state)
-        self._arm(pop.key, consumers)
+        self._set_alarm(consumers)
         if counts:
             self._propose(pop, consumers, counts, follows_all=rules.follows_all)
         elif is_unfinished:
-            asyncio.get_running_loop().call_soon(self._run, pop)
-        elif pop.client in consumers.evicted or context.clock.monotonic() >= pop.deadline_s:
+            asyncio.get_running_loop().call_soon(self.polls.resume, pop)
+        elif pop.client in consumers.evicted:
             self._respond(pop)
         else:
-            self._wait(pop, consumers)
+            self.polls.wait(pop, pop.key, pop.reader)
 
     def _select(
         self, pop: _Pop, ready: ReadyTopics, proposed: set[str], table: LiteTable, state: GroupRow
     ) -> tuple[list[tuple[str, int]], bool]:
         """Return (lite topic, message count) pairs, and whether names are left to check."""
-        context, group = self._context, pop.header.consumer_group
-        low, _ = context.store.queue_bounds(pop.topic_id, QUEUE_ID)
+        context, group = self._context, pop.group
+        low, _ = context.store.queue_bounds(pop.topic.topic_id, QUEUE_ID)
         now_ms, wanted = context.group_clock.now_ms(), min(pop.header.message_count_max, COUNT_MAX)
         count_left, bytes_left = read_limits(context, group, wanted, BYTES_MAX)
         counts: dict[str, int] = {}
         for _ in range(NAMES_PER_ITERATION):
-            name = ready.take(pop.source)
+            name = ready.take(pop.reader)
             if name is None:
                 return list(counts.items()), False
             if (
                 name in counts
                 or name in proposed
-                or not (pop.source == EVERYONE or table.is_subscribed(group, pop.client, name))
+                or not (pop.reader == EVERYONE or table.is_subscribed(group, pop.client, name))
             ):
                 continue
             progress = table.progress(name, group, state, low)
@@ -210,7 +200,7 @@ class LiteDelivery:
             for offset in offsets:
                 counts[name] = counts.get(name, 0) + 1
                 count_left -= 1
-                bytes_left -= self._unit(pop.topic_id, offset).size_bytes
+                bytes_left -= self._unit(pop.topic.topic_id, offset).size_bytes
                 if count_left <= 0 or bytes_left <= 0:
                     return list(counts.items()), True
         return list(counts.items()), True
@@ -218,12 +208,12 @@ class LiteDelivery:
     def _dead_letter(self, pop: _Pop, message: InFlight) -> bool:
         """Return whether a message has no deliveries left, and if so start dead-lettering it."""
         key, deliveries = message.key, message.run.deliveries
-        group, topic = pop.header.consumer_group, pop.header.topic
+        group, topic = pop.group, pop.header.topic
         if self._dead_letters.is_in_flight((group, topic, QUEUE_ID, key.start)):
             return True
         config, (at, size, _) = (
             self._context.store.group(group),
-            self._unit(pop.topic_id, key.start),
+            self._unit(pop.topic.topic_id, key.start),
         )
         read = self._context.log.read
         limit = config and deliveries_max(config, lambda: stored_reconsume_times(read(at, size)))
@@ -243,7 +233,7 @@ class LiteDelivery:
                 for name, _ in counts if error or len(cast("_Result", result)[1]) < total else ():
                     self._wake(pop.key, consumers.ready.add(name))
             if error is not None:
-                respond(pop.connection, pop.command, error, self._redirect)
+                self.polls.fail(pop, error)
                 return
             popped, tasks = cast("_Result", result), context.tasks
             try:
@@ -259,12 +249,12 @@ class LiteDelivery:
             body = [
                 redelivered(stored, earlier)
                 for offset, earlier in delivered
-                if (stored := self._read(pop.topic_id, offset)) is not None
+                if (stored := self._read(pop.topic.topic_id, offset)) is not None
             ]
             if body:
                 self._respond(pop, pop_ms, body)
             else:
-                asyncio.get_running_loop().call_soon(self._run, pop)
+                asyncio.get_running_loop().call_soon(self.polls.resume, pop)
 
         context, total = self._context, sum(count for _, count in counts)
         times = context.clock.wall_ms(), context.group_clock.now_ms(), pop.header.invisible_ms
@@ -284,14 +274,15 @@ class LiteDelivery:
         ext = {"popTime": str(pop_ms), "invisibleTime": str(header.invisible_ms), "reviveQid": "0"}
         if consumers is not None and (lost := consumers.evicted.pop(pop.client, None)):
             # The client may have subscribed again since.
-            table = LiteTable(self._context.store.rows, pop.topic_id)
-            lost = [name for name in lost if not table.is_subscribed(pop.key[1], pop.client, name)]
+            table = LiteTable(self._context.store.rows, pop.topic.topic_id)
+            lost = [name for name in lost if not table.is_subscribed(pop.group, pop.client, name)]
             ext[EXT_EVICTED] = ",".join(lost)
         if messages:
             size_bytes = sum(map(len, messages))
-            count_fetched(self._context, pop.key[1], header.topic, len(messages), size_bytes)
+            count_fetched(self._context, pop.group, header.topic, len(messages), size_bytes)
             pop.connection.reply(pop.command, 0, ext, "FOUND", messages)
         else:
+            self._context.statistics.found_nothing()
             code = int(ResponseCode.POLLING_TIMEOUT)
             pop.connection.reply(pop.command, code, ext, "NO_MESSAGE_IN_QUEUE")
 
@@ -308,88 +299,33 @@ class LiteDelivery:
 
     # --- waiting --------------------------------------------------------------------------------
 
-    def _wait(self, pop: _Pop, consumers: _Consumers) -> None:
-        limit = self._context.config.limits.parked_pulls_max
-        if self._waiting_count >= limit:
-            raise FlowControlError(
-                f"too many long-polling requests: parked_pulls_max = {limit} is reached"
-            )
-        self._waiting_count += 1
-        consumers.waiting.setdefault(pop.source, {})[pop] = None
-        self._by_connection.setdefault(pop.connection.id, {})[pop] = None
-        left_s = pop.deadline_s - self._context.clock.monotonic()
-        pop.timer = asyncio.get_running_loop().call_later(left_s, self._time_out, pop)
-        pop.connection.park(pop.command)
+    def _wake(self, key: _Key, readers: Iterable[bytes]) -> None:
+        for reader in readers:
+            self.polls.wake(key, reader)
 
-    def _end_wait(self, pop: _Pop) -> None:
-        self._waiting_count -= 1
-        if pop.timer is not None:
-            pop.timer.cancel()
-        waiting = self._parents[pop.topic_id][pop.header.consumer_group].waiting
-        del waiting[pop.source][pop], self._by_connection[pop.connection.id][pop]
-        if not waiting[pop.source]:
-            del waiting[pop.source]
-        if not self._by_connection[pop.connection.id]:
-            del self._by_connection[pop.connection.id]
+    def _set_alarm(self, consumers: _Consumers) -> None:
+        if consumers.ready is not None and (due_ms := consumers.ready.next_due_ms) is not None:
+            consumers.alarm.set(due_ms - self._context.group_clock.now_ms())
 
-    def _time_out(self, pop: _Pop) -> None:
-        self._end_wait(pop)
-        self._respond(pop)
-
-    def _wake(self, key: _Key, sources: Iterable[bytes]) -> None:
-        """Resume waiting pops soon: an entry may be being applied, which forbids proposing."""
-        consumers = self._consumers(key)
-        for source in sources if consumers is not None else ():
-            if consumers is not None and source in consumers.waiting:
-                if not self._to_wake:
-                    asyncio.get_running_loop().call_soon(self._resume)
-                self._to_wake[key, source] = None
-
-    def _wake_all(self, key: _Key) -> None:
-        if (consumers := self._consumers(key)) is not None:
-            self._wake(key, consumers.waiting)
-
-    def _resume(self) -> None:
-        woken, self._to_wake = self._to_wake, {}
-        for key, source in woken:
-            consumers = self._consumers(key)
-            while consumers is not None and source in consumers.waiting:
-                pop = next(iter(consumers.waiting[source]))
-                self._end_wait(pop)
-                self._run(pop)
-                if pop in consumers.waiting.get(source, ()):
-                    break  # it found nothing, and neither would the others
-
-    def _arm(self, key: _Key, consumers: _Consumers) -> None:
-        due_ms = None if consumers.ready is None else consumers.ready.next_due_ms
-        if due_ms is None or (consumers.timer is not None and consumers.timer_ms <= due_ms):
-            return
-        if consumers.timer is not None:
-            consumers.timer.cancel()
-        delay_s = max(1, due_ms - self._context.group_clock.now_ms()) / 1000
-        consumers.timer = asyncio.get_running_loop().call_later(delay_s, self._tick, key, consumers)
-        consumers.timer_ms = due_ms
-
-    def _tick(self, key: _Key, consumers: _Consumers) -> None:
-        consumers.timer = None
-        if (ready := consumers.ready) is not None:
-            for name in ready.due(self._context.group_clock.now_ms()):
-                self._wake(key, ready.add(name))
-            self._arm(key, consumers)
+    def _wake_due(self, key: _Key) -> None:
+        if (consumers := self._consumers(key)) is not None and consumers.ready is not None:
+            for name in consumers.ready.due(self._context.group_clock.now_ms()):
+                self._wake(key, consumers.ready.add(name))
+            self._set_alarm(consumers)
 
     def _consumers(self, key: _Key) -> _Consumers | None:
         return self._parents.get(key[0], {}).get(key[1])
 
     # --- events ---------------------------------------------------------------------------------
 
-    def applied(self, effects: AppliedEffects) -> None:
+    def on_applied(self, effects: AppliedEffects) -> None:
         """Make the lite topics ready that applied entries may have unblocked."""
         if not self._parents:
             return
         for topic_id, name in effects.lite_topics:
             for group, consumers in self._parents.get(topic_id, {}).items():
                 if name == WILDCARD or consumers.ready is None:
-                    self._wake_all((topic_id, group))
+                    self.polls.wake_all((topic_id, group))
                 else:
                     self._wake((topic_id, group), consumers.ready.add(name))
         for topic_id, group, offset in effects.lite_runs:
@@ -411,7 +347,7 @@ class LiteDelivery:
             table, stored = LiteTable(store.rows, key[0]), self._read(key[0], offset)
         except RepairPendingError:
             consumers.ready = None  # the lite topic is unknown, so the next pop checks them all
-            self._wake_all(key)
+            self.polls.wake_all(key)
             return
         state = table.group(key[1])
         if stored is None or state is None:
@@ -420,28 +356,26 @@ class LiteDelivery:
         progress = table.progress(name, key[1], state, store.queue_bounds(key[0], QUEUE_ID)[0])
         if is_blocked(progress, self._context.group_clock.now_ms()):
             ready.add_at(name, progress.visible_ms)
-            self._arm(key, consumers)
+            self._set_alarm(consumers)
         else:
             ready.cancel(name)
             self._wake(key, ready.add(name))
 
     def make_ready(self, topic_id: int, names: Iterable[str]) -> None:
         """Have pops check lite topics again, as after retention deleted a message in flight."""
-        self.applied(AppliedEffects(lite_topics={(topic_id, name): None for name in names}))
+        self.on_applied(AppliedEffects(lite_topics={(topic_id, name): None for name in names}))
 
     def time_skipped(self) -> None:
         """Fire the timers that are due after the group clock has jumped. For tests."""
-        for topic_id, groups in self._parents.items():
-            for group, consumers in groups.items():
-                if consumers.timer is not None:
-                    consumers.timer.cancel()
-                    self._tick((topic_id, group), consumers)
+        for groups in self._parents.values():
+            for consumers in groups.values():
+                consumers.alarm.ring()
 
     def _settings_changed(self) -> None:
         """Resume all pops: an offset reset, a deletion or a new attribute may concern them."""
         for topic_id, groups in self._parents.items():
             for group in groups:
-                self._wake_all((topic_id, group))
+                self.polls.wake_all((topic_id, group))
 
     def forget_idle(self, is_active: Callable[[int, str, bytes | None], bool]) -> None:
         """Drop what is kept for clients, and for whole groups (None), that no longer pop."""
@@ -453,13 +387,12 @@ class LiteDelivery:
                         consumers.evicted.pop(client, None)
                         if ready is not None:
                             ready.forget(client)
-                if not consumers.waiting and not is_active(topic_id, group, None):
+                is_waiting = self.polls.table.sources((topic_id, group))
+                if not is_waiting and not is_active(topic_id, group, None):
                     self._drop(topic_id, group)
 
     def _drop(self, topic_id: int, group: str) -> None:
-        timer = self._parents[topic_id].pop(group).timer
-        if timer is not None:
-            timer.cancel()
+        self._parents[topic_id].pop(group).alarm.cancel()
         if not self._parents[topic_id]:
             del self._parents[topic_id]
 
@@ -467,41 +400,12 @@ class LiteDelivery:
         """Return whether consumers are popping from a topic's lite topics."""
         return topic_id in self._parents
 
-    def connection_lost(self, connection: Connection) -> None:
-        """Drop the long-polling pops of a closed connection."""
-        for pop in list(self._by_connection.get(connection.id, ())):
-            self._end_wait(pop)
-
-    def withdraw(self, connection: Connection, command: Command) -> None:
-        """Drop a long-polling pop whose caller has cancelled it."""
-        for pop in list(self._by_connection.get(connection.id, ())):
-            if pop.command is command:
-                self._end_wait(pop)
-
-    def release(self) -> None:
-        """Respond to all long-polling pops with an empty result."""
-        for pop in self._waiting():
-            self._time_out(pop)
+    def on_stopped_serving(self) -> None:
+        """Drop the queues of ready lite topics. The next leader fills its own."""
+        self.close()
 
     def close(self) -> None:
-        """Respond to all long-polling pops, and stop the timers."""
-        self.release()
-        self.on_stopped_serving()
-
-    def on_serving(self, term: int) -> None:
-        """Ignore this Raft event: the queues are filled when clients pop."""
-
-    def on_stopped_serving(self) -> None:
-        """Redirect all long-polling pops to the next leader, and drop the queues."""
-        for pop in self._waiting():
-            self._end_wait(pop)
-            self._redirect(pop.connection, pop.command)
+        """Drop the queues of ready lite topics, and stop their timers."""
         for topic_id, groups in list(self._parents.items()):
             for group in list(groups):
                 self._drop(topic_id, group)
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
-
-    def _waiting(self) -> list[_Pop]:
-        return [pop for pops in self._by_connection.values() for pop in pops]

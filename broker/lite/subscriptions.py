@@ -22,6 +22,7 @@ from broker.replicated.lite_commands import ChangeSubscriptions
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, Subscription
 from broker.replicated.pop_leases import holder_of
 from broker.runtime.message_reader import MessageReader
+from broker.service import Service
 from broker.topics.catalog import Catalog
 from dledger import lite
 from dledger.codes import RequestCode as Code
@@ -52,8 +53,8 @@ _COUNT_ON_A_FULL_DISK: Final = 1000  # of one parent
 _DISK_BYTES: Final = 1000  # of one, in the state and its snapshots
 
 
-class LiteSubscriptions:
-    """Handler that changes the subscriptions of lite consumers. Implements `RaftListener`."""
+class LiteSubscriptions(Service):
+    """Handler that changes the subscriptions of lite consumers."""
 
     def __init__(self, context: BrokerContext, catalog: Catalog, reader: MessageReader) -> None:
         self._context = context
@@ -232,9 +233,6 @@ class LiteSubscriptions:
     def on_stopped_serving(self) -> None:
         """Forget what was heard in this term."""
         self._seen_ms = {}
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
 
 
 def _checked_names(change: SubscriptionChange, rules: GroupRules) -> list[str]:

@@ -346,7 +346,7 @@ class BrokerMetrics(Collector):
 
     def _limits(self) -> Iterator[Family]:
         context = self._context
-        clients, polls = context.clients.statistics(), context.long_polls.statistics()
+        clients = context.clients.statistics()
         counters, authorizer = context.counters, context.clients.guard_counts
         yield _gauge(
             "dledger_disk_full",
@@ -373,7 +373,11 @@ class BrokerMetrics(Collector):
             ["task"],
             {(task,): count for task, count in health.failure_counts.items()},
         )
-        yield _gauge("dledger_parked_pulls", "Pulls waiting for messages.", polls.parked_count)
+        yield _gauge(
+            "dledger_parked_pulls",
+            "Pulls, pops and lite pops waiting for messages.",
+            context.long_poll_count,
+        )
         yield _gauge(
             "dledger_members",
             "Producer and consumer group members connected to this replica.",

@@ -158,7 +158,6 @@ class InfoProcessor:
         context = self._context
         raft, log, store = context.raft, context.log, context.store
         counters = context.counters
-        long_polls = context.long_polls.statistics()
         clients = context.clients.statistics()
         leader = context.address_of(raft.leader_id)
         now_ms = context.clock.wall_ms()
@@ -209,7 +208,7 @@ class InfoProcessor:
             "pid": context.pid,
             "topicCount": len(store.topics),
             "groupCount": len(store.groups),
-            "parkedPulls": long_polls.parked_count,
+            "parkedPulls": context.long_poll_count,
             "consumerGroupsOnline": clients.consumer_group_count,
             "forwarded": counters.forwarded,
             "deduplicated": counters.deduplicated,

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from broker.append.write_gate import WriteGate
 from broker.interfaces import RaftView
 from broker.replicated import commands
+from broker.service import Service
 from dledger.errors import DLedgerError, FlowControlError
 from store.state.state_store import StateStore
 
@@ -30,7 +31,7 @@ Committed = Callable[[DLedgerError | None], None]
 _Queue = tuple[str, str, int]  # consumer group, topic, queue ID
 
 
-class OffsetCommits:
+class OffsetCommits(Service):
     """Batcher of consumer offset commits."""
 
     def __init__(self, raft: RaftView, gate: WriteGate, *, linger_ms: float) -> None:

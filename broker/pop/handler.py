@@ -12,10 +12,9 @@ names it.
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -23,7 +22,7 @@ from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
-from broker.handler_registry import HandledBy, handles, respond
+from broker.handler_registry import HandledBy, handles
 from broker.messages.dead_letters import deliveries_max
 from broker.messages.priorities import follows_priority
 from broker.messages.retention_policy import policy_of
@@ -48,16 +47,19 @@ from broker.pull.admission import (
 )
 from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.latest_offset import end_offset_at, first_seen_ms
+from broker.pull.long_polls import LongPolls
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.bindings import is_routed
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Part, PopMessages, Popped
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row
+from broker.runtime.alarm import Alarm
 from broker.runtime.consumer_activity import GroupQueue
-from broker.runtime.long_polls import LongPolls, ParkedPull
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.repair_wait import retry_during_repair
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import HistoryRecorder, filtering
@@ -69,7 +71,6 @@ from dledger.errors import (
     InvalidParameterError,
     InvariantError,
     RepairPendingError,
-    TopicNotFoundError,
 )
 from dledger.message import (
     ORDER_REVIVE_QUEUE,
@@ -151,7 +152,6 @@ COUNT_MAX: Final = 256
 BYTES_MAX: Final = 1024 * 1024
 INVISIBLE_MAX_MS: Final = 3 * 86_400_000
 _ATTEMPT_ID_MAX: Final = 256
-_ALL_OFFSETS: Final = 1 << 62
 _FROM_NEWEST: Final = 1
 # The fraction of a follower's forwarding timeout for which a forwarded pop may wait.
 _FORWARDED_SHARE: Final = 0.6
@@ -170,16 +170,15 @@ def check_lease(invisible_ms: int, count_max: int) -> None:
 
 
 def poll_time_ms(context: BrokerContext, command: Command, wanted_ms: int) -> int:
-    """Return how long a pop may wait for messages."""
-    timing = context.config.timing
-    longest_s = timing.suspend_max_s
+    """Return how long a pop asks to wait: a forwarded one must end before its forwarding does."""
     if command.ext.get(EXT_FORWARDED):
-        longest_s = min(longest_s, timing.forward_timeout_s * _FORWARDED_SHARE)
-    return max(0, min(wanted_ms, int(longest_s * 1000)))
+        longest_s = context.config.timing.forward_timeout_s * _FORWARDED_SHARE
+        return min(wanted_ms, int(longest_s * 1000))
+    return wanted_ms
 
 
-class PopProcessor:
-    """Handler that serves pops immediately or by long polling. Implements `RaftListener`."""
+class PopProcessor(Service):
+    """Handler that serves pops immediately or by long polling."""
 
     def __init__(
         self,
@@ -197,11 +196,8 @@ class PopProcessor:
         self._resets = resets
         self._expired = ExpiredMessages(context, catalog)
         self._history = HistoryRecorder(context)
-        self._redirect = redirect
-        limits = context.config.limits
-        self._polls = LongPolls(
-            parked_max=limits.parked_pulls_max,
-            parked_per_owner_max=limits.parked_pulls_per_connection_max,
+        self.polls: LongPolls[PopRequest] = LongPolls(
+            context, serve=self._run, respond_empty=self._respond_empty, redirect=redirect
         )
         self.dead_letters: PopDeadLetters | None = None  # set during broker wiring
         self.blocked: BlockedConsumers | None = None  # likewise
@@ -211,11 +207,9 @@ class PopProcessor:
         # Scans by (group, topic ID). With one counter for all, topics that are popped in turns
         # would always begin at the same queues, and the others would starve under a backlog.
         self._rotations: dict[tuple[str, int], int] = {}
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_due_ms = 0
         # By ID of a topic with waiting pops: the group clock time of the next redelivery.
         self._visible: dict[int, int] = {}
-        self._to_wake: dict[tuple[int, int], None] = {}
+        self._alarm = Alarm(self._wake_visible)
         # Topics in which the limit on unacked messages holds back delivery.
         self._full: set[int] = set()
 
@@ -223,10 +217,10 @@ class PopProcessor:
 
     @handles(Code.POP_MESSAGE, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def pop(self, connection: Connection, command: Command) -> None:
-        """Deliver messages, or hold the request until some are available (long polling).
+        """Deliver messages, or let the request wait until some are available (long polling).
 
         Raises:
-            DLedgerError: The request was rejected.
+            DLedgerError: The request was refused.
         """
         header = command.header(PopMessageHeader)
         check_lease(header.invisible_ms, header.message_count_max)
@@ -255,8 +249,7 @@ class PopProcessor:
         header = command.header(PeekMessageHeader)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
         check_group(self._context, self._catalog, header.consumer_group)
-        request = PopRequest(connection, command, topic)
-        request.criteria = PopCriteria(header.consumer_group)
+        request = PopRequest(connection, command, header.consumer_group, topic)
         request.queue_id = header.queue_id
         request.count_max = max(1, min(header.message_count_max, COUNT_MAX))
         scan = self._scan(request)
@@ -267,9 +260,8 @@ class PopProcessor:
         """Respond with the number of a consumer group's long-polling pops on a queue."""
         header = command.header(PollingInfoHeader)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
-        waiting = self._polls.waiting(topic.topic_id, header.queue_id)
-        group = header.consumer_group
-        count = sum(1 for parked in waiting if parked.request.criteria.group == group)
+        waiting = self.polls.table.waiting(topic.topic_id, header.queue_id)
+        count = sum(request.group == header.consumer_group for request in waiting)
         connection.reply(command, 0, {"pollingNum": str(count)})
 
     def _admit(
@@ -294,7 +286,7 @@ class PopProcessor:
                 test = self._tester(compile_sql(header.expression))
             else:
                 codes = parse_tag_expression(header.expression)
-        request = PopRequest(connection, command, topic)
+        request = PopRequest(connection, command, header.consumer_group, topic)
         request.queue_id = header.queue_id
         request.criteria = PopCriteria(
             header.consumer_group,
@@ -305,16 +297,8 @@ class PopProcessor:
             self._deliveries_max(header.consumer_group),
         )
         request.filter = header.expression_type, header.expression
-        request.signature = (
-            header.consumer_group,
-            topic.topic_id,
-            header.queue_id,
-            header.expression_type,
-            header.expression,
-            header.order,
-            header.attempt_id,
-        )
-        request.deadline_ms = self._now_ms() + poll_time_ms(context, command, header.poll_ms)
+        request.signature = (request.group, request.filter, header.order, header.attempt_id)
+        request.deadline_ms = self.polls.deadline_ms(poll_time_ms(context, command, header.poll_ms))
         return request
 
     def _tester(self, sql: SqlFilter) -> Test:
@@ -350,7 +334,7 @@ class PopProcessor:
 
     def _has_time(self, request: PopRequest) -> bool:
         """Return whether a pop may keep scanning: until `SCAN_MAX_MS` after its deadline."""
-        return self._now_ms() < request.deadline_ms + SCAN_MAX_MS
+        return self.polls.now_ms() < request.deadline_ms + SCAN_MAX_MS
 
     def _scan(self, request: PopRequest) -> QueueScan:
         """Select messages from the request's queues, one queue after another."""
@@ -368,7 +352,6 @@ class PopProcessor:
         for queue_id in self._queues(request):
             queue_ref = (criteria.group, topic.topic_id, queue_id)
             if queue_ref in self._busy:
-                scan.busy = True
                 self._contended.add(queue_ref)
                 continue
             # Only a pop can pass expired messages, so they must trigger a notification.
@@ -420,7 +403,7 @@ class PopProcessor:
 
     def _rotation(self, request: PopRequest) -> int:
         """Return the number of the group's earlier pops from the topic, and count this one."""
-        key = (request.criteria.group, request.topic.topic_id)
+        key = (request.group, request.topic.topic_id)
         if len(self._rotations) >= _ROTATIONS_MAX:
             self._rotations.clear()
         rotation = self._rotations.get(key, 0)
@@ -428,7 +411,7 @@ class PopProcessor:
         return rotation
 
     def _is_retry(self, request: PopRequest, queue_id: int) -> bool:
-        group, attempt_id = request.criteria.group, request.criteria.attempt_id
+        group, attempt_id = request.group, request.criteria.attempt_id
         key = queue_key(group, request.topic.topic_id, queue_id)
         row = queue_row(self._context.store.rows, key)
         return row is not None and row.attempt_id == attempt_id
@@ -452,16 +435,14 @@ class PopProcessor:
     def _dead_letter(self, request: PopRequest, queue_id: int, choice: Choice) -> None:
         if self.dead_letters is not None:
             for dead in choice.dead:
-                self.dead_letters.dead_letter(
-                    request.criteria.group, request.topic.name, queue_id, dead
-                )
+                self.dead_letters.dead_letter(request.group, request.topic.name, queue_id, dead)
 
     def _take(self, request: PopRequest, scan: QueueScan) -> None:
         """Propose the selection, then deliver its messages, or scan again if there are none."""
 
         def decided(popped: Popped | None, error: DLedgerError | None) -> None:
             if popped is None:
-                self._fail(
+                self.polls.fail(
                     request,
                     error or InvariantError("a pop completed with neither a result nor an error"),
                 )
@@ -472,17 +453,17 @@ class PopProcessor:
                 visible_ms = self._context.group_clock.now_ms() + request.invisible_ms
                 self._wake_at(request, visible_ms)
                 # Retention may have deleted a message since it was selected.
-                self._guarded(lambda given: self._deliver(given, scan, popped.pop_ms), request)
+                self.polls.attempt(lambda given: self._deliver(given, scan, popped.pop_ms), request)
             else:
                 # All messages were filtered out or the offset changed: scan from the new cursor.
-                self._guarded(self._run, request)
+                self.polls.resume(request)
 
         try:
             self._propose(request, scan, decided)
         except FATAL_ERRORS:
             raise
         except DLedgerError as error:
-            self._fail(request, error)
+            self.polls.fail(request, error)
 
     def _propose_skip(self, request: PopRequest, scan: QueueScan) -> None:
         """Advance the consumer group's pop position past filtered messages. Best effort."""
@@ -504,7 +485,7 @@ class PopProcessor:
         decided: Callable[[Popped | None, DLedgerError | None], None],
     ) -> None:
         self._context.gate.check()
-        group, topic = request.criteria.group, request.topic
+        group, topic = request.group, request.topic
         parts: list[Part] = [choice.part for _, choice in scan.found if choice.part is not None]
         queue_refs = {(group, topic.topic_id, queue_id) for queue_id, _ in scan.found}
         if scan.expired_letters:
@@ -544,7 +525,7 @@ class PopProcessor:
 
     def _record_periods(self, request: PopRequest, parts: Iterable[Part]) -> None:
         """Record in the offset histories where the group starts and which filter it uses."""
-        group, topic = request.criteria.group, request.topic
+        group, topic = request.group, request.topic
         manner = filtering(topic, *request.filter)
         for part in parts:
             first = part.begin if part.seen_offset < 0 else None
@@ -564,7 +545,7 @@ class PopProcessor:
         """Dead-letter the expired messages of a selection, and then propose the selection."""
         expired, scan.expired_letters = scan.expired_letters, []
         try:
-            await self._expired.dead_letter(request.criteria.group, expired)
+            await self._expired.dead_letter(request.group, expired)
             self._propose(request, scan, decided)
         except FATAL_ERRORS:
             raise
@@ -582,7 +563,7 @@ class PopProcessor:
         self._busy -= queue_refs
         for queue_ref in sorted(queue_refs & self._contended):
             self._contended.discard(queue_ref)
-            self._wake_soon(queue_ref[1], queue_ref[2])
+            self._wake(queue_ref[1], queue_ref[2])
 
     # --- responses ------------------------------------------------------------------------------
 
@@ -607,7 +588,7 @@ class PopProcessor:
             for message in choice.messages
         ]
         topic = request.topic.name
-        await release_undelivered(self._context, request.criteria.group, topic, messages)
+        await release_undelivered(self._context, request.group, topic, messages)
         request.connection.reply_error(request.command, error)
         self.visibility_changed(topic)
 
@@ -625,7 +606,7 @@ class PopProcessor:
         body = body_of(found, self._context.log.read)
         count = sum(len(choice.messages) for _, choice in found)
         size_bytes = sum(len(part) for part in body)
-        group, topic = request.criteria.group, request.topic.name
+        group, topic = request.group, request.topic.name
         count_fetched(self._context, group, topic, count, size_bytes)
         record_receiver(self._context, request, found, pop_ms)
         if self.blocked is not None:
@@ -642,27 +623,11 @@ class PopProcessor:
         response = NotificationResponse(has_message=has_message, is_full=is_full)
         request.connection.reply(request.command, 0, to_ext(response))
 
-    def _fail(self, request: PopRequest, error: DLedgerError) -> None:
-        respond(request.connection, request.command, error, self._redirect)
-
     # --- waiting --------------------------------------------------------------------------------
 
     def _wait(self, request: PopRequest, scan: QueueScan) -> None:
-        if request.connection.is_closing:
-            return
-        if self._now_ms() >= request.deadline_ms:
-            self._respond_empty(request)
-            return
-        parked = ParkedPull(
-            owner=request.connection.id,
-            topic_id=request.topic.topic_id,
-            queue_id=request.queue_id,
-            offset=0,
-            deadline_ms=request.deadline_ms,
-            request=request,
-        )
         try:
-            self._polls.park(parked)
+            self.polls.wait(request, request.topic.topic_id, request.queue_id)
         except FlowControlError as error:
             if request.is_notification:
                 self._respond_to_notification(request, has_message=False, is_full=True)
@@ -671,10 +636,8 @@ class PopProcessor:
                 code = int(ResponseCode.POLLING_FULL)
                 request.connection.reply(request.command, code, ext, str(error))
             return
-        request.connection.park(request.command)
         if scan.visible_ms is not None:
             self._wake_at(request, scan.visible_ms)
-        self._arm()
 
     def _respond_empty(self, request: PopRequest) -> None:
         if request.is_notification:
@@ -684,54 +647,44 @@ class PopProcessor:
 
     def _wake_at(self, request: PopRequest, visible_ms: int) -> None:
         """Schedule a new scan for the topic's long-polling pops at `visible_ms`."""
-        topic_id = request.topic.topic_id
-        self._visible[topic_id] = min(self._visible.get(topic_id, visible_ms), visible_ms)
-        self._arm()
+        if self.polls.table:
+            topic_id = request.topic.topic_id
+            self._visible[topic_id] = min(self._visible.get(topic_id, visible_ms), visible_ms)
+            self._alarm.set(visible_ms - self._context.group_clock.now_ms())
 
-    def _arm(self) -> None:
-        due_ms = self._polls.next_deadline_ms()
-        if due_ms is None:
-            self._visible.clear()
-            return
-        if self._visible:
-            wait_ms = min(self._visible.values()) - self._context.group_clock.now_ms()
-            due_ms = min(due_ms, self._now_ms() + max(1, wait_ms))
-        if self._timer is not None:
-            if self._timer_due_ms <= due_ms:
-                return
-            self._timer.cancel()
-        self._timer_due_ms = due_ms
-        delay_s = max(0, due_ms - self._now_ms()) / 1000
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
-
-    def _tick(self) -> None:
-        self._timer = None
+    def _wake_visible(self) -> None:
         now_ms = self._context.group_clock.now_ms()
         for topic_id in [topic for topic, due_ms in self._visible.items() if due_ms <= now_ms]:
             del self._visible[topic_id]
-            self._wake(self._polls.drop_topic(topic_id))
-        for parked in self._polls.expire(self._now_ms()):
-            self._guarded(self._respond_empty, parked.request)
-        self._arm()
+            self.polls.wake_all(topic_id)
+        if not self.polls.table:
+            self._visible.clear()
+        if self._visible:
+            self._alarm.set(min(self._visible.values()) - now_ms)
 
-    def _now_ms(self) -> int:
-        return int(self._context.clock.monotonic() * 1000)
+    def _wake(self, topic_id: int, queue_id: int) -> None:
+        self.polls.wake(topic_id, queue_id)
+        self.polls.wake(topic_id, ANY_QUEUE)
 
     # --- events ---------------------------------------------------------------------------------
 
-    def queues_grew(self, queues: Mapping[tuple[int, int], int]) -> None:
-        """Schedule resuming the long-polling pops on queues that have new messages.
-
-        Each queue is given as (topic ID, queue ID).
-        """
-        if len(self._polls):
-            for topic_id, queue_id in queues:
-                self._wake_soon(topic_id, queue_id)
+    def on_applied(self, effects: AppliedEffects) -> None:
+        """Wake the pops of the queues that have new messages."""
+        if self.polls.table:
+            for queue in effects.queues:
+                self._wake(*queue)
+        if effects.topics:
+            self._full = set(filter(self._context.store.topic_by_id, self._full))
+            self._visible = {
+                topic_id: due_ms
+                for topic_id, due_ms in self._visible.items()
+                if self._context.store.topic_by_id(topic_id)
+            }
 
     def has_waiting(self, topic_id: int, queue_id: int) -> bool:
         """Return whether new messages in a queue would resume a long-polling pop."""
-        polls = self._polls
-        return polls.has_waiting(topic_id, queue_id) or polls.has_waiting(topic_id, ANY_QUEUE)
+        table = self.polls.table
+        return table.has_waiting(topic_id, queue_id) or table.has_waiting(topic_id, ANY_QUEUE)
 
     def acknowledged(self, topic: str) -> None:
         """Resume a topic's long-polling pops if the limit on unacked messages blocked them."""
@@ -742,97 +695,9 @@ class PopProcessor:
 
     def visibility_changed(self, topic: str) -> None:
         """Resume a topic's long-polling pops because messages may have become available."""
-        config = self._context.store.topic(topic)
-        if config is not None and len(self._polls):
-            for queue_id in range(config.read_queue_count):
-                self._wake_soon(config.topic_id, queue_id)
-
-    def topics_changed(self) -> None:
-        """Fail the long-polling pops whose topic was deleted."""
-        self._full = set(filter(self._context.store.topic_by_id, self._full))
-        for topic_id in self._polls.topic_ids():
-            if self._context.store.topic_by_id(topic_id) is not None:
-                continue
-            for parked in self._polls.drop_topic(topic_id):
-                request: PopRequest = parked.request
-                error = TopicNotFoundError(f"topic {request.topic.name} was deleted")
-                request.connection.reply_error(request.command, error)
-
-    def connection_lost(self, connection: Connection) -> None:
-        """Drop the long-polling pops of a closed connection."""
-        self._polls.drop_owner(connection.id)
-
-    def withdraw(self, connection: Connection, command: Command) -> None:
-        """Drop a long-polling pop whose caller has cancelled it."""
-        self._polls.drop_request(connection.id, lambda request: request.command is command)
-
-    def on_serving(self, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
-
-    def on_stopped_serving(self) -> None:
-        """Redirect all long-polling pops to the next leader."""
-        for parked in self._polls.drop_all():
-            request: PopRequest = parked.request
-            self._redirect(request.connection, request.command)
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
+        if (config := self._context.store.topic(topic)) is not None:
+            self.polls.wake_all(config.topic_id)
 
     def close(self) -> None:
-        """Stop the timer and respond to all long-polling pops with an empty result."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        self.release()
-
-    def release(self) -> None:
-        """Respond to all long-polling pops with an empty result."""
-        for parked in self._polls.drop_all():
-            self._guarded(self._respond_empty, parked.request)
-
-    def _wake_soon(self, topic_id: int, queue_id: int) -> None:
-        if not len(self._polls):
-            return
-        if not self._to_wake:
-            asyncio.get_running_loop().call_soon(self._wake_scheduled)
-        self._to_wake[topic_id, queue_id] = None
-
-    def _wake_scheduled(self) -> None:
-        queue_refs, self._to_wake = self._to_wake, {}
-        woken: list[ParkedPull] = []
-        for topic_id, queue_id in queue_refs:
-            woken.extend(self._polls.arrived(topic_id, queue_id, _ALL_OFFSETS))
-            woken.extend(self._polls.arrived(topic_id, ANY_QUEUE, _ALL_OFFSETS))
-        self._wake(woken)
-
-    def _wake(self, woken: list[ParkedPull]) -> None:
-        """Retry long-polling pops. If one finds nothing, identical pops wait without a scan."""
-        dry: set[tuple[object, ...]] = set()
-        for parked in woken:
-            request: PopRequest = parked.request
-            if request.signature in dry:
-                self._guarded(self._wait_on, request)
-                continue
-            before = len(self._polls)
-            self._guarded(self._run, request)
-            if len(self._polls) > before:
-                dry.add(request.signature)
-
-    def _wait_on(self, request: PopRequest) -> None:
-        self._wait(request, QueueScan())
-
-    def _guarded(self, action: Callable[[PopRequest], None], request: PopRequest) -> None:
-        """Run an action on a pop, so that its failure does not affect other pops."""
-        try:
-            action(request)
-        except Exception as error:
-            if isinstance(error, DLedgerError) and not isinstance(error, FATAL_ERRORS):
-                self._fail(request, error)
-                return
-            request.connection.reply_error(request.command, error)
-            logger.error(
-                "internal error while serving a pop request that was waiting for messages",
-                exc_info=error,
-            )
-            if isinstance(error, FATAL_ERRORS):
-                self._context.on_fatal(error)
+        """Stop the timer of redeliveries."""
+        self._alarm.cancel()

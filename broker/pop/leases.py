@@ -31,6 +31,7 @@ from broker.replicated.pop_leases import (
     holder_of,
     lease_row,
 )
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, InvalidParameterError
@@ -85,8 +86,8 @@ encode_report = msgspec.msgpack.Encoder().encode
 _decode_report = msgspec.msgpack.Decoder(ConsumerReport).decode
 
 
-class PopLeases:
-    """Renewal and expiry of pop leases. Implements `RaftListener`. Call on the event loop."""
+class PopLeases(Service):
+    """Renewal and expiry of pop leases. Call on the event loop."""
 
     def __init__(
         self,
@@ -235,9 +236,6 @@ class PopLeases:
     def on_stopped_serving(self) -> None:
         """Stop the expiry timer. The next leader takes over the leases."""
         self.close()
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
 
     def close(self) -> None:
         """Stop the expiry timer."""

@@ -9,6 +9,7 @@ from broker.context import BrokerContext
 from broker.pop.selection import Choice, PopCriteria
 from broker.replicated.pop_table import RunKey
 from broker.runtime.consumer_activity import GroupQueue
+from broker.runtime.waiting_requests import WaitingRequest
 from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
@@ -19,42 +20,34 @@ ANY_QUEUE: Final = -1
 SKIPPED_PER_ENTRY_MIN: Final = 512
 
 
-class PopRequest:
+class PopRequest(WaitingRequest):
     """A validated POP_MESSAGE request, or a NOTIFICATION request if `is_notification`."""
 
     __slots__ = (
-        "command",
-        "connection",
         "count_max",
         "criteria",
-        "deadline_ms",
         "filter",
         "from_newest",
         "invisible_ms",
         "is_notification",
         "queue_id",
-        "signature",
         "since_ms",
         "skipped_min",
-        "topic",
     )
 
-    def __init__(self, connection: Connection, command: Command, topic: TopicConfig) -> None:
-        self.connection = connection
-        self.command = command
-        self.topic = topic
+    def __init__(
+        self, connection: Connection, command: Command, group: str, topic: TopicConfig
+    ) -> None:
+        super().__init__(connection, command, group, topic)
         self.queue_id = ANY_QUEUE
-        self.criteria = PopCriteria("")
+        self.criteria = PopCriteria(group)
         self.filter = ("", "")  # the type and text of the filter expression
         self.count_max = 1
         self.invisible_ms = 0
-        self.deadline_ms = 0
         self.from_newest = False
         self.since_ms: int | None = None  # with `from_newest`: when the group subscribed
         self.is_notification = False
         self.skipped_min = SKIPPED_PER_ENTRY_MIN  # for `is_worth_proposing`
-        # Requests with equal signatures get the same scan result.
-        self.signature: tuple[object, ...] = ()
 
 
 class QueueScan:
@@ -67,7 +60,6 @@ class QueueScan:
         self.count = 0
         self.rest = 0
         self.visible_ms: int | None = None
-        self.busy = False
         self.is_unfinished = False  # the scan stopped early without finding a message
         # It has skipped filtered messages, which count toward a backlog limit until a pop has run.
         self.frees_backlog = False
@@ -93,7 +85,7 @@ def record_receiver(
     context: BrokerContext, request: PopRequest, found: Iterable[tuple[int, Choice]], pop_ms: int
 ) -> None:
     """Record which consumer received the messages, for diagnostics."""
-    group, connection = request.criteria.group, request.connection
+    group, connection = request.group, request.connection
     taker = context.clients.client_id_of(group, connection.id)
     taker = taker or f"{connection.peer_host}:{connection.peer_port}"
     for queue_id, choice in found:

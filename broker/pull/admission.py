@@ -41,8 +41,7 @@ def readable_topic(
         if not context.raft.is_serving:
             raise NotLeaderError(context.raft.leader_id, context.raft.term)
         raise TopicNotFoundError(f"topic[{name}] not exist, apply first please!")
-    if not topic.permission & _READ:
-        raise PermissionDeniedError(f"the topic[{topic.name}] pulling message is forbidden")
+    check_readable(topic)
     lowest = -1 if any_queue else 0
     if not lowest <= queue_id < topic.read_queue_count:
         raise InvalidParameterError(
@@ -50,6 +49,18 @@ def readable_topic(
             f"topicConfig.readQueueNums:[{topic.read_queue_count}]"
         )
     return topic
+
+
+def check_readable(topic: TopicConfig) -> None:
+    """Raise `PermissionDeniedError` if a topic is closed for reading."""
+    if not topic.permission & _READ:
+        raise PermissionDeniedError(f"the topic[{topic.name}] pulling message is forbidden")
+
+
+def check_may_consume(group: GroupConfig) -> None:
+    """Raise `PermissionDeniedError` if consumption is disabled for a consumer group."""
+    if not group.consume_enable:
+        raise PermissionDeniedError(f"subscription group no permission, {group.name}")
 
 
 def check_group(context: BrokerContext, catalog: Catalog, name: str) -> None:
@@ -84,8 +95,8 @@ def check_group_may_consume(
         if not catalog.may_create_group(name):
             raise GroupNotFoundError(f"subscription group [{name}] does not exist")
         catalog.ensure_group_soon(name)
-    elif not group.consume_enable:
-        raise PermissionDeniedError(f"subscription group no permission, {name}")
+    else:
+        check_may_consume(group)
     return group
 
 

@@ -2,8 +2,8 @@
 
 Any replica serves pulls from its applied state, which is committed. A client resets its offset when
 it is told that the offset is past the end of the queue (PULL_OFFSET_MOVED). So only the serving
-leader reports that, and only after a majority has confirmed its leadership. A follower parks such a
-pull as if the message had not been sent yet.
+leader reports that, and only after a majority has confirmed its leadership. A follower lets such a
+pull wait as if the message had not been sent yet.
 
 Messages of one log entry are adjacent in the CommitLog. `Selection` merges adjacent ConsumeQueue
 units without reading the messages, so a large response is usually a few slices.
@@ -15,9 +15,7 @@ has a backlog limit.
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from struct import Struct
 from typing import NamedTuple
 
@@ -37,8 +35,11 @@ from broker.pull.admission import (
     readable_topic,
 )
 from broker.pull.expired_messages import ExpiredMessages
+from broker.pull.long_polls import LongPolls
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import PendingResets, is_fenced
-from broker.runtime.long_polls import ParkedPull
+from broker.runtime.waiting_requests import WaitingRequest
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import is_skip
@@ -46,21 +47,17 @@ from dledger.codes import EXT_UNFINISHED, PullFlag, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
-    FlowControlError,
     NotLeaderError,
     PermissionDeniedError,
-    RepairPendingError,
     RequestError,
-    TopicNotFoundError,
 )
 from dledger.message import stored_properties
+from dledger.model import TopicConfig
 from dledger.offset_history import SKIP_REMARK
 from dledger.remoting.bodies import SubscriptionData
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import PullMessageHeader
 from dledger.remoting.server import Connection
-
-logger = logging.getLogger(__name__)
 
 # A ConsumeQueue unit: physical offset, size, tag hash. See `store.state.keys`.
 _UNIT = Struct(">qiq")
@@ -136,7 +133,6 @@ UNITS_SCANNED_MAX = 8192
 MESSAGES_TESTED_MAX = 1024
 
 _RESET_REMARK = "OFFSET_RESET"
-_ALL_OFFSETS = 1 << 62
 # Plain integers, because each operation on an IntFlag costs three calls.
 _COMMIT_OFFSET = int(PullFlag.COMMIT_OFFSET)
 _SUSPEND = int(PullFlag.SUSPEND)
@@ -157,40 +153,40 @@ class SubscriptionNotLatestError(RequestError):
     response_code = ResponseCode.SUBSCRIPTION_NOT_LATEST
 
 
-class Pull:
-    """A validated pull request."""
+class Pull(WaitingRequest):
+    """A validated pull request. Its `deadline_ms` is 0 if it is no long poll.
+
+    Invariant: no message between `offset` and `scanned_to` passes its filter.
+    """
 
     __slots__ = (
         "bytes_max",
         "codes",
-        "command",
-        "connection",
         "count_max",
-        "deadline_ms",
-        "group",
         "has_unfinished",
         "offset",
         "offset_epoch",
         "queue_id",
+        "queue_key",
         "sql",
-        "topic",
-        "topic_id",
     )
 
-    def __init__(self, connection: Connection, command: Command) -> None:
-        self.connection = connection
-        self.command = command
-        self.group = ""
-        self.topic = ""
-        self.topic_id = 0
-        self.queue_id = 0
-        self.offset = 0
-        self.offset_epoch: int | None = None
+    def __init__(
+        self,
+        connection: Connection,
+        command: Command,
+        header: PullMessageHeader,
+        topic: TopicConfig,
+    ) -> None:
+        super().__init__(connection, command, header.consumer_group, topic)
+        self.queue_id = header.queue_id
+        self.queue_key = (self.group, topic.topic_id, header.queue_id)
+        self.offset = self.scanned_to = header.queue_offset
+        self.offset_epoch = header.offset_epoch
         self.count_max = 1
         self.bytes_max = BYTES_DEFAULT
         self.codes: TagCodes = None
         self.sql: SqlFilter | None = None
-        self.deadline_ms: int | None = None  # None: respond immediately
         # The consumer has unfinished messages from before an offset reset and must drop them.
         self.has_unfinished = EXT_UNFINISHED in command.ext
 
@@ -213,8 +209,8 @@ class Outcome(NamedTuple):
     expiry: ExpiryFilter | None = None
 
 
-class PullProcessor:
-    """Handler that serves pulls immediately or holds them until messages arrive."""
+class PullProcessor(Service):
+    """Handler that serves pulls immediately or by long polling."""
 
     def __init__(
         self,
@@ -233,9 +229,9 @@ class PullProcessor:
         self._commit_offset = commit_offset
         self._resets = resets
         self._expired = ExpiredMessages(context, catalog)
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_due_ms = 0
-        self._grown: dict[tuple[int, int], int] = {}
+        self.polls: LongPolls[Pull] = LongPolls(
+            context, serve=self._rerun, respond_empty=self._respond_empty
+        )
         # The last unfiltered result. Groups that keep up wait at the same offset and can share
         # it, because the messages between given queue bounds never change.
         self._selected: tuple[tuple[object, ...], Outcome] | None = None
@@ -250,13 +246,13 @@ class PullProcessor:
         requires=[on_group(SUB), on_topic(SUB)],
     )
     def pull(self, connection: Connection, command: Command) -> None:
-        """Respond to a pull, or hold it until messages arrive (long polling).
+        """Respond to a pull, or let it wait until messages arrive (long polling).
 
         Raises:
             NotLeaderError: The leader must serve the pull, because this replica is replaying its
                 log or has installed a snapshot that is ahead of its log, or because the pull
                 must dead-letter expired messages.
-            DLedgerError: The request was rejected.
+            DLedgerError: The request was refused.
         """
         header = command.header(PullMessageHeader)
         if (self._replay_to and self._is_replaying()) or self._lacks_log():
@@ -269,8 +265,12 @@ class PullProcessor:
         if outcome.must_confirm:
             name = f"confirm-{connection.id}-{command.opaque}"
             self._context.tasks.spawn(self._confirm(pull), name)
-        elif outcome.code == ResponseCode.PULL_NOT_FOUND and pull.deadline_ms is not None:
-            self._park(pull, pull.offset)
+        else:
+            self._respond_or_wait(pull, outcome)
+
+    def _respond_or_wait(self, pull: Pull, outcome: Outcome) -> None:
+        if outcome.code == ResponseCode.PULL_NOT_FOUND and pull.deadline_ms:
+            self.polls.wait(pull, pull.topic.topic_id, pull.queue_id)
         else:
             self._respond(pull, outcome)
 
@@ -280,32 +280,14 @@ class PullProcessor:
         Raises:
             NotLeaderError: The pull completes a reset, which only the leader can record.
         """
-        key = (pull.group, pull.topic_id, pull.queue_id)
-        if self._resets.target(key) != pull.offset or pull.has_unfinished:
+        if self._resets.target(pull.queue_key) != pull.offset or pull.has_unfinished:
             return
         if not self._context.raft.is_serving:
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
-        self._resets.record_reached(key, pull.offset)
+        self._resets.record_reached(pull.queue_key, pull.offset)
 
     def _is_fenced(self, pull: Pull) -> bool:
-        key = (pull.group, pull.topic_id, pull.queue_id)
-        return is_fenced(self._context.store.rows, key, pull.offset_epoch)
-
-    def queues_reset(self, queues: Sequence[tuple[int, int]]) -> None:
-        """Re-evaluate the long-polling pulls on queues whose consumer offsets were reset.
-
-        Each queue is given as (topic ID, queue ID).
-        """
-        self._resets.changed()
-        if queues and len(self._context.long_polls):
-            asyncio.get_running_loop().call_soon(self._wake_queues, list(queues))
-
-    def _wake_queues(self, queues: list[tuple[int, int]]) -> None:
-        for topic_id, queue_id in queues:
-            for parked in self._context.long_polls.arrived(topic_id, queue_id, _ALL_OFFSETS):
-                # Even a consumer at the target offset may still have messages from before.
-                parked.request.has_unfinished = True
-                self._guarded(self._rerun, parked)
+        return is_fenced(self._context.store.rows, pull.queue_key, pull.offset_epoch)
 
     def _is_replaying(self) -> bool:
         """Return whether entries that were in the log at startup remain to be applied.
@@ -323,164 +305,72 @@ class PullProcessor:
         """Return whether the log has yet to catch up with an installed snapshot."""
         return self._context.log.last_index < self._context.store.applied_index
 
-    # --- events -----------------------------------------------------------------------------
+    # --- waiting ----------------------------------------------------------------------------
 
-    def queues_grew(self, queues: Mapping[tuple[int, int], int]) -> None:
-        """Record the new end offsets of queues and schedule resuming their long-polling pulls.
-
-        `queues` is keyed by (topic ID, queue ID). The pulls resume in the next loop iteration,
-        because the caller is still applying entries. This also lets their responses share one write
-        per connection.
-        """
-        if not len(self._context.long_polls):
+    def on_applied(self, effects: AppliedEffects) -> None:
+        """Wake the pulls of the queues that have new messages, or whose offsets were reset."""
+        polls = self.polls
+        if effects.resets or effects.topics or effects.groups:
+            self._resets.changed()
+        if not polls.table:
             return
-        if not self._grown:
-            asyncio.get_running_loop().call_soon(self._wake)
-        self._grown.update(queues)
+        for (topic_id, queue_id), offset_max in effects.queues.items():
+            polls.wake(topic_id, queue_id, offset_max)
+        for queue in effects.resets:
+            for pull in polls.table.waiting(*queue):
+                # Even a consumer at the target offset may still have messages from before.
+                pull.has_unfinished = True
+            polls.wake(*queue)
 
-    def topics_changed(self) -> None:
-        """Fail the long-polling pulls whose topic was deleted."""
-        long_polls = self._context.long_polls
-        for topic_id in long_polls.topic_ids():
-            if self._context.store.topic_by_id(topic_id) is not None:
-                continue
-            for parked in long_polls.drop_topic(topic_id):
-                pull: Pull = parked.request
-                error = TopicNotFoundError(f"topic {pull.topic} was deleted")
-                pull.connection.reply_error(pull.command, error)
-
-    def state_replaced(self) -> None:
-        """Respond to all long-polling pulls after a snapshot has replaced the state."""
+    def on_state_replaced(self) -> None:
+        """Forget the last result, which names positions in the old log."""
         self._selected = None
-        self.topics_changed()
-        self.release()
 
-    def connection_lost(self, connection: Connection) -> None:
-        """Drop the long-polling pulls of a closed connection."""
-        self._context.long_polls.drop_owner(connection.id)
-
-    def close(self) -> None:
-        """Stop the timer and respond to all long-polling pulls."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        self.release()
-
-    def release(self) -> None:
-        """Respond to all long-polling pulls now, as if they had timed out."""
-        for parked in self._context.long_polls.drop_all():
-            self._guarded(self._finish, parked)
-
-    def _wake(self) -> None:
-        grown, self._grown = self._grown, {}
-        long_polls = self._context.long_polls
-        for (topic_id, queue_id), offset_max in grown.items():
-            for parked in long_polls.arrived(topic_id, queue_id, offset_max):
-                self._guarded(self._rerun, parked)
-
-    def _guarded(self, action: Callable[[ParkedPull], None], parked: ParkedPull) -> None:
-        """Run an action on a long-polling pull, so that its failure does not affect others."""
-        try:
-            action(parked)
-        except Exception as error:
-            pull: Pull = parked.request
-            pull.connection.reply_error(pull.command, error)
-            if isinstance(error, FATAL_ERRORS):
-                self._context.on_fatal(error)
-            elif not isinstance(error, DLedgerError):
-                logger.error(
-                    "internal error while serving a pull request that was waiting for messages",
-                    exc_info=error,
-                )
-
-    def _rerun(self, parked: ParkedPull) -> None:
-        pull: Pull = parked.request
-        outcome = self._evaluate(pull, parked.offset)
+    def _rerun(self, pull: Pull) -> None:
+        outcome = self._evaluate(pull, pull.scanned_to)
         is_final = outcome.code in (ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED)
         if is_final or outcome.expiry or self._skips_limited_backlog(pull, outcome):
             self._respond(pull, outcome)
         else:
-            self._park(pull, max(parked.offset, outcome.next_offset))
+            pull.scanned_to = max(pull.scanned_to, outcome.next_offset)
+            self.polls.wait(pull, pull.topic.topic_id, pull.queue_id)
 
     def _skips_limited_backlog(self, pull: Pull, outcome: Outcome) -> bool:
         """Return whether filtered messages count toward a limit until the consumer commits them."""
         if outcome.code != ResponseCode.PULL_RETRY_IMMEDIATELY:
             return False
-        topic = self._context.store.topic_by_id(pull.topic_id)
+        topic = self._context.store.topic_by_id(pull.topic.topic_id)
         return topic is not None and policy_of(topic).has_backlog_limit
 
-    def _expire(self) -> None:
-        self._timer = None
-        for parked in self._context.long_polls.expire(self._now_ms()):
-            self._guarded(self._finish, parked)
-        self._arm()
-
-    def _finish(self, parked: ParkedPull) -> None:
-        """Respond to an expired pull, advancing its offset past any filtered messages."""
-        pull: Pull = parked.request
-        outcome = self._evaluate(pull, parked.offset)
-        if outcome.code not in (ResponseCode.SUCCESS, ResponseCode.PULL_RETRY_IMMEDIATELY):
-            code = ResponseCode.PULL_NOT_FOUND
-            if parked.offset > pull.offset:
-                code = ResponseCode.PULL_RETRY_IMMEDIATELY
-            offset_max = max(outcome.offset_max, parked.offset)
-            outcome = outcome._replace(code=code, next_offset=parked.offset, offset_max=offset_max)
-        self._respond(pull, outcome)
-
-    # --- parking ----------------------------------------------------------------------------
-
-    def _park(self, pull: Pull, scanned_to: int) -> None:
-        deadline_ms = pull.deadline_ms
-        if deadline_ms is None or pull.connection.is_closing:
-            return
-        parked = ParkedPull(
-            owner=pull.connection.id,
-            topic_id=pull.topic_id,
-            queue_id=pull.queue_id,
-            offset=scanned_to,
-            deadline_ms=deadline_ms,
-            request=pull,
+    def _respond_empty(self, pull: Pull) -> None:
+        """End a long poll, advancing its offset past any filtered messages."""
+        start = pull.scanned_to
+        offset_min, offset_max = self._context.store.queue_bounds(
+            pull.topic.topic_id, pull.queue_id
         )
-        try:
-            self._context.long_polls.park(parked)
-        except FlowControlError as error:
-            pull.connection.reply_error(pull.command, error)
-            return
-        pull.connection.park(pull.command)
-        self._arm()
-
-    def _arm(self) -> None:
-        due_ms = self._context.long_polls.next_deadline_ms()
-        if due_ms is None:
-            return
-        if self._timer is not None:
-            if self._timer_due_ms <= due_ms:
-                return
-            self._timer.cancel()
-        delay_s = max(0, due_ms - self._now_ms()) / 1000
-        self._timer_due_ms = due_ms
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._expire)
-
-    def _now_ms(self) -> int:
-        return int(self._context.clock.monotonic() * 1000)
+        offset_max = start if self._lacks_log() else max(offset_max, start)
+        has_skipped = start > pull.offset
+        code = ResponseCode.PULL_RETRY_IMMEDIATELY if has_skipped else ResponseCode.PULL_NOT_FOUND
+        status = "OFFSET_OVERFLOW_ONE" if offset_max else "NO_MESSAGE_IN_QUEUE"
+        self._send(pull, Outcome(code, status, start, offset_min, offset_max))
 
     # --- reading ----------------------------------------------------------------------------
 
     def _evaluate(self, pull: Pull, start: int) -> Outcome:
         """Return the result of a pull that reads from queue offset `start`."""
         store = self._context.store
-        offset_min, offset_max = bounds = store.queue_bounds(pull.topic_id, pull.queue_id)
+        offset_min, offset_max = bounds = store.queue_bounds(pull.topic.topic_id, pull.queue_id)
         if self._lacks_log() and offset_min <= start < offset_max:
-            # The pull was parked while a snapshot was installed. The messages exist but are not
+            # The pull was waiting while a snapshot was installed. The messages exist but are not
             # in the log yet, so do not advance the client to the end of the queue.
             status = "OFFSET_OVERFLOW_ONE"
             return Outcome(ResponseCode.PULL_NOT_FOUND, status, start, offset_min, start)
         if self._is_fenced(pull):
-            moved = store.consumer_offset(pull.group, pull.topic, pull.queue_id) or 0
+            moved = store.consumer_offset(pull.group, pull.topic.name, pull.queue_id) or 0
             return Outcome(ResponseCode.PULL_OFFSET_MOVED, _RESET_REMARK, moved, *bounds)
-        target = self._resets.target((pull.group, pull.topic_id, pull.queue_id))
+        target = self._resets.target(pull.queue_key)
         if target is not None and (target != start or pull.has_unfinished):
-            skips = is_skip(self._context, pull.group, pull.topic_id, pull.queue_id, target)
+            skips = is_skip(self._context, *pull.queue_key, target)
             status = SKIP_REMARK if skips else _RESET_REMARK
             return Outcome(ResponseCode.PULL_OFFSET_MOVED, status, target, offset_min, offset_max)
         if start >= offset_max or start < offset_min:
@@ -490,8 +380,8 @@ class PullProcessor:
         )
         # A selection names physical offsets, which compaction replaces before it trims the log.
         version = (bounds, store.retained_offset)
-        key = (pull.topic_id, pull.queue_id, start, version, pull.count_max, pull.bytes_max)
-        expiry = self._expired.filter_for(pull.group, store.topic(pull.topic))
+        key = (pull.topic.topic_id, pull.queue_id, start, version, pull.count_max, pull.bytes_max)
+        expiry = self._expired.filter_for(pull.group, store.topic(pull.topic.name))
         plain = pull.codes is None and pull.sql is None and expiry is None
         if plain and self._selected is not None and self._selected[0] == key:
             return self._selected[1]
@@ -520,7 +410,7 @@ class PullProcessor:
                 break
             wanted = min(step, stop - selection.next_offset, UNITS_PER_READ)
             units = store.read_unit_bytes(
-                pull.topic_id, pull.queue_id, selection.next_offset, wanted
+                pull.topic.topic_id, pull.queue_id, selection.next_offset, wanted
             )
             selection.add(expiry.next_units(units) if expiry else units, pull.codes, test)
         if selection.count:
@@ -569,14 +459,9 @@ class PullProcessor:
         except DLedgerError as error:
             pull.connection.reply_error(pull.command, error)
             return
-        try:
-            outcome = self._evaluate(pull, pull.offset)
-            if outcome.code == ResponseCode.PULL_NOT_FOUND and pull.deadline_ms is not None:
-                self._park(pull, pull.offset)
-            else:
-                self._respond(pull, outcome)
-        except RepairPendingError as error:
-            pull.connection.reply_error(pull.command, error)
+        self.polls.attempt(
+            lambda pull: self._respond_or_wait(pull, self._evaluate(pull, pull.offset)), pull
+        )
 
     async def _dead_letter_expired(
         self, pull: Pull, outcome: Outcome, expiry: ExpiryFilter
@@ -599,17 +484,15 @@ class PullProcessor:
 
     def _send(self, pull: Pull, outcome: Outcome) -> None:
         if outcome.expiry is not None:
-            self._expired.count(pull.group, pull.topic, len(outcome.expiry.expired))
+            self._expired.count(pull.group, pull.topic.name, len(outcome.expiry.expired))
         body: list[memoryview] = []
         if outcome.code == ResponseCode.SUCCESS:
             read = self._context.log.read
             body = [read(at, size) for at, size in outcome.slices]
             size_bytes = sum(size for _, size in outcome.slices)
             count = outcome.message_count
-            count_fetched(self._context, pull.group, pull.topic, count, size_bytes)
-            self._context.statistics.record_pull_offset(
-                pull.group, pull.topic_id, pull.queue_id, outcome.next_offset
-            )
+            count_fetched(self._context, pull.group, pull.topic.name, count, size_bytes)
+            self._context.statistics.record_pull_offset(*pull.queue_key, outcome.next_offset)
         else:
             self._context.statistics.found_nothing()
         ext = {
@@ -623,23 +506,17 @@ class PullProcessor:
     # --- admission --------------------------------------------------------------------------
 
     def _admit(self, connection: Connection, command: Command, header: PullMessageHeader) -> Pull:
-        config = self._context.config
         topic = readable_topic(self._context, header.topic, header.queue_id)
         check_group(self._context, self._catalog, header.consumer_group)
         check_not_lite(self._context, topic, header.consumer_group)
-        pull = Pull(connection, command)
-        pull.group = header.consumer_group
-        pull.topic, pull.topic_id = topic.name, topic.topic_id
-        pull.queue_id, pull.offset = header.queue_id, header.queue_offset
-        pull.offset_epoch = header.offset_epoch
-        limits = config.limits
+        pull = Pull(connection, command, header, topic)
+        limits = self._context.config.limits
         pull.count_max = min(max(1, header.message_count_max), limits.pull_count_max)
         wanted = header.bytes_max if header.bytes_max and header.bytes_max > 0 else BYTES_DEFAULT
         pull.bytes_max = min(wanted, limits.pull_bytes_max)
         pull.codes, pull.sql = self._filter(header, command.language, connection.id)
         if header.sys_flag & _SUSPEND and header.suspend_timeout_ms > 0:
-            longest_ms = int(config.timing.suspend_max_s * 1000)
-            pull.deadline_ms = self._now_ms() + min(header.suspend_timeout_ms, longest_ms)
+            pull.deadline_ms = self.polls.deadline_ms(header.suspend_timeout_ms)
         if (
             header.sys_flag & _COMMIT_OFFSET
             and header.commit_offset >= 0

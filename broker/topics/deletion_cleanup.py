@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from typing import Final
 
 from broker.context import BrokerContext
+from broker.replicated.applied_effects import AppliedEffects
+from broker.service import Service
 
 DELAY_S: Final = 1.0
 
 
-class DeletionCleanup:
+class DeletionCleanup(Service):
     """Cleanup of the statistics and other local tables. Runs on every replica.
 
     It scans the tables, so it waits `DELAY_S` and handles all deletions of that time together.
@@ -23,11 +24,13 @@ class DeletionCleanup:
         self._topics: set[str] = set()
         self._groups: set[str] = set()
 
-    def changed(self, topics: Iterable[str], groups: Iterable[str]) -> None:
-        """Schedule a cleanup if any of these changed topics and consumer groups was deleted."""
+    def on_applied(self, effects: AppliedEffects) -> None:
+        """Schedule a cleanup if a topic or a consumer group was deleted."""
+        if not effects.topics and not effects.groups:
+            return
         store, is_scheduled = self._context.store, bool(self._topics or self._groups)
-        self._topics.update(name for name in topics if store.topic(name) is None)
-        self._groups.update(name for name in groups if store.group(name) is None)
+        self._topics.update(name for name in effects.topics if store.topic(name) is None)
+        self._groups.update(name for name in effects.groups if store.group(name) is None)
         if not is_scheduled and (self._topics or self._groups):
             self._context.tasks.spawn(self._clean_later(), "deletion-cleanup")
 

@@ -16,10 +16,12 @@ from broker.access.permissions import SERVERS
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated import topic_groups
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.replicated.metadata_commands import NAME_BYTES_MAX
 from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX
+from broker.service import Service
 from broker.topics.catalog import Catalog
 from broker.topics.consumption import has_group_table
 from dledger.codes import EXT_NO_FORWARD, ResponseCode
@@ -40,7 +42,7 @@ TIMEOUT_S: Final = 3.0
 Pair = tuple[str, str]  # topic and consumer group
 
 
-class Subscribers:
+class Subscribers(Service):
     """Recorder of the subscriptions that this replica, or a follower, has seen."""
 
     def __init__(self, context: BrokerContext, catalog: Catalog, client: RemotingClient) -> None:
@@ -61,9 +63,11 @@ class Subscribers:
         if was_idle and self._pending:
             self._context.tasks.spawn(self._report_pending(), TASK)
 
-    def groups_changed(self, groups: Iterable[str]) -> None:
-        """Withdraw the unreported subscriptions of those groups that were deleted."""
-        deleted = {group for group in groups if self._context.store.group(group) is None}
+    def on_applied(self, effects: AppliedEffects) -> None:
+        """Withdraw the unreported subscriptions of the consumer groups that were deleted."""
+        if not effects.groups:
+            return
+        deleted = {group for group in effects.groups if self._context.store.group(group) is None}
         for pair in self._pending if deleted else ():
             if pair[1] in deleted:
                 self._pending[pair] = False

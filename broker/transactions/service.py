@@ -26,6 +26,7 @@ from broker.messages.half_messages import target_queue
 from broker.replicated import transaction_table
 from broker.replicated.commands import encode_entry
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog, definite_failure
 from broker.transactions.check_answers import CheckAnswers
@@ -120,8 +121,8 @@ class EndRequest:
     is_check_back: bool
 
 
-class TransactionService:
-    """Transaction coordinator. Implements `RaftListener`. Call on the event loop."""
+class TransactionService(Service):
+    """Transaction coordinator. Call on the event loop."""
 
     def __init__(
         self,
@@ -575,7 +576,7 @@ class TransactionService:
         self._catalog.ensure_topic(_topic_config(GIVEN_UP_TOPIC, int(Permission.READ)), made)
         return await future
 
-    # --- RaftListener -------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------
 
     def on_serving(self, term: int) -> None:
         """Clear the in-flight table: proposals of earlier terms are applied or discarded."""
@@ -583,12 +584,6 @@ class TransactionService:
         self._refused.clear()
         self._answers = CheckAnswers(self._config.check_interval_s)
         self._suspend_age_limit()
-
-    def on_stopped_serving(self) -> None:
-        """Do nothing. In-flight proposals complete through their own callbacks."""
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Ignore this Raft event: which replica is the leader does not matter here."""
 
 
 def half_topic_config() -> TopicConfig:

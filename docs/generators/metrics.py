@@ -23,7 +23,7 @@ NOTES: Final = """## Notes
 * The leader counts sends. Each replica counts the messages that it delivers.
 * The `dledger_consumer_…` metrics cover at most about 2,000 pairs of topic and consumer group.
 * `dledger_topics` includes internal topics.
-* `dledger_messages_returned_total` and `dledger_parked_pulls` exclude RocketMQ's 5.x consumers."""
+* `dledger_messages_returned_total` excludes RocketMQ's 5.x consumers."""
 
 
 def pages() -> dict[str, str]:

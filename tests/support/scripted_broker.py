@@ -165,6 +165,7 @@ class ScriptedBroker:
         for replica in self.replicas:
             assert replica.failure is None
             replica._services.timers.close()
+            replica._services.pops.polls.close()
             replica._services.pops.close()
             await replica._tasks.close()
         self.store.close()

@@ -226,7 +226,7 @@ async def test_a_long_poll_returns_nothing_after_its_user_is_disabled(tmp_path):
         await cluster.grant(("Topic:orders", "Sub"), ("Group:g", "Sub"))
         ann = cluster.signing("ann", SECRET)
         waiting = asyncio.create_task(ann.pull("orders", wait_ms=20_000))
-        polls = cluster.broker._services.context.long_polls
+        polls = cluster.broker._services.pulls.polls.table
         await until(lambda: len(polls) == 1, "the pull waits")
         await cluster.admin(Code.AUTH_UPDATE_USER, {"userStatus": "disable"}, username="ann")
         assert (await cluster.root.send("orders", b"not for ann")).code == 0

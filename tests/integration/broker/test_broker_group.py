@@ -118,7 +118,7 @@ async def test_a_follower_accepts_a_pull_beyond_its_last_offset(tmp_path):
         assert (ahead.code, ahead.ext["nextBeginOffset"]) == (19, "5")
         assert int(ahead.ext["maxOffset"]) >= 5
         waiting = asyncio.create_task(client.pull("t", 0, wait_ms=30_000))
-        await until(lambda: len(follower._services.context.long_polls) == 1, "the pull is parked")
+        await until(lambda: len(follower._services.pulls.polls.table) == 1, "the pull is parked")
         assert (await client.send("t", b"x")).code == 0
         assert bodies(await asyncio.wait_for(waiting, 20)) == [b"x"]
         await client.close()

@@ -81,7 +81,7 @@ def test_a_long_poll_gets_the_message_without_the_apply_delay(tmp_path, fields, 
     async def scenario(broker, client):
         parts, queue = broker._services, (broker.store.topic("t").topic_id, 0)
         if kind == "pull":
-            asking, polls = client.pull("t", wait_ms=20_000), parts.context.long_polls
+            asking, polls = client.pull("t", wait_ms=20_000), parts.pulls.polls.table
         else:
             asking = Popper(client, "t").ask(queue_id=0 if kind == "pop" else -1, poll_ms=20_000)
             polls = parts.pops

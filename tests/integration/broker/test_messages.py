@@ -170,7 +170,7 @@ async def test_a_long_poll_returns_when_a_message_arrives(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         waiting = asyncio.create_task(client.pull("t", 0, wait_ms=30_000))
-        parked = broker._services.context.long_polls
+        parked = broker._services.pulls.polls.table
         await until(lambda: len(parked) == 1, "the pull is parked")
         await client.send("t", b"now")
         pulled = await asyncio.wait_for(waiting, 20)
@@ -182,7 +182,7 @@ async def test_a_long_poll_ignores_messages_that_its_filter_rejects(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         waiting = asyncio.create_task(client.pull("t", 0, expression="b", wait_ms=30_000))
-        parked = broker._services.context.long_polls
+        parked = broker._services.pulls.polls.table
         await until(lambda: len(parked) == 1, "the pull is parked")
         await client.send("t", b"1", properties={"TAGS": "a"})
         await client.send("t", b"2", properties={"TAGS": "a"})
@@ -212,7 +212,7 @@ async def test_long_polls_at_one_offset_keep_their_own_filters_and_limits(tmp_pa
             asyncio.create_task(client.pull("t", group=f"g{number}", wait_ms=30_000, **more))
             for number, (more, _) in enumerate(wanted.values())
         ]
-        parked = broker._services.context.long_polls
+        parked = broker._services.pulls.polls.table
         await until(lambda: len(parked) == len(wanted), "the pulls are parked")
         batch = encode_batch(
             [Message("t", b"%d" % n, tags="odd" if n % 2 else "even") for n in range(3)]
@@ -231,7 +231,7 @@ async def test_a_long_poll_times_out_and_reports_the_scanned_offset(tmp_path):
         assert (nothing.code, nothing.ext["nextBeginOffset"]) == (19, "0")
         broker._clock.hold()
         waiting = asyncio.create_task(client.pull("t", 0, expression="b", wait_ms=400))
-        parked = broker._services.context.long_polls
+        parked = broker._services.pulls.polls.table
         await until(lambda: len(parked) == 1, "the pull is parked")
         await client.send("t", b"1", properties={"TAGS": "a"})
         assert not waiting.done()
@@ -244,7 +244,7 @@ async def test_long_polls_end_on_disconnect_and_on_topic_deletion(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         other = TestClient(client.address)
-        parked = broker._services.context.long_polls
+        parked = broker._services.pulls.polls.table
         waiting = asyncio.create_task(client.pull("t", 0, wait_ms=30_000))
         doomed = asyncio.create_task(other.pull("t", 0, wait_ms=30_000))
         await until(lambda: len(parked) == 2, "both pulls are parked")
@@ -261,7 +261,7 @@ async def test_shutdown_completes_long_polls(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
         waiting = asyncio.create_task(client.pull("t", 0, wait_ms=30_000))
-        parked = broker._services.context.long_polls
+        parked = broker._services.pulls.polls.table
         await until(lambda: len(parked) == 1, "the pull is parked")
         await broker.stop()
         assert (await waiting).code == ResponseCode.PULL_NOT_FOUND

@@ -45,7 +45,7 @@ async def test_a_reset_ignores_stale_commits_until_a_member_follows_it(tmp_path)
 
         await commit(10)
         waiting = asyncio.create_task(client.pull("t", 10, wait_ms=20_000))
-        long_polls = broker._services.context.long_polls
+        long_polls = broker._services.pulls.polls.table
         await until(lambda: len(long_polls) == 1, "the pull is parked")
         fields = {"group": "g", "topic": "t", "timestamp": 0, "isForce": "true"}
         answer = await client.call(RESET, fields)

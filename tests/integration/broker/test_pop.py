@@ -472,7 +472,7 @@ def test_a_deleted_topic_ends_waiting_pops_and_their_state(tmp_path):
         await send(client, "a")
         ((_, handle),) = await popper.pop()
         waiting = asyncio.create_task(popper.ask(poll_ms=20_000))
-        await until(lambda: broker._services.pops._polls.topic_ids(), "the pop waits")
+        await until(lambda: broker._services.pops.polls.table, "the pop waits")
         answer = await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "t"})
         assert answer.code == 0
         assert (await waiting).code == 17
@@ -545,7 +545,7 @@ def test_a_filtered_pop_finds_a_match_beyond_the_scan_limit(tmp_path, monkeypatc
 def test_a_waiting_pop_sees_newly_added_queues(tmp_path):
     async def scenario(broker, client, popper):
         waiting = asyncio.create_task(popper.pop(poll_ms=20_000))
-        await until(lambda: broker._services.pops._polls.topic_ids(), "the pop waits")
+        await until(lambda: broker._services.pops.polls.table, "the pop waits")
         other = TestClient(client.address)
         await other.create_topic("t", queues=4)
         await send(other, "x", queue_id=3)

@@ -98,7 +98,7 @@ async def test_a_new_leader_uses_the_pending_resets_of_its_snapshot(
         own = TestClient(broker.address)
         # This pull makes the replica cache its pending resets.
         waiting = asyncio.create_task(own.pull("u", 20, group="other", wait_ms=60_000))
-        await until(lambda: len(broker._services.context.long_polls) == 1, "the pull is parked")
+        await until(lambda: len(broker._services.pulls.polls.table) == 1, "the pull is parked")
         may_install.set()
         await check_equal(brokers)
         assert broker.log.first_index > 1

@@ -179,7 +179,7 @@ def test_a_replica_whose_log_lags_its_state_forwards_pulls(tmp_path, monkeypatch
             refuse = {EXT_NO_FORWARD: "1"}
             assert (await reader.pull("t", 1, ext=refuse)).code == ResponseCode.SUCCESS
             parked = asyncio.ensure_future(reader.pull("t", 3, wait_ms=60_000, ext=refuse))
-            await until(lambda: len(follower._services.context.long_polls) == 1, "it waits")
+            await until(lambda: len(follower._services.pulls.polls.table) == 1, "it waits")
             pulls = follower._services.pulls
             monkeypatch.setattr(pulls, "_lacks_log", lambda: True)
             answer = await reader.pull("t", 1, ext=refuse)
@@ -192,7 +192,7 @@ def test_a_replica_whose_log_lags_its_state_forwards_pulls(tmp_path, monkeypatch
                 lambda: follower.store.applied_index == leader.store.applied_index, "applied"
             )
             assert not parked.done()
-            pulls.close()
+            pulls.polls.close()
             answer = await parked
             assert (answer.code, answer.ext["maxOffset"]) == (ResponseCode.PULL_NOT_FOUND, "3")
             await reader.close()

@@ -101,10 +101,8 @@ KEPT = {
     "lite/sweeper.py:_Pass": (LEADER_ONLY, None),
     "pop/leases.py:PopLeases": (LEADER_ONLY, None),
     "pop/handler.py:PopProcessor": (LEADER_ONLY, None),
-    "pull/handler.py:PullProcessor": (
-        NOTIFIED,
-        "_grown _replay_to _selected _timer _timer_due_ms",
-    ),
+    "pull/handler.py:PullProcessor": (NOTIFIED, "_replay_to _selected"),
+    "pull/long_polls.py:LongPolls": (NOTIFIED, "_woken"),
     "replicated/group_clock.py:GroupClock": (SELF_INVALIDATING, "_read _serves"),
     "replicated/pop_table.py:DoneCheck": ("one command", None),
     "replicated/queue_locks.py:LockClock": (LEADER_ONLY, None),

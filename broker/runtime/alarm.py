@@ -1,0 +1,33 @@
+"""A timer for the earliest of several due times."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+
+class Alarm:
+    """Timer that calls a function once, at the earliest time for which it was set."""
+
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
+        self._timer: asyncio.TimerHandle | None = None
+
+    def set(self, wait_ms: int) -> None:
+        """Ring after `wait_ms`, unless the alarm is set for an earlier time."""
+        loop = asyncio.get_running_loop()
+        due_s = loop.time() + max(0, wait_ms) / 1000
+        if self._timer is None or due_s < self._timer.when():
+            self.cancel()
+            self._timer = loop.call_at(due_s, self.ring)
+
+    def cancel(self) -> None:
+        """Undo `set`."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def ring(self) -> None:
+        """Call the function now, instead of at the set time."""
+        self.cancel()
+        self._callback()
