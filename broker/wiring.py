@@ -338,7 +338,9 @@ def make_services(
         store_host=store_host,
         redirect=redirect,
     )
-    exchanges: ExchangeRouter = ExchangeRouter(context, sends.backlogs, store_host=store_host)
+    exchanges: ExchangeRouter = ExchangeRouter(
+        context, sends.admission.backlogs, store_host=store_host
+    )
     pulls = PullProcessor(context, catalog, offsets.commit_from_pull, resets.pending)
     outputs = OutputWriter(context, sends, admission)
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
@@ -397,7 +399,7 @@ def make_services(
         InspectionProcessor(context, reader),
         ConsumerStatusProcessor(context, reader),
         PendingMessagesProcessor(context),
-        RetentionRiskProcessor(context, reader, sends.backlogs.refusals),
+        RetentionRiskProcessor(context, reader, sends.admission.backlogs.refusals),
         DeadLetterProcessor(context),
         RelayProcessor(context, reader, clients, others),
         ConnectionLists(context, others),

@@ -14,6 +14,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.pending_outputs import CompleteInput
 from broker.send.deduplicated import Send
+from broker.send.encoding import Origin
 from broker.send.handler import SendHeader, SendProcessor, checked_queue
 from dledger.dedup import check_dedup_id
 from dledger.errors import DLedgerError, MessageRejectedError, TopicNotFoundError
@@ -90,7 +91,7 @@ class OutputWriter:
             if outputs.mark not in found:
                 attached = commands()
                 is_proposed = writer.append(
-                    sends, found, born_host, done, attached=attached, others=marks, is_output=True
+                    sends, found, born_host, done, attached=attached, others=marks
                 ) or self._propose_alone(attached, marks, done)
             if not is_proposed:
                 done(None)
@@ -108,8 +109,9 @@ class OutputWriter:
             for each in request.sets
             for output in each.outputs
         ]
-        for send in sends:
-            send.is_accepted = action is Action.STORE
+        if action is Action.STORE:
+            for send in sends:
+                send.origin = Origin.PENDING_OUTPUT
         found: Found = {}
 
         def proceed(known: Found, done: _Callback) -> None:
@@ -120,7 +122,7 @@ class OutputWriter:
                 self._context.check_room_for_outputs(size_bytes, is_forwarded=True)
             is_trial = action is Action.CHECK
             if action is Action.FIND or not writer.append(
-                sends, found, born_host, done, is_trial=is_trial, is_output=True
+                sends, found, born_host, done, is_trial=is_trial
             ):
                 done(None)
 
@@ -176,8 +178,8 @@ class OutputWriter:
             raise TopicNotFoundError(f"topic {output.topic} does not exist")
         queue_id = checked_queue(topic, output.queue_id)
         ids = [check_dedup_id(output.dedup_id).encode()]
-        header, is_exempt = header_of(outputs, output), topic.name == outputs.input_topic
-        return Send(topic, queue_id, header, output.body, ids, is_exempt=is_exempt)
+        origin = Origin.EXEMPT_OUTPUT if topic.name == outputs.input_topic else Origin.OUTPUT
+        return Send(topic, queue_id, origin, header_of(outputs, output), output.body, ids)
 
 
 def _locations(sends: Sequence[Send], found: Found) -> Locations:

@@ -41,23 +41,16 @@ class Delays:
         levels = parse_levels(config.delay_levels)
         self.rules = DelayRules(levels, delay_max_ms=config.delay_max_s * 1000)
 
-    def plan(
-        self, properties: str, *, topic: str, queue_id: int, is_limited: bool = True
-    ) -> Parking | None:
+    def plan(self, properties: str, *, topic: str, queue_id: int) -> Parking | None:
         """Return a message's due time and the internal queue it waits in, or None if not delayed.
 
         Raises:
             MessageRejectedError: The delay is not a number or is too long.
-            FlowControlError: Too many delayed messages are waiting for delivery, and `is_limited`.
         """
         if "DELAY" not in properties and "TIMER_DELIVER" not in properties:
             return None
-        parking = self.rules.plan(
-            properties, topic=topic, queue_id=queue_id, now_ms=self._clock.wall_ms()
-        )
-        if parking is not None and is_limited:
-            self.check_capacity()
-        return parking
+        now_ms = self._clock.wall_ms()
+        return self.rules.plan(properties, topic=topic, queue_id=queue_id, now_ms=now_ms)
 
     def check_capacity(self) -> None:
         """Raise `FlowControlError` if the waiting delayed messages reach a count or size limit."""

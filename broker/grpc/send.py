@@ -20,7 +20,7 @@ from broker.grpc.service import SEND_MESSAGE, ServiceCall, rpc
 from broker.grpc.statuses import CallRejectedError, status_of
 from broker.grpc.topic_locations import TopicLocator
 from broker.grpc.transaction_ids import TransactionId, decode_transaction_id
-from broker.send.admission import allows_fast_path
+from broker.send.admission import has_rules
 from broker.send.grpc_fast_path import GrpcFastPath
 from broker.send.remoting_fast_path import peer_host
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
@@ -203,7 +203,7 @@ class SendHandlers:
             if (
                 checked.type_ in _ORDINARY
                 and topic is not None
-                and allows_fast_path(topic, context)
+                and not has_rules(topic, context)
                 and TTL_PROPERTY not in checked.message.properties
                 and DEDUP_ID_PROPERTY not in checked.message.properties
                 and context.raft.is_serving

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
+from broker.replicated import bindings
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, decode_stored, inflate
 from dledger.message.binding_rules import BindingRule, address_to_queue
+from dledger.model import TopicConfig
+from store.state.state_store import StateStore
 
 _KEY_MAX: Final = 255  # the limit of AMQP, which also bounds the cost of matching
 
@@ -83,3 +86,25 @@ def addressed_copy(stored: bytes, queue: str) -> ReceivedMessage:
         message.sys_flag &= ~int(MessageFlag.COMPRESSION_MASK)
         message.sys_flag |= int(MessageFlag.COMPRESSED | MessageFlag.COMPRESSION_ZLIB)
     return message
+
+
+def find_reached_queue(
+    store: StateStore,
+    exchange: TopicConfig,
+    stored: Iterable[bytes],
+    is_wanted: Callable[[TopicConfig], bool],
+) -> TopicConfig | None:
+    """Return a wanted queue to which an exchange would route one of the messages, if any.
+
+    The messages are read only if a wanted queue is bound.
+    """
+    wanted = [
+        (queue, rules)
+        for name in bindings.queues_of(store.rows, exchange.topic_id)
+        if (queue := store.topic(name))
+        and is_wanted(queue)
+        and (rules := bindings.rules_of(store.rows, exchange.topic_id, name))
+    ]
+    routings = dict.fromkeys(map(routing_of, stored)) if wanted else ()
+    reached = (queue for each in routings for queue, rules in wanted if is_selected(each, rules))
+    return next(reached, None)

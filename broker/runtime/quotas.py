@@ -106,19 +106,13 @@ class Quotas:
         self._pairs: dict[tuple[str, str], _Pair] = {}
         self.refused = 0
 
-    def send(self, topic: TopicConfig, count: int, size_bytes: int, now_s: float) -> None:
-        """Charge a send to its topic's quota.
+    def check_send(self, topic: TopicConfig, count: int, size_bytes: int, now_s: float) -> None:
+        """Check a send against its topic's quota, but charge nothing.
 
         Raises:
-            QuotaExceededError: The quota named in the message is exhausted. Nothing was charged.
-            MessageRejectedError: The batch is too large for the quota. Nothing was charged.
+            QuotaExceededError: The quota named in the message is exhausted.
+            MessageRejectedError: The batch is too large for the quota.
         """
-        if topic.attributes:
-            self.check_send(topic, count, size_bytes, now_s)
-            self.charge_send(topic, count, size_bytes, now_s)
-
-    def check_send(self, topic: TopicConfig, count: int, size_bytes: int, now_s: float) -> None:
-        """Raise the errors of `send`, but charge nothing."""
         pair = self._pair("topic", topic, now_s)
         for name, bucket, cost in pair.costs(count, size_bytes):
             if count > 1 and cost > bucket.rate * BATCH_MAX_S:

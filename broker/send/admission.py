@@ -1,25 +1,39 @@
-"""The topic checks that every send route applies. No I/O.
+"""Admission: the rules that a send must pass in its topic. Serving leader only.
 
-`SendProcessor.send` handles every kind of send and reports the error of `topic_rejection`. The
-fast paths take a message only if `allows_fast_path` is true, and otherwise leave it to that
-handler.
+Every send passes `SendAdmission.admit` just before it is appended: plain, delayed, transactional
+and deduplicated ones, and the outputs of ack-and-send. A send to an exchange is also checked
+against the queues that it reaches, because its copies can only be delayed, not refused. A fast path
+takes a message only if its topic has no rules (`has_rules`).
+
+`broker.append.write_gate` has the checks of the broker group as a whole, such as for a full disk.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from broker.append.kept_share import DELAYED, TRANSACTIONS
 from broker.context import BrokerContext
+from broker.delays.admission import Delays
 from broker.messages.retention_policy import policy_of
+from broker.replicated.transaction_table import HALF_TOPIC
+from broker.runtime import quotas
+from broker.send.backlog_limits import Backlog, BacklogLimits
+from broker.send.encoding import EncodedSend, Origin
+from broker.send.lite_admission import admit_lite
+from broker.send.message_ttl import TtlTopics
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
 from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.model import TopicConfig
 
-_WRITE = int(Permission.WRITE)
-_CONSUMER_GROUP_PREFIXES = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
+_WRITE: Final = int(Permission.WRITE)
+_CONSUMER_GROUP_PREFIXES: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
 
 class FencedError(DLedgerError):
-    """A fenced broker group rejects new messages. Clients treat it like one that is down."""
+    """A fenced broker group refuses new messages. Clients treat it like one that is down."""
 
     definite = True
     retryable = True
@@ -32,10 +46,10 @@ class FencedError(DLedgerError):
         )
 
 
-def topic_rejection(
+def topic_refusal(
     name: str, topic: TopicConfig | None, context: BrokerContext
 ) -> DLedgerError | None:
-    """Return the error that rejects a send to a topic, or None if the topic accepts sends.
+    """Return the error that refuses every send to a topic, or None if the topic accepts sends.
 
     `topic` is None if the topic does not exist yet; then only the name is checked.
     """
@@ -50,22 +64,116 @@ def topic_rejection(
     return None
 
 
-def allows_fast_path(topic: TopicConfig, context: BrokerContext) -> bool:
-    """Return whether a topic accepts sends and needs no routing by the general handler.
-
-    The general handler may divert a message from a retry topic to the dead-letter topic. It also
-    chooses the queue in a topic with priorities, checks lite topics, and applies `BacklogLimits`.
-    """
-    name = topic.name
-    return (
-        topic_rejection(name, topic, context) is None
-        and not name.startswith(_CONSUMER_GROUP_PREFIXES)
-        and not (
-            topic.attributes and (topic.has_priorities or topic.is_lite or _guards_backlog(topic))
-        )
+def has_rules(topic: TopicConfig, context: BrokerContext) -> bool:
+    """Return whether even a plain message for a topic needs the general handler."""
+    if topic_refusal(topic.name, topic, context) or topic.name.startswith(_CONSUMER_GROUP_PREFIXES):
+        return True
+    return bool(topic.attributes) and (
+        topic.has_priorities
+        or topic.is_lite
+        or policy_of(topic).keep_until_consumed
+        or policy_of(topic).has_backlog_limit
+        or not topic.attributes.keys().isdisjoint(quotas.NAMES)
     )
 
 
-def _guards_backlog(topic: TopicConfig) -> bool:
-    policy = policy_of(topic)
-    return policy.keep_until_consumed or policy.has_backlog_limit
+class _Cost(NamedTuple):
+    """A request's share of one topic's quota and backlog."""
+
+    topic: TopicConfig
+    message_count: int
+    body_bytes: int
+    backlog: Backlog | None
+    backlog_count: int
+    backlog_bytes: int
+
+
+class Charge:
+    """The costs of an admitted request. Call `begin` once the appender has accepted it."""
+
+    __slots__ = ("_context", "_costs")
+
+    def __init__(self, context: BrokerContext, costs: list[_Cost]) -> None:
+        self._context = context
+        self._costs = costs
+
+    def begin(self) -> None:
+        """Charge the quotas, and count the messages as in flight."""
+        context = self._context
+        for cost in self._costs:
+            now_s = context.clock.monotonic()
+            context.quotas.charge_send(cost.topic, cost.message_count, cost.body_bytes, now_s)
+            if cost.backlog is not None:
+                cost.backlog.begin_send(cost.backlog_count, cost.backlog_bytes)
+
+    def end(self, error: DLedgerError | None) -> None:
+        """Record the outcome of the append, after `begin`."""
+        is_stored = True if error is None else False if error.definite else None
+        for cost in self._costs:
+            if cost.backlog is not None:
+                cost.backlog.end_send(cost.backlog_count, cost.backlog_bytes, is_stored=is_stored)
+
+
+class SendAdmission:
+    """The rules of all topics, and the state that they need."""
+
+    def __init__(self, context: BrokerContext, delays: Delays) -> None:
+        self._context = context
+        self._delays = delays
+        self._ttl_topics = TtlTopics(context)
+        self.backlogs = BacklogLimits(context)
+
+    def admit(self, sends: Sequence[EncodedSend], *, is_trial: bool = False) -> Charge:
+        """Check the sends of one request, which the caller appends in this loop iteration.
+
+        Args:
+            sends: The sends. Those for the same topic have the same origin.
+            is_trial: The caller will append nothing.
+
+        Raises:
+            DLedgerError: The request is refused. Nothing was charged.
+        """
+        by_topic: dict[int, list[EncodedSend]] = {}
+        for send in sends:
+            self._check_messages(send)
+            if send.topic.attributes:
+                by_topic.setdefault(send.topic.topic_id, []).append(send)
+        charge = Charge(self._context, [self._check_totals(each) for each in by_topic.values()])
+        for send in sends:
+            if send.encoded.has_ttl and not is_trial:
+                self._ttl_topics.mark(send.topic)
+        return charge
+
+    def _check_messages(self, send: EncodedSend) -> None:
+        """Apply the rules that depend on the kind and content of the messages."""
+        context, topic, header = self._context, send.topic, send.header
+        if refusal := topic_refusal(topic.name, topic, context):
+            raise refusal
+        is_limited = send.origin is not Origin.PENDING_OUTPUT
+        batch = send.body if header.batch else b""
+        admit_lite(context, topic, header.properties, batch, is_limited=is_limited)
+        if not is_limited:
+            return
+        if send.parking is not None:
+            self._delays.check_capacity()
+            if not topic.name.startswith(RETRY_PREFIX):  # a consumer needs its retry to continue
+                context.gate.check_kept_data(DELAYED, topic.name, is_output=send.origin.is_output)
+        elif send.target.name == HALF_TOPIC:
+            context.gate.check_kept_data(TRANSACTIONS)
+
+    def _check_totals(self, sends: list[EncodedSend]) -> _Cost:
+        """Apply the rules that depend on the amount that a request sends to one topic."""
+        topic, origin = sends[0].topic, sends[0].origin
+        count = stored_bytes = body_bytes = backlog_count = backlog_bytes = 0
+        for send in sends:
+            size_bytes = send.encoded.size_bytes
+            count += send.count
+            stored_bytes += size_bytes
+            body_bytes += len(send.body)
+            if send.target is send.topic:  # other messages count once they are in the topic
+                backlog_count += send.count
+                backlog_bytes += size_bytes
+        stored = (message for send in sends for message in send.encoded.stored())
+        backlog = self.backlogs.check(topic, origin, count, stored_bytes, stored)
+        self._context.quotas.check_send(topic, count, body_bytes, self._context.clock.monotonic())
+        return _Cost(topic, count, body_bytes, backlog, backlog_count, backlog_bytes)

@@ -25,9 +25,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.context import BrokerContext
-from broker.messages.envelopes import is_selected, routing_of
+from broker.messages.envelopes import find_reached_queue
 from broker.messages.retention_policy import RetentionPolicy, policy_of
-from broker.replicated import bindings
+from broker.send.encoding import Origin
 from broker.send.unacknowledged import Survey
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
@@ -54,13 +54,6 @@ _EXEMPT: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
 class BacklogFullError(FlowControlError):
     """A topic's backlog is at its limit. Nothing was stored; retry when consumers catch up."""
-
-
-def was_stored(error: DLedgerError | None) -> bool | None:
-    """Return whether a send with this outcome was stored, or None if that is unknown."""
-    if error is None:
-        return True
-    return False if error.definite else None
 
 
 @dataclass(slots=True)
@@ -146,18 +139,15 @@ class BacklogLimits:
     def check(
         self,
         topic: TopicConfig,
+        origin: Origin,
         count: int,
         size_bytes: int,
-        *,
-        stored: Iterable[bytes] = (),
-        is_output: bool = False,
-        is_exempt: bool = False,
+        stored: Iterable[bytes],
     ) -> Backlog | None:
         """Check that a topic can take a send. Return its backlog if that is limited.
 
         The caller must report the send to that backlog. `stored` yields its messages, and is read
-        only for an exchange. `is_output` says that a consumer needs the send to finish a message,
-        and `is_exempt` that the backlog limit does not apply.
+        only for an exchange.
 
         Raises:
             DiskFullError: The topic is kept until consumed, and the disk is short of space.
@@ -166,7 +156,7 @@ class BacklogLimits:
         policy = policy_of(topic)
         if topic.name.startswith(_EXEMPT):
             return None
-        gate = self._context.gate
+        gate, is_output = self._context.gate, origin.is_output
         is_measured = topic.is_lite and self._count_lite_send(topic, count)
         if policy.keep_until_consumed and not gate.accepts_kept_topic(
             topic.name, is_output=is_output
@@ -177,13 +167,21 @@ class BacklogLimits:
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
             raise DiskFullError(self._refusal(topic, cause)).because(Refusal.BACKLOG_FULL)
-        if gate.kept_and_owed.is_full:
-            self._check_bound_queues(topic, stored, is_output=is_output)
+        if (kept := gate.kept_and_owed).is_full:
+            # Routing empties an exchange's topic, so its own backlog says nothing.
+            full = find_reached_queue(
+                self._context.store,
+                topic,
+                stored,
+                lambda queue: not kept.accepts(queue.name, is_output=is_output),
+            )
+            if full is not None:
+                raise DiskFullError(self._refusal(full, _NO_ROOM)).because(Refusal.BACKLOG_FULL)
         if not policy.has_backlog_limit:
             self._refusals.pop(topic.name, None)
             return None
         backlog = self.backlog_for(topic, count, size_bytes)
-        if is_exempt:
+        if origin.is_exempt:
             return backlog
         if reason := backlog.exceeded(policy, count, size_bytes):
             has_room = backlog.is_known and min(backlog.room(policy)) > 0
@@ -204,28 +202,6 @@ class BacklogLimits:
     def _measure_owed_rows(self, parent: TopicConfig, added_count: int) -> None:
         gate, size_bytes = self._context.gate, owed_row_bytes(self._context, parent, added_count)
         gate.observe_owed_rows({**gate.owed_row_bytes, parent.name: size_bytes})
-
-    def _check_bound_queues(
-        self, exchange: TopicConfig, stored: Iterable[bytes], *, is_output: bool
-    ) -> None:
-        """Refuse a send to an exchange if a queue that it reaches would refuse it for lack of room.
-
-        Routing empties an exchange's topic, so its own backlog says nothing.
-        """
-        store, kept = self._context.store, self._context.gate.kept_and_owed
-        full = [
-            (topic, rules)
-            for queue in bindings.queues_of(store.rows, exchange.topic_id)
-            if not kept.accepts(queue, is_output=is_output)
-            and (topic := store.topic(queue))
-            and (rules := bindings.rules_of(store.rows, exchange.topic_id, queue))
-        ]
-        for routing in dict.fromkeys(map(routing_of, stored)) if full else ():
-            for topic, rules in full:
-                if is_selected(routing, rules):
-                    raise DiskFullError(self._refusal(topic, _NO_ROOM)).because(
-                        Refusal.BACKLOG_FULL
-                    )
 
     def backlog_for(self, topic: TopicConfig, count: int, size_bytes: int) -> Backlog:
         """Return a limited topic's backlog, measured again if a send would exceed the estimate."""

@@ -6,29 +6,24 @@ with its message: a copy of the message, such as a retry or a replayed dead lett
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from broker.append.appender import Attached
-from broker.append.kept_share import DELAYED
-from broker.append.validation import EncodedRequest, MessageEncoder
+from broker.append.validation import EncodedRequest
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission, Found, Lookup
 from broker.dedup.table import IdTable, digests_of
-from broker.delays.admission import Delays, parked
 from broker.messages.half_messages import is_half
 from broker.messages.retention_policy import policy_of
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.dedup_table import IDS_PER_ROW_MAX, IdRow, attached_ids
 from broker.replicated.uniform_messages import UniformMessages
-from broker.send.admission import topic_rejection
-from broker.send.backlog_limits import Backlog, BacklogLimits, was_stored
-from broker.send.lite_admission import admit_lite
-from broker.send.message_ttl import TtlTopics
+from broker.send.admission import SendAdmission
+from broker.send.encoding import EncodedSend, Origin, SendEncoder
 from dledger.codes import DEDUP_ID_PROPERTY
 from dledger.dedup import UNIQUE_KEY_BYTES_MAX, check_dedup_id
 from dledger.errors import DLedgerError, MessageRejectedError, TopicNotFoundError
@@ -42,17 +37,13 @@ from dledger.message import (
 from dledger.message.send_rules import check_accepts_ids
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import StoredSend
-from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
-
-Header = SendMessageHeader | SendMessageHeaderV2
+from dledger.remoting.send_codec import SendHeader
 
 
 class Send:
     """The messages of a request for one queue, with their ids and, once stored, their offsets.
 
     Attributes:
-        is_exempt: No backlog limit refuses the send; see `broker.send.backlog_limits`.
-        is_accepted: The send is a pending output, which has passed a check before.
         digests: The digest of each message's id.
         rows: The records of the new messages' ids, relative to the first of these messages.
         queue_offset, physical_offsets: The offsets of the new messages.
@@ -62,11 +53,10 @@ class Send:
         self,
         topic: TopicConfig,
         queue_id: int,
-        header: Header,
+        origin: Origin,
+        header: SendHeader,
         body: bytes,
         ids: list[bytes],
-        *,
-        is_exempt: bool = False,
     ) -> None:
         """`header.batch` says whether `body` is a batch. The messages must not contain their ids.
 
@@ -82,26 +72,22 @@ class Send:
         self.queue_id = queue_id
         self.header = header
         self.body = body
-        self.is_exempt = is_exempt
-        self.is_accepted = False
+        self.origin = origin
         self.digests = digests_of(topic.name, ids)
         self.rows: list[IdRow] = []
         self.queue_offset = 0
         self.physical_offsets: list[int] = []
 
 
-@dataclass(frozen=True, slots=True)
-class _Prepared:
+class _Prepared(NamedTuple):
     """The new messages of a `Send`, ready to be appended."""
 
     send: Send
-    encoded: EncodedRequest
+    new: EncodedSend
     digests: list[bytes]
-    target: TopicConfig  # for a delayed message, the topic in which it waits
-    target_queue_id: int
 
 
-def take_ids(header: Header, body: bytes) -> tuple[list[bytes], bytes]:
+def take_ids(header: SendHeader, body: bytes) -> tuple[list[bytes], bytes]:
     """Remove the id property from a send's messages. Return the ids and the new body.
 
     Raises:
@@ -139,10 +125,8 @@ class DeduplicatedSends:
         context: BrokerContext,
         table: IdTable,
         admission: Admission,
-        encoder: MessageEncoder,
-        delays: Delays,
-        backlogs: BacklogLimits,
-        ttl_topics: TtlTopics,
+        encoder: SendEncoder,
+        send_admission: SendAdmission,
         *,
         store_host: bytes,
     ) -> None:
@@ -151,10 +135,8 @@ class DeduplicatedSends:
         self._table = table
         self._admission = admission
         self._encoder = encoder
-        self._delays = delays
+        self._send_admission = send_admission
         self._store_host = store_host
-        self._backlogs = backlogs
-        self._ttl_topics = ttl_topics
 
     def look_up(
         self,
@@ -185,7 +167,6 @@ class DeduplicatedSends:
         others: Sequence[bytes] = (),
         flush_response: Callable[[], None] | None = None,
         is_trial: bool = False,
-        is_output: bool = False,
     ) -> bool:
         """Append the new messages in one log entry. Call from the `proceed` of `look_up`.
 
@@ -198,7 +179,6 @@ class DeduplicatedSends:
             others: The digests that `attached` records.
             flush_response: As for `Appender.append`.
             is_trial: Apply every rule, but append nothing.
-            is_output: The messages are the outputs of a consumer; see `broker.append.kept_share`.
 
         Returns:
             Whether anything was appended, which takes a new message. If not, `callback` is not
@@ -216,7 +196,7 @@ class DeduplicatedSends:
             return False
         context.gate.check()
         self._admission.check_capacity(len(digests) + len(others))
-        backlogs, costs = self._check_limits(prepared, is_output=is_output)
+        charge = self._send_admission.admit([each.new for each in prepared], is_trial=is_trial)
         errors: list[DLedgerError | None] = []
         began_s = context.clock.monotonic()
 
@@ -231,34 +211,27 @@ class DeduplicatedSends:
             errors.append(error)
             if len(errors) == len(prepared):
                 outcome = _outcome(errors)
-                for backlog, count, size_bytes in backlogs:
-                    backlog.end_send(count, size_bytes, is_stored=was_stored(outcome))
+                charge.end(outcome)
                 self._admission.end(append, outcome)
                 callback(outcome)
 
         items = [
             Attached(
-                each.target,
-                each.target_queue_id,
-                each.encoded.messages,
+                each.new.target,
+                each.new.target_queue_id,
+                each.new.messages,
                 partial(appended, each),
                 [*map(attached_ids, each.send.rows), *(attached if not number else ())],
-                flush_response if each.target is each.send.topic else None,
+                flush_response if each.new.parking is None else None,
             )
             for number, each in enumerate(prepared)
         ]
         if is_trial:
             context.appender.check_together(items)
             return False
-        for each in prepared:
-            if each.encoded.has_ttl:
-                self._ttl_topics.mark(each.send.topic)
         context.appender.append_together(items)
         append = self._admission.begin([*digests, *others])
-        for backlog, count, size_bytes in backlogs:
-            backlog.begin_send(count, size_bytes)
-        for topic, count, size_bytes in costs:
-            context.quotas.charge_send(topic, count, size_bytes, context.clock.monotonic())
+        charge.begin()
         return True
 
     def results(self, sends: Sequence[Send], found: Found) -> list[StoredSend]:
@@ -293,35 +266,13 @@ class DeduplicatedSends:
         topic = self._context.store.topic_by_id(send.topic.topic_id)
         if topic is None:
             raise TopicNotFoundError(f"topic {send.topic.name} was deleted meanwhile")
-        if rejection := topic_rejection(topic.name, topic, self._context):
-            raise rejection
         send.topic = topic
-        header, parking = send.header, None
-        batch = body if header.batch else b""
-        is_limited = not send.is_accepted
-        admit_lite(self._context, topic, header.properties, batch, is_limited=is_limited)
-        target, target_queue_id = topic, send.queue_id
-        if not header.batch:
-            parking = self._delays.plan(
-                header.properties, topic=topic.name, queue_id=send.queue_id, is_limited=is_limited
-            )
-        if parking is not None:
-            target, target_queue_id = self._delays.topic_of(parking), parking.queue_id
-            header = replace(header, properties=parking.properties)
-        encoded = self._encoder.encode(
-            header,
-            body,
-            topic=target.name,
-            queue_id=target_queue_id,
-            born_host=born_host,
-            is_batch=header.batch,
-        )
-        if len(encoded.messages) != len(digests) or encoded.has_dedup_id:
+        new = self._encoder.encode(topic, send.queue_id, send.origin, send.header, body, born_host)
+        if new.count != len(digests) or new.encoded.has_dedup_id:
             raise MessageRejectedError("each message must have exactly one deduplication id")
-        send.rows = self._rows(send, encoded, digests, parking.deliver_ms if parking else 0)
-        if parking is not None:
-            encoded = parked(encoded, parking)._replace(has_ttl=encoded.has_ttl)
-        return _Prepared(send, encoded, digests, target, target_queue_id)
+        deliver_ms = new.parking.deliver_ms if new.parking else 0
+        send.rows = self._rows(send, new.encoded, digests, deliver_ms)
+        return _Prepared(send, new, digests)
 
     def _rows(
         self, send: Send, encoded: EncodedRequest, digests: list[bytes], deliver_ms: int
@@ -355,40 +306,6 @@ class DeduplicatedSends:
             rows.append(row)
             position += sum(row.sizes)
         return rows
-
-    def _check_limits(
-        self, prepared: list[_Prepared], *, is_output: bool
-    ) -> tuple[list[tuple[Backlog, int, int]], list[tuple[TopicConfig, int, int]]]:
-        """Check backlog limits and quotas. Return the count and size that each is to be charged."""
-        by_topic: dict[int, list[_Prepared]] = defaultdict(list)
-        for each in prepared:
-            if each.target is not each.send.topic and not each.send.is_accepted:
-                self._context.gate.check_kept_data(
-                    DELAYED, each.send.topic.name, is_output=is_output
-                )
-            if each.send.topic.attributes:
-                by_topic[each.send.topic.topic_id].append(each)
-        backlogs, costs = [], []
-        for parts in by_topic.values():
-            topic = parts[0].send.topic
-            is_exempt = all(each.send.is_exempt or each.send.is_accepted for each in parts)
-            stored = (message for each in parts for message in each.encoded.stored())
-            backlog = self._backlogs.check(
-                topic, *_size(parts), stored=stored, is_output=is_output, is_exempt=is_exempt
-            )
-            body_bytes = sum(
-                len(each.send.body) * len(each.digests) // len(each.send.digests) for each in parts
-            )
-            costs.append((topic, _size(parts)[0], body_bytes))
-            self._context.quotas.check_send(*costs[-1], self._context.clock.monotonic())
-            if backlog is not None:  # a delayed message counts when it is due
-                backlogs.append((backlog, *_size([p for p in parts if p.target is p.send.topic])))
-        return backlogs, costs
-
-
-def _size(parts: list[_Prepared]) -> tuple[int, int]:
-    """Return the number and the stored size of the messages."""
-    return sum(len(each.digests) for each in parts), sum(each.encoded.size_bytes for each in parts)
 
 
 def _new_messages(send: Send, seen: set[bytes]) -> tuple[list[bytes], bytes]:

@@ -93,7 +93,7 @@ class GrpcFastPath(SendBatcher[_Batch]):
         """Add a message that is neither delayed nor transactional to the open batch.
 
         Args:
-            topic: The destination, for which `allows_fast_path` must be true.
+            topic: The destination, for which `has_rules` must be false.
             message: The message. Retries are deduplicated by its unique key.
             born_host: The packed address of the sender (8 bytes).
             callback: Called with the outcome, as by `Appender.append`.
@@ -109,8 +109,6 @@ class GrpcFastPath(SendBatcher[_Batch]):
             batch = self._open_batch()
         queue_id = self._queues.choose(topic, message.shard_key)
         encoded = self._encoder.compose(topic.name, queue_id, message, born_host)
-        if topic.attributes:
-            context.quotas.send(topic, 1, len(body), batch.began_s)
         message_id = MessageId(topic.name, message.unique_key, topic.topic_id)
         if self._ids.deduplicate(message_id, callback):
             context.counters.deduplicated += 1

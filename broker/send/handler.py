@@ -17,30 +17,26 @@ from broker import system_topics
 from broker.access.authorizer import principal_of
 from broker.access.permissions import published
 from broker.append.deduplication import MessageId
-from broker.append.kept_share import DELAYED
 from broker.append.validation import MessageEncoder, has_dedup_id
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission, Found
 from broker.dedup.table import IdTable
-from broker.delays.admission import Delays, parked
+from broker.delays.admission import Delays
 from broker.forwarding import EXT_BORN_HOST, EXT_ONCE, language_of
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
-from broker.messages.expiry import has_ttl
 from broker.messages.half_messages import is_half
 from broker.messages.lite_rules import not_a_parent
 from broker.messages.priorities import PRIORITY_ATTRIBUTES, queue_of_priority
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
 from broker.runtime.topic_orders import TopicOrders
-from broker.send.admission import topic_rejection
-from broker.send.backlog_limits import BacklogLimits, was_stored
+from broker.send.admission import SendAdmission, topic_refusal
 from broker.send.deduplicated import DeduplicatedSends, Send, take_ids
-from broker.send.lite_admission import admit_lite
-from broker.send.message_ttl import TtlTopics
+from broker.send.encoding import EncodedSend, Origin, SendEncoder
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
 from broker.topics.catalog import Catalog, definite_failure
-from broker.transactions.service import TransactionService
+from broker.transactions.service import TransactionService, half_topic_config
 from dledger.codes import (
     DEAD_LETTER_PREFIX,
     DEDUP_ID_PROPERTY,
@@ -81,6 +77,7 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 _WARNINGS_MAX = 1000
+_HALVES = half_topic_config()
 
 
 class QueueChoice:
@@ -155,7 +152,7 @@ class SendProcessor:
         transactions: TransactionService,
         lock_clock: LockClock,
         ids: IdTable,
-        admission: Admission,
+        id_admission: Admission,
         *,
         check_creation: Callable[[str, Callable[[Set[str], DLedgerError | None], None]], None],
         store_host: bytes,
@@ -170,23 +167,15 @@ class SendProcessor:
         self._context = context
         self._catalog = catalog
         self._check_creation = check_creation
-        self._encoder = encoder
         self._delays = delays
         self._transactions = transactions
         self._lock_clock = lock_clock
         self._store_host = store_host
         self._redirect = redirect
-        self._ttl_topics = TtlTopics(context)
-        self.backlogs = BacklogLimits(context)
+        self._encoder = SendEncoder(encoder, delays)
+        self.admission = SendAdmission(context, delays)
         self.deduplicated = DeduplicatedSends(
-            context,
-            ids,
-            admission,
-            encoder,
-            delays,
-            self.backlogs,
-            self._ttl_topics,
-            store_host=store_host,
+            context, ids, id_admission, self._encoder, self.admission, store_host=store_host
         )
         self._queues = QueueChoice(context.topic_orders)
         self._warned: set[tuple[str, str]] = set()
@@ -212,6 +201,7 @@ class SendProcessor:
             header = command.header(LongSendHeader)
         else:
             header = command.header(SendHeader)
+        header.batch = header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE
         if header.topic.startswith(RETRY_PREFIX):
             self._context.gate.check()  # a consumer's copy of a stored message
             self._divert_dead(header)
@@ -240,8 +230,8 @@ class SendProcessor:
             DLedgerError: The topic may not be created.
         """
         name = header.topic
-        if rejection := topic_rejection(name, None, self._context):
-            raise rejection
+        if refusal := topic_refusal(name, None, self._context):
+            raise refusal
 
         def created(made: TopicConfig | None, error: DLedgerError | None) -> None:
             if made is None:
@@ -272,125 +262,99 @@ class SendProcessor:
     def _append(
         self, connection: Connection, command: Command, header: _Header, topic: TopicConfig
     ) -> None:
-        if rejection := topic_rejection(topic.name, topic, self._context):
-            raise rejection
+        if refusal := topic_refusal(topic.name, topic, self._context):
+            raise refusal  # even a duplicate, which needs no admission
+        body, properties = command.body, header.properties
         if command.code == RequestCode.SEND_DEDUPLICATED:
-            self._append_with_ids(connection, command, header, topic, *split_ids(command.body))
+            self._append_with_ids(connection, command, header, topic, *split_ids(body))
             return
         identity = _identity(header)
-        is_batch = header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE
-        properties = header.properties
         if DEDUP_ID_PROPERTY in properties and has_dedup_id(properties.encode(errors="replace")):
-            header.batch = is_batch
-            ids, body = take_ids(header, command.body)
-            self._append_with_ids(connection, command, header, topic, ids, body)
+            self._append_with_ids(connection, command, header, topic, *take_ids(header, body))
             return
-        batch = _batch_of(command, header)
-        admit_lite(self._context, topic, properties, batch)
         if identity is None:
-            queue_id = self._choose_queue(topic, header, batch)
+            queue_id = self._choose_queue(topic, header, body if header.batch else b"")
         else:  # a producer that uses sequence numbers has already applied priority and shard key
             queue_id = checked_queue(topic, header.queue_id)
-        if not is_batch and is_half(header.sys_flag, header.properties):
-            self.backlogs.check(topic, 1, len(command.body))
-            if has_ttl(header.properties.encode(errors="replace")):
-                self._ttl_topics.mark(topic)
-            now_s = self._context.clock.monotonic()
-            self._context.quotas.send(topic, 1, len(command.body), now_s)
+        if not header.batch and is_half(header.sys_flag, properties):
             self._open(connection, command, header, topic, queue_id)
             return
-        parking = None
-        if not is_batch:
-            parking = self._delays.plan(header.properties, topic=topic.name, queue_id=queue_id)
-        target, target_queue = topic, queue_id
-        if parking is not None:
-            if not topic.name.startswith(RETRY_PREFIX):
-                self._context.gate.check_kept_data(DELAYED, topic.name, is_output=header.output)
-            target, target_queue = self._delays.topic_of(parking), parking.queue_id
-            header.properties = parking.properties
-            if identity is not None:
-                is_known = partial(self._context.appender.has_seen, target.topic_id, target_queue)
-                identity = self._delays.identity_of(identity, topic, queue_id, is_known)
-        encoder = self._encoder.encode(
-            header,
-            command.body,
-            topic=target.name,
-            queue_id=target_queue,
-            born_host=self.born_host(connection, command),
-            is_batch=is_batch,
-        )
-        if encoder.has_dedup_id:  # in a batch, where searching beforehand would slow all others
-            header.batch = True
-            self._append_with_ids(connection, command, header, topic, *take_ids(header, batch))
-            return
-        message_id = None
-        if header.once and encoder.unique_key:
-            is_timed = parking is not None or Property.TIMER_DELIVER_MS in header.properties
-            message_id = MessageId(
-                topic.name, encoder.unique_key, topic.topic_id, is_timed=is_timed
-            )
-        context = self._context
-        count = len(encoder.messages)
-        backlog = None
-        if topic.attributes and not (
-            identity is not None
-            and context.appender.has_seen(target.topic_id, target_queue, identity)
-        ):
-            backlog = self.backlogs.check(
-                topic,
-                count,
-                encoder.size_bytes,
-                stored=encoder.stored(),
-                is_output=header.output,
-                is_exempt=header.output,
-            )
-        if encoder.has_ttl:
-            self._ttl_topics.mark(topic)
-        if parking is not None:
-            encoder, backlog = parked(encoder, parking), None
-        began_s = context.clock.monotonic()
-        context.quotas.send(topic, count, len(command.body), began_s)
-        store_host = self._store_host
-        # RocketMQ's clients can recall messages with a delivery time, but not with a delay level.
-        has_handle = target.name != system_topics.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
+        born_host = self.born_host(connection, command)
+        send = self._encoder.encode(topic, queue_id, _origin(header), header, body, born_host)
+        if send.encoded.has_dedup_id:  # in a batch, where searching beforehand would slow others
+            self._append_with_ids(connection, command, header, topic, *take_ids(header, body))
+        else:
+            self._append_encoded(connection, command, send, queue_id, identity, once=header.once)
 
-        def appended(
-            queue_offset: int, physical_offsets: list[int], error: DLedgerError | None
-        ) -> None:
-            if backlog is not None:
-                is_stored = False if repeats else was_stored(error)
-                backlog.end_send(count, encoder.size_bytes, is_stored=is_stored)
+    def _append_encoded(
+        self,
+        connection: Connection,
+        command: Command,
+        send: EncodedSend,
+        queue_id: int,
+        identity: SendIdentity | None,
+        *,
+        once: bool,
+    ) -> None:
+        """Admit and append a send, unless it is a retry of a stored one, and respond."""
+        context, appender = self._context, self._context.appender
+        topic, target, parking = send.topic, send.target, send.parking
+        message_id = _message_id(send) if once else None
+        is_retry = False
+        if identity is not None and (topic.attributes or parking is not None):
+            has_seen = partial(appender.has_seen, target.topic_id, send.target_queue_id)
+            if parking is not None:
+                identity = self._delays.identity_of(identity, topic, queue_id, has_seen)
+            is_retry = message_id is None and has_seen(identity)
+        charge = self.admission.admit(() if is_retry else (send,))
+        began_s = context.clock.monotonic()
+
+        def appended(first: int, physical_offsets: list[int], error: DLedgerError | None) -> None:
+            if not is_duplicate:
+                charge.end(error)
             if error is not None:
                 self._fail(connection, command, error)
                 return
-            if repeats:
-                context.counters.deduplicated += count
+            if is_duplicate:
+                context.counters.deduplicated += send.count
             else:
                 took_s = context.clock.monotonic() - began_s
-                context.statistics.stored(topic.name, count, len(command.body), took_s)
-            ids = offset_message_ids(store_host, physical_offsets)
-            ext = _receipt(ids, queue_id, queue_offset)
-            if encoder.unique_key:
-                ext["transactionId"] = encoder.unique_key
+                context.statistics.stored(topic.name, send.count, len(send.body), took_s)
+            ext = _receipt(offset_message_ids(self._store_host, physical_offsets), queue_id, first)
             if identity is not None or message_id is not None:
-                ext[EXT_DEDUPLICATED] = "1" if repeats else "0"
-            if parking is not None and has_handle:
-                ext["recallHandle"] = self._delays.recall_handle(
-                    topic.name, parking, encoder.unique_key
-                )
-            connection.reply(command, 0, ext)
+                ext[EXT_DEDUPLICATED] = "1" if is_duplicate else "0"
+            connection.reply(
+                command, 0, ext if send.header.batch else ext | self._handles(command, send)
+            )
 
-        appender, messages = context.appender, encoder.messages
         # `appended` reads this result. It is never called before the append returns.
         if message_id is None:
-            flush_response = connection.flush if parking is None else None
-            repeats = appender.append(
-                target, target_queue, messages, appended, identity, flush_response=flush_response
+            flush = connection.flush if parking is None else None
+            is_duplicate = appender.append(
+                target,
+                send.target_queue_id,
+                send.messages,
+                appended,
+                identity,
+                flush_response=flush,
             )
         else:
-            repeats = appender.append_once(target, target_queue, messages, appended, message_id)
-        if backlog is not None:
-            backlog.begin_send(count, encoder.size_bytes)
+            is_duplicate = appender.append_once(
+                target, send.target_queue_id, send.messages, appended, message_id
+            )
+        if not is_duplicate:
+            charge.begin()
+
+    def _handles(self, command: Command, send: EncodedSend) -> dict[str, str]:
+        """Return the response fields by which a producer refers to a single message later."""
+        key, parking = send.encoded.unique_key, send.parking
+        fields = {"transactionId": key} if key else {}
+        # RocketMQ's clients can recall messages with a delivery time, but not with a delay level.
+        if parking is not None and (
+            send.target.name != system_topics.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
+        ):
+            fields["recallHandle"] = self._delays.recall_handle(send.topic.name, parking, key)
+        return fields
 
     def _append_with_ids(
         self,
@@ -407,7 +371,7 @@ class SendProcessor:
             queue_id = checked_queue(topic, header.queue_id)
         else:
             queue_id = self._choose_queue(topic, header, body if header.batch else b"")
-        send = Send(topic, queue_id, header, body, ids, is_exempt=header.output)
+        send = Send(topic, queue_id, _origin(header), header, body, ids)
         writer = self.deduplicated
 
         def stored(found: Found, error: DLedgerError | None) -> None:
@@ -426,14 +390,7 @@ class SendProcessor:
         def proceed(found: Found) -> None:
             host = self.born_host(connection, command)
             callback = partial(stored, found)
-            if not writer.append(
-                [send],
-                found,
-                host,
-                callback,
-                flush_response=connection.flush,
-                is_output=header.output,
-            ):
+            if not writer.append([send], found, host, callback, flush_response=connection.flush):
                 stored(found, None)
 
         writer.look_up([send], proceed, partial(self._fail, connection, command))
@@ -475,33 +432,25 @@ class SendProcessor:
         queue_id: int,
     ) -> None:
         """Store a half message and respond with the offsets that END_TRANSACTION must name."""
-
-        def opened(
-            half_offset: int, physical_offsets: list[int], error: DLedgerError | None, key: str
-        ) -> None:
-            if error is not None:
-                self._fail(connection, command, error)
-                return
-            ext = {
-                "msgId": offset_message_id(self._store_host, physical_offsets[0]),
-                "queueId": str(queue_id),
-                "queueOffset": str(half_offset),
-                "transactionId": key,
-                **RESPONSE_FIELDS,
-            }
-            connection.reply(command, 0, ext)
-
-        self._transactions.open(
+        half = self._transactions.encode(
             header,
             command.body,
             topic=topic.name,
             queue_id=queue_id,
-            producer_group=header.producer_group,
             born_host=self.born_host(connection, command),
-            callback=opened,
             opener=principal_of(command)[0],
-            once=header.once,
         )
+
+        def opened(half_offset: int, offsets: list[int], error: DLedgerError | None) -> None:
+            if error is not None:
+                self._fail(connection, command, error)
+                return
+            ext = _receipt(offset_message_id(self._store_host, offsets[0]), queue_id, half_offset)
+            connection.reply(command, 0, {**ext, "transactionId": half.encoded.unique_key})
+
+        send = EncodedSend(topic, Origin.PRODUCER, header, command.body, half.encoded, _HALVES, 0)
+        self.admission.admit((send,)).begin()  # needs no `end`, as it adds nothing to the backlog
+        self._transactions.open(half, opened, once=header.once)
 
     def born_host(self, connection: Connection, command: Command) -> bytes:
         """Return the packed address of the message's producer.
@@ -588,9 +537,22 @@ def checked_queue(topic: TopicConfig, wanted: int) -> int:
 
 def _batch_of(command: Command, header: _Header) -> bytes:
     """Return the encoded messages of a batch, or b"" if the send has a single message."""
-    if command.code == RequestCode.SEND_DEDUPLICATED and header.batch:
-        return split_ids(command.body)[1]
-    return command.body if header.batch or command.code == RequestCode.SEND_BATCH_MESSAGE else b""
+    if not header.batch:
+        return b""
+    is_prefixed = command.code == RequestCode.SEND_DEDUPLICATED
+    return split_ids(command.body)[1] if is_prefixed else command.body
+
+
+def _origin(header: _Header) -> Origin:
+    return Origin.EXEMPT_OUTPUT if header.output else Origin.PRODUCER
+
+
+def _message_id(send: EncodedSend) -> MessageId | None:
+    """Return the id that recognizes the retries of a single message, or None for a batch."""
+    if not (key := send.encoded.unique_key):
+        return None
+    is_timed = send.parking is not None or Property.TIMER_DELIVER_MS in send.header.properties
+    return MessageId(send.topic.name, key, send.topic.topic_id, is_timed=is_timed)
 
 
 def _identity(header: _Header) -> SendIdentity | None:

@@ -19,8 +19,7 @@ from broker.append.validation import REGION, MessageEncoder
 from broker.context import BrokerContext
 from broker.messages.half_messages import TRANSACTION_BITS
 from broker.replicated.messages_command import SingleMessages
-from broker.runtime import quotas
-from broker.send.admission import allows_fast_path
+from broker.send.admission import has_rules
 from broker.send.batcher import BATCH_BYTES_MAX, SendBatch, SendBatcher
 from dledger.errors import (
     DLedgerError,
@@ -181,12 +180,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
     def _destination(self, name: str, sys_flag: int) -> _Destination | None:
         """Return a topic's cached send data, or None if the fast path cannot handle the send."""
         topic = self._context.store.topic(name)
-        if (
-            topic is None
-            or not allows_fast_path(topic, self._context)
-            or sys_flag & TRANSACTION_BITS
-            or not topic.attributes.keys().isdisjoint(quotas.NAMES)  # charged per request
-        ):
+        if topic is None or has_rules(topic, self._context) or sys_flag & TRANSACTION_BITS:
             return None
         try:
             template = self._encoder.template(name, sys_flag)

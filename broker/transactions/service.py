@@ -11,19 +11,21 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
+
+import msgspec
 
 from broker.access.authorizer import principal_of
 from broker.access.permissions import checks, needs_to_end
 from broker.append.deduplication import HALF_MARK, AppendCallback, MessageId
-from broker.append.kept_share import TRANSACTIONS
-from broker.append.validation import MessageEncoder, SendFields
+from broker.append.validation import EncodedRequest, MessageEncoder
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages import half_messages
 from broker.messages.copies import queue_for
 from broker.messages.half_messages import target_queue
 from broker.replicated import transaction_table
+from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.commands import encode_entry
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
 from broker.service import Service
@@ -57,6 +59,7 @@ from dledger.message import (
 from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import EndTransactionHeader
+from dledger.remoting.send_codec import SendHeader
 from dledger.remoting.server import Connection
 
 logger = logging.getLogger(__name__)
@@ -121,6 +124,14 @@ class EndRequest:
     is_check_back: bool
 
 
+class NewHalf(NamedTuple):
+    """An encoded half message, with its destination and the command that opens its transaction."""
+
+    topic: str
+    encoded: EncodedRequest
+    attached: AttachedCommand
+
+
 class TransactionService(Service):
     """Transaction coordinator. Call on the event loop."""
 
@@ -148,60 +159,60 @@ class TransactionService(Service):
 
     # --- opening ------------------------------------------------------------------------------
 
-    def open(
+    def encode(
         self,
-        header: SendFields,
+        header: SendHeader,
         body: bytes,
         *,
         topic: str,
         queue_id: int,
-        producer_group: str,
         born_host: bytes,
-        callback: Callable[[int, list[int], DLedgerError | None, str], None],
         opener: str = "",
-        once: bool = False,
-    ) -> None:
-        """Open a transaction by storing its half message.
+    ) -> NewHalf:
+        """Validate and encode the half message of a send.
 
         Args:
             header: The send header.
             body: The message body.
             topic, queue_id: The destination of the message after a commit.
-            producer_group: Used if the message does not name a producer group.
             born_host: The packed address of the sender.
             opener: The sender's user name, if authentication is enabled.
-            callback: Receives the half message's offsets, the error and the unique key.
-            once: The unique key is the same in every retry, so it can be used to deduplicate.
 
         Raises:
-            DLedgerError: The send was rejected and nothing was stored.
+            DLedgerError: The message is invalid.
         """
         properties, group, immunity_s = half_messages.half_properties(
             header.properties,
             topic=topic,
             queue_id=queue_id,
-            producer_group=producer_group,
+            producer_group=header.producer_group,
             opener=opener,
         )
         validate_group(group)  # it may come from the message's properties
-        self._context.gate.check_kept_data(TRANSACTIONS)
-        header.properties = properties
-        header.sys_flag &= ~half_messages.TRANSACTION_BITS
-        encoder = self._encoder.encode(
-            header, body, topic=HALF_TOPIC, queue_id=0, born_host=born_host, is_batch=False
+        sys_flag = header.sys_flag & ~half_messages.TRANSACTION_BITS
+        fields = msgspec.structs.replace(header, properties=properties, sys_flag=sys_flag)
+        encoded = self._encoder.encode(
+            fields, body, topic=HALF_TOPIC, queue_id=0, born_host=born_host, is_batch=False
         )
-        unique_key = encoder.unique_key
-        # Hide the message from key queries. Index it only to deduplicate retries.
-        message = self._encoder.hidden(encoder.single, HALF_MARK + unique_key if once else "")
         immunity_ms = int((self._config.immunity_s if immunity_s is None else immunity_s) * 1000)
-        attached = transaction_table.attached_open(group, immunity_ms)
-        self._context.gate.owed_half_bytes += COPY_AMPLIFICATION * encoder.size_bytes
-        self._context.gate.opened_bytes += COPY_AMPLIFICATION * encoder.size_bytes
+        return NewHalf(topic, encoded, transaction_table.attached_open(group, immunity_ms))
+
+    def open(self, half: NewHalf, appended: AppendCallback, *, once: bool = False) -> None:
+        """Open a transaction by storing its half message.
+
+        `once` says that the unique key is the same in every retry, so it can deduplicate them.
+
+        Raises:
+            DLedgerError: The send was refused and nothing was stored.
+        """
+        topic, encoded, attached = half
+        unique_key = encoded.unique_key
+        # Hide the message from key queries. Index it only to deduplicate retries.
+        message = self._encoder.hidden(encoded.single, HALF_MARK + unique_key if once else "")
+        self._context.gate.owed_half_bytes += COPY_AMPLIFICATION * encoded.size_bytes
+        self._context.gate.opened_bytes += COPY_AMPLIFICATION * encoded.size_bytes
 
         def made(half_topic: TopicConfig | None, error: DLedgerError | None) -> None:
-            def appended(first: int, offsets: list[int], failure: DLedgerError | None) -> None:
-                callback(first, offsets, failure, unique_key)
-
             if half_topic is None:
                 appended(-1, [], definite_failure(error, f"topic {HALF_TOPIC}"))
                 return

@@ -29,7 +29,7 @@ from broker.replicated.queue_locks import LockQueues
 from broker.replicated.state_machine import ON_ROWS
 from broker.replicated.uniform_messages import UniformMessages
 from broker.server import Broker
-from broker.transactions.service import EndRequest, TransactionService
+from broker.transactions.service import EndRequest, NewHalf, TransactionService
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, NotLeaderError
 from dledger.model import TopicConfig
@@ -174,7 +174,7 @@ class CommitsRolledBack(TransactionService):
 class ShowsHalfMessages(TransactionService):
     """K16: a transaction service that makes some half messages visible immediately."""
 
-    def open(self, header: Any, body: bytes, **more: Any) -> None:
+    def encode(self, header: Any, body: bytes, **more: Any) -> NewHalf:
         """Also append one half message in twenty to its real topic."""
         topic = self._context.store.topic(more["topic"])
         if topic is not None and random.random() < 1 / _ONE_IN:
@@ -191,7 +191,7 @@ class ShowsHalfMessages(TransactionService):
             self._context.appender.append(
                 topic, more["queue_id"], encoded.messages, lambda _first, _places, _error: None
             )
-        super().open(header, body, **more)
+        return super().encode(header, body, **more)
 
 
 class _AheadClock:

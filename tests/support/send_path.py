@@ -145,7 +145,7 @@ class Side:
             counters=SimpleNamespace(deduplicated=0),
             authorizer=None,
         )
-        nothing: Any = SimpleNamespace(open=self._refuse, ensure_topic=self._refuse)
+        nothing: Any = SimpleNamespace(encode=self._refuse, ensure_topic=self._refuse)
         nothing.template = lambda _name: None
         dispatcher = Dispatcher(
             is_serving=lambda: self.raft.is_serving,

@@ -482,7 +482,7 @@ def test_outputs_that_became_pending_after_a_call_do_not_hold_it_back(stage):
 
 
 def test_the_limit_of_lite_topics_applies_only_before_an_output_is_accepted(stage):
-    sending = import_module(f"{SERVERS}.broker.send.deduplicated")
+    sending = import_module(f"{SERVERS}.broker.send.admission")
     stage.put(b"input")
     with (
         mock.patch.object(sending, "admit_lite", wraps=sending.admit_lite) as admit,

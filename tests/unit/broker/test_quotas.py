@@ -14,34 +14,39 @@ from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.model import GroupConfig, TopicConfig
 
 
+def send(quotas, *cost):
+    quotas.check_send(*cost)
+    quotas.charge_send(*cost)
+
+
 def test_without_quota_everything_passes():
     quotas = Quotas()
     for _ in range(1000):
-        quotas.send(TopicConfig(name="t"), 10_000, 10**9, 0.0)
+        send(quotas, TopicConfig(name="t"), 10_000, 10**9, 0.0)
 
 
 def test_a_bucket_allows_one_second_of_quota_and_refills():
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes={MESSAGES: "10"})
     for _ in range(10):
-        quotas.send(topic, 1, 100, 5.0)
+        send(quotas, topic, 1, 100, 5.0)
     with pytest.raises(QuotaExceededError, match=r"topic t: quota.messages_per_second = 10 is"):
-        quotas.send(topic, 1, 100, 5.0)
+        send(quotas, topic, 1, 100, 5.0)
     with pytest.raises(QuotaExceededError):
-        quotas.send(topic, 1, 100, 5.05)
-    quotas.send(topic, 1, 100, 5.1)
+        send(quotas, topic, 1, 100, 5.05)
+    send(quotas, topic, 1, 100, 5.1)
     with pytest.raises(QuotaExceededError):
-        quotas.send(topic, 1, 100, 5.1)
+        send(quotas, topic, 1, 100, 5.1)
     assert quotas.refused == 3
 
 
 def test_a_send_larger_than_the_quota_passes_and_delays_later_sends():
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes={BYTES: "1000"})
-    quotas.send(topic, 1, 5000, 0.0)
+    send(quotas, topic, 1, 5000, 0.0)
     with pytest.raises(QuotaExceededError, match="bytes_per_second"):
-        quotas.send(topic, 1, 1, 3.9)
-    quotas.send(topic, 1, 1, 4.1)
+        send(quotas, topic, 1, 1, 3.9)
+    send(quotas, topic, 1, 1, 4.1)
 
 
 @pytest.mark.parametrize("attributes", [{MESSAGES: "20"}, {BYTES: "2000"}])
@@ -51,19 +56,19 @@ def test_a_batch_of_more_than_two_seconds_is_rejected_with_a_size_that_passes(at
     with pytest.raises(
         MessageRejectedError, match=r"a batch of 41 .* send batches of 10$"
     ) as caught:
-        quotas.send(topic, 41, 4100, 0.0)
+        send(quotas, topic, 41, 4100, 0.0)
     assert (caught.value.refusal, caught.value.advised_count) == ("batch-over-quota", 10)
-    quotas.send(topic, 40, 4000, 0.0)
+    send(quotas, topic, 40, 4000, 0.0)
 
 
 def test_a_single_message_passes_while_a_batch_waits():
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes={MESSAGES: "20"})
-    quotas.send(topic, 20, 1, 0.0)
+    send(quotas, topic, 20, 1, 0.0)
     with pytest.raises(QuotaExceededError):
-        quotas.send(topic, 10, 1, 0.25)
-    quotas.send(topic, 1, 1, 0.25)
-    quotas.send(topic, 10, 1, 0.55)
+        send(quotas, topic, 10, 1, 0.25)
+    send(quotas, topic, 1, 1, 0.25)
+    send(quotas, topic, 10, 1, 0.55)
 
 
 def test_a_read_is_trimmed_to_the_quota_that_is_left():
@@ -78,17 +83,17 @@ def test_a_read_is_trimmed_to_the_quota_that_is_left():
 def test_a_rejected_send_uses_no_quota():
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes={MESSAGES: "1", BYTES: "1000"})
-    quotas.send(topic, 1, 500, 0.0)
+    send(quotas, topic, 1, 500, 0.0)
     for _ in range(100):
         with pytest.raises(QuotaExceededError):
-            quotas.send(topic, 1, 500, 0.5)
-    quotas.send(topic, 1, 500, 1.1)
+            send(quotas, topic, 1, 500, 0.5)
+    send(quotas, topic, 1, 500, 1.1)
 
 
 def test_a_changed_quota_takes_effect_immediately():
     quotas = Quotas()
-    quotas.send(TopicConfig(name="t", attributes={MESSAGES: "1"}), 2, 1, 0.0)
-    quotas.send(TopicConfig(name="t", attributes={MESSAGES: "100"}), 50, 1, 0.0)
+    send(quotas, TopicConfig(name="t", attributes={MESSAGES: "1"}), 2, 1, 0.0)
+    send(quotas, TopicConfig(name="t", attributes={MESSAGES: "100"}), 50, 1, 0.0)
 
 
 def test_a_pull_is_checked_before_and_charged_afterwards():
