@@ -1,42 +1,41 @@
-"""The retention policy of a topic, and the topic attributes that store it. No I/O."""
+"""The retention policy of a topic, as its attributes state it. No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
 
+from dledger.attribute_types import FOREVER_MS
+from dledger.attributes import (
+    BACKLOG_BYTES_MAX,
+    BACKLOG_MESSAGES_MAX,
+    DEAD_LETTER_EXPIRED,
+    DEDUP_WINDOW_MS,
+    KEEP_UNTIL_CONSUMED,
+    RESERVE_HOURS,
+    RETENTION_MS,
+    TTL_MS,
+    value_of,
+)
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger.errors import InvalidParameterError
-
-RETENTION_MS: Final = "retention.ms"  # Kafka's name; -1 means forever
-RESERVE_HOURS: Final = "reserve.time"  # RocketMQ's name; -1 and 0 mean the cluster's retention
-KEEP_UNTIL_CONSUMED: Final = "keep.until.consumed"
-BACKLOG_MESSAGES_MAX: Final = "backlog.messages.max"
-BACKLOG_BYTES_MAX: Final = "backlog.bytes.max"
-TTL_MS: Final = "message.ttl.ms"
-DEAD_LETTER_EXPIRED: Final = "message.ttl.dead.letter"
-DEDUP_WINDOW_MS: Final = "dedup.window.ms"
 
 HOUR_MS: Final = 3_600_000
 DEFAULT_DEDUP_WINDOW_MS: Final = 24 * HOUR_MS
-FOREVER_MS: Final = 100 * 365 * 24 * HOUR_MS
 DEAD_LETTERS_MAX: Final = 100_000
 DEAD_LETTER_BYTES_MAX: Final = 1 << 30
-_NUMBER_MAX: Final = (1 << 63) - 1
-_BOOLEANS: Final = {"true": True, "false": False}
-_SWITCHES: Final = (KEEP_UNTIL_CONSUMED, DEAD_LETTER_EXPIRED)
-# The special values that a numeric attribute accepts besides the positive numbers.
-_SPECIAL: Final[dict[str, tuple[int, ...]]] = {
-    RETENTION_MS: (-1,),
-    RESERVE_HOURS: (-1, 0),
-    BACKLOG_MESSAGES_MAX: (),
-    BACKLOG_BYTES_MAX: (),
-    TTL_MS: (),
-    DEDUP_WINDOW_MS: (),
-}
-ATTRIBUTES: Final = (*_SPECIAL, *_SWITCHES)
+POLICY_ATTRIBUTES: Final = (
+    RETENTION_MS,
+    RESERVE_HOURS,
+    KEEP_UNTIL_CONSUMED,
+    BACKLOG_MESSAGES_MAX,
+    BACKLOG_BYTES_MAX,
+    TTL_MS,
+    DEAD_LETTER_EXPIRED,
+    DEDUP_WINDOW_MS,
+)
 
 
 class RetentionPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,50 +88,16 @@ def default_policy(topic: str) -> RetentionPolicy:
     return _DEAD_LETTERS if topic.startswith(DEAD_LETTER_PREFIX) else _ORDINARY
 
 
-def parse_attribute(name: str, text: str) -> int:
-    """Return the value of one of `ATTRIBUTES`: a number or a boolean.
-
-    Raises:
-        InvalidParameterError: The value is invalid.
-    """
-    if name in _SWITCHES:
-        if text.lower() not in _BOOLEANS:
-            raise InvalidParameterError(f"attribute {name}={text[:40]} must be true or false")
-        return _BOOLEANS[text.lower()]
-    try:
-        value = int(text)
-    except ValueError:
-        value = None
-    if value is None or not (0 < value <= _NUMBER_MAX or value in _SPECIAL[name]):
-        special = "".join(f" or {number}" for number in _SPECIAL[name])
-        raise InvalidParameterError(
-            f"attribute {name}={text[:40]} must be a positive whole number{special}"
-        )
-    return value
-
-
 def parse_policy(attributes: Mapping[str, str], default: RetentionPolicy) -> RetentionPolicy:
-    """Return `default` with the settings in a topic's attributes applied.
-
-    Invalid values are ignored, because older versions stored any text.
-    """
-    values: dict[str, int] = {}
-    for name in attributes.keys() & ATTRIBUTES:
-        try:
-            values[name] = parse_attribute(name, attributes[name])
-        except InvalidParameterError:
-            continue
-    retention_ms = default.retention_ms
-    if RETENTION_MS in values:
-        retention_ms = FOREVER_MS if values[RETENTION_MS] < 0 else values[RETENTION_MS]
-    elif values.get(RESERVE_HOURS, 0) > 0:
-        retention_ms = values[RESERVE_HOURS] * HOUR_MS
+    """Return `default` with the settings in a topic's attributes applied."""
+    value = partial(value_of, attributes)
+    reserve_ms = min(value(RESERVE_HOURS, 0) * HOUR_MS, FOREVER_MS)
     return RetentionPolicy(
-        retention_ms=retention_ms and min(retention_ms, FOREVER_MS),
-        keep_until_consumed=bool(values.get(KEEP_UNTIL_CONSUMED, default.keep_until_consumed)),
-        backlog_messages_max=values.get(BACKLOG_MESSAGES_MAX, default.backlog_messages_max),
-        backlog_bytes_max=values.get(BACKLOG_BYTES_MAX, default.backlog_bytes_max),
-        ttl_ms=values.get(TTL_MS, default.ttl_ms),
-        dead_letter_expired=bool(values.get(DEAD_LETTER_EXPIRED, default.dead_letter_expired)),
-        dedup_window_ms=min(values.get(DEDUP_WINDOW_MS, default.dedup_window_ms), FOREVER_MS),
+        retention_ms=value(RETENTION_MS, reserve_ms or default.retention_ms),
+        keep_until_consumed=value(KEEP_UNTIL_CONSUMED, default.keep_until_consumed),
+        backlog_messages_max=value(BACKLOG_MESSAGES_MAX, default.backlog_messages_max),
+        backlog_bytes_max=value(BACKLOG_BYTES_MAX, default.backlog_bytes_max),
+        ttl_ms=value(TTL_MS, default.ttl_ms),
+        dead_letter_expired=value(DEAD_LETTER_EXPIRED, default.dead_letter_expired),
+        dedup_window_ms=value(DEDUP_WINDOW_MS, default.dedup_window_ms),
     )

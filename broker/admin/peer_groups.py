@@ -52,6 +52,7 @@ from broker.topics.catalog import Catalog
 from broker.topics.consumption import has_group_table
 from broker.topics.provisional_exchanges import is_provisional
 from broker.topics.queue_changes import TopicChanges
+from dledger.attributes import RETENTION_MS
 from dledger.codes import DEAD_LETTER_PREFIX, EXCHANGE_AWAITS
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
@@ -62,7 +63,7 @@ from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.topic_groups import Binding, TopicGroups, TopicQuery
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from dledger.retention import HOUR_MS, RETENTION_MS
+from dledger.retention import HOUR_MS
 
 TASK: Final = "exchange-topic-groups"
 INTERVAL_S: Final = 10.0

@@ -23,17 +23,11 @@ from broker.filters.sql import compile_sql
 from broker.filters.tags import check_subscription_size, is_sql
 from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
-from broker.runtime.client_registry import (
-    GUARD,
-    REFUSE,
-    WARN,
-    ClientIdentity,
-    SubscriptionDiffersError,
-    latest,
-)
+from broker.runtime.client_registry import ClientIdentity, SubscriptionDiffersError, latest
 from broker.service import Service
 from broker.topics.catalog import Catalog
 from broker.topics.subscribers import Subscribers
+from dledger.attributes import GUARD, REFUSE, WARN, value_of
 from dledger.codes import LANGUAGE, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -311,7 +305,7 @@ class ClientProcessor(Service):
 
     def _check_same_filter(self, group: str, client_id: str, wanted: dict[str, object]) -> None:
         config = self._context.store.group(group)
-        if config is None or config.attributes.get(GUARD) != WARN:
+        if config is None or value_of(config.attributes, GUARD) != WARN:
             subscription = SubscriptionData(
                 topic=str(wanted.get("topic") or ""),
                 expression=str(wanted.get("subString") or ""),
@@ -346,7 +340,7 @@ class ClientProcessor(Service):
             kind=(consumer.consume_type, consumer.message_model, consumer.consume_from),
             subscriptions=None if heartbeat.without_subscriptions else consumer.subscriptions,
             now_ms=now_ms,
-            reject_different=config is not None and config.attributes.get(GUARD) == REFUSE,
+            reject_different=config is not None and value_of(config.attributes, GUARD) == REFUSE,
         )
         if changed:
             self._notify_later(consumer.group)

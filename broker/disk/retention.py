@@ -50,10 +50,10 @@ from broker.transactions.half_message_preservation import (
     preservable_end,
     preserve_half_messages,
 )
+from dledger.attribute_types import FOREVER_MS
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DiskFullError, DLedgerError, NotLeaderError
 from dledger.model import TopicConfig
-from dledger.retention import FOREVER_MS
 from store.state.index_buffer import Queue
 
 logger = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Final
 
 from broker.grpc.statuses import CallRejectedError
-from broker.messages.priorities import TYPE_ATTRIBUTE
+from dledger.attributes import MESSAGE_TYPE
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, MessageType
 from dledger.model import TopicConfig
@@ -30,7 +30,7 @@ _BY_NAME: Final[Mapping[str, Sequence[MessageType]]] = MappingProxyType(
 
 def accepted_types(topic: TopicConfig) -> Sequence[MessageType]:
     """Return the message types that a topic accepts."""
-    return _BY_NAME.get(topic.attributes.get(TYPE_ATTRIBUTE, "").upper(), _ALL)
+    return _BY_NAME.get(topic.attributes.get(MESSAGE_TYPE, "").upper(), _ALL)
 
 
 def type_of(system: pb.SystemProperties) -> MessageType:
@@ -85,9 +85,7 @@ def check_priority(priority: int, type_: MessageType, topic: TopicConfig | None)
         text = "a message cannot have both a message group and a priority"
         raise CallRejectedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
     if topic is not None and not topic.has_priorities:
-        text = (
-            f"topic {topic.name} has no priorities: its attribute {TYPE_ATTRIBUTE} is not PRIORITY"
-        )
+        text = f"topic {topic.name} has no priorities: its attribute {MESSAGE_TYPE} is not PRIORITY"
         raise CallRejectedError(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, text)
     if priority < 0:
         raise CallRejectedError(

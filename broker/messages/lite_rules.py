@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from broker.replicated.feature_levels import Level, LevelTooLowError
-from dledger import lite, retention
+from dledger import lite
+from dledger.attributes import ATTRIBUTES, TTL_MS, Owner, value_of
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, ResponseCode
 from dledger.errors import InvalidParameterError, MessageRejectedError, RequestError
 from dledger.message import Property, get_property, iter_batch
@@ -14,9 +15,12 @@ from dledger.message.send_rules import check_lite_message
 from dledger.model import GroupConfig, TopicConfig
 
 LITE_TOPIC_NAME: Final = Property.LITE_TOPIC.encode()
-_SWITCHES: Final = (lite.REWIND_ON_TAKEOVER, lite.REWIND_ON_UNSUBSCRIBE, lite.ALWAYS_WILDCARD)
 _EVENTS_MAX: Final = "lite.sub.client.max.event.cnt"  # tunes RocketMQ's internals; not needed here
-_GROUP_ATTRIBUTES: Final = (lite.BIND_TOPIC, lite.MODEL, lite.CLIENT_QUOTA, *_SWITCHES, _EVENTS_MAX)
+_GROUP_ATTRIBUTES: Final = {
+    name: attribute
+    for name, attribute in ATTRIBUTES.items()
+    if name.startswith("lite.") and Owner.GROUP in attribute.owner
+}
 
 
 class TooManyLiteTopicsError(RequestError):
@@ -51,56 +55,32 @@ def group_rules(group: GroupConfig | None) -> GroupRules:
     attributes = {} if group is None else group.attributes
     if not attributes:
         return GroupRules()
-    for name in attributes:
-        if name.startswith("lite.") and name not in _GROUP_ATTRIBUTES:
+    values = {}
+    for name, text in attributes.items():
+        if name in _GROUP_ATTRIBUTES:
+            values[name] = _GROUP_ATTRIBUTES[name].parse(text)
+        elif name.startswith("lite.") and name != _EVENTS_MAX:
             raise InvalidParameterError(
                 f"unknown attribute {name[:80]!r}: expected one of {', '.join(_GROUP_ATTRIBUTES)}"
             )
-    model = _word(attributes, lite.MODEL, (lite.SHARED, lite.EXCLUSIVE))
-    takeover, unsubscribe, wildcard = (
-        _word(attributes, name, ("false", "true")) == "true" for name in _SWITCHES
+    rules = GroupRules(
+        parent=values.get(lite.BIND_TOPIC, ""),
+        is_exclusive=values.get(lite.MODEL) == lite.EXCLUSIVE,
+        follows_all=values.get(lite.ALWAYS_WILDCARD, False),
+        client_quota=values.get(lite.CLIENT_QUOTA) or lite.CLIENT_QUOTA_DEFAULT,
+        rewinds_on_takeover=values.get(lite.REWIND_ON_TAKEOVER, False),
+        rewinds_on_unsubscribe=values.get(lite.REWIND_ON_UNSUBSCRIBE, False),
     )
-    if wildcard and model == lite.EXCLUSIVE:
+    if rules.follows_all and rules.is_exclusive:
         raise InvalidParameterError(
             f"{lite.ALWAYS_WILDCARD} and {lite.MODEL}={lite.EXCLUSIVE} exclude each other"
         )
-    quota = _number(attributes, lite.CLIENT_QUOTA, lite.CLIENT_QUOTA_MAX)
-    return GroupRules(
-        attributes.get(lite.BIND_TOPIC, ""),
-        model == lite.EXCLUSIVE,
-        wildcard,
-        quota or lite.CLIENT_QUOTA_DEFAULT,
-        takeover,
-        unsubscribe,
-    )
+    return rules
 
 
 def expiration_ms(attributes: Mapping[str, str]) -> int:
-    """Return how long a consumed lite topic stays without a new message; 0 means no limit.
-
-    Raises:
-        InvalidParameterError: The attribute is invalid.
-    """
-    return _number(attributes, lite.EXPIRATION, lite.EXPIRATION_MINUTES_MAX) * 60_000
-
-
-def _word(attributes: Mapping[str, str], name: str, words: tuple[str, str]) -> str:
-    """Return an attribute as one of `words`, the first of which is the default."""
-    text = attributes.get(name, words[0])
-    for word in words:
-        if word.lower() == text.strip().lower():
-            return word
-    raise InvalidParameterError(f"invalid {name} {text[:80]!r}: expected {' or '.join(words)}")
-
-
-def _number(attributes: Mapping[str, str], name: str, maximum: int) -> int:
-    """Return a numeric attribute, or 0 if it is absent or -1."""
-    text = attributes.get(name, "-1").strip()
-    if text == "-1":
-        return 0
-    if not (text.isascii() and text.isdigit()) or int(text) > maximum:
-        raise InvalidParameterError(f"invalid {name} {text[:80]!r}: expected -1 to {maximum}")
-    return int(text)
+    """Return how long a consumed lite topic stays without a new message; 0 means no limit."""
+    return int(value_of(attributes, lite.EXPIRATION, 0)) * 60_000
 
 
 def check_parent(existing: TopicConfig | None, wanted: TopicConfig, level: int) -> None:
@@ -123,9 +103,8 @@ def check_parent(existing: TopicConfig | None, wanted: TopicConfig, level: int) 
         raise LevelTooLowError("a parent of lite topics", Level.TOPIC_POLICIES, level)
     if name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
         raise InvalidParameterError(f"topic {name} belongs to a consumer group: it cannot be lite")
-    if retention.TTL_MS in attributes:
+    if TTL_MS in attributes:
         raise InvalidParameterError("lite topics have no time to live: set a retention instead")
-    expiration_ms(attributes)
 
 
 def lite_names(topic: TopicConfig, properties: str, batch: bytes) -> set[str]:

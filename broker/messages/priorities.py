@@ -15,14 +15,12 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
+from dledger.attributes import MESSAGE_TYPE, PRIORITY_FACTOR, value_of
 from dledger.errors import InvalidParameterError
 from dledger.message import Property, get_property, iter_batch
 from dledger.model import GroupConfig, TopicConfig
 
-TYPE_ATTRIBUTE: Final = "message.type"
-FACTOR_ATTRIBUTE: Final = "priority.factor"
-FACTOR_MAX: Final = 100
-PRIORITY_ATTRIBUTES: Final[Mapping[str, str]] = MappingProxyType({TYPE_ATTRIBUTE: "PRIORITY"})
+PRIORITY_ATTRIBUTES: Final[Mapping[str, str]] = MappingProxyType({MESSAGE_TYPE: "PRIORITY"})
 _NAME: Final = Property.PRIORITY.encode()
 
 
@@ -64,20 +62,4 @@ def follows_priority(group: GroupConfig | None, pop_count: int) -> bool:
         group: The consumer group, if known.
         pop_count: The number of earlier pops.
     """
-    return pop_count % FACTOR_MAX < _factor(group)
-
-
-def check_factor(attributes: Mapping[str, str]) -> None:
-    """Validate a consumer group's `priority.factor` attribute.
-
-    Raises:
-        InvalidParameterError: The value is not a number from 0 to 100.
-    """
-    text = attributes.get(FACTOR_ATTRIBUTE, "0")
-    if not (text.isascii() and text.isdigit() and len(text) <= 3 and int(text) <= FACTOR_MAX):
-        raise InvalidParameterError(f"{FACTOR_ATTRIBUTE} must be from 0 to {FACTOR_MAX}")
-
-
-def _factor(group: GroupConfig | None) -> int:
-    text = "" if group is None else group.attributes.get(FACTOR_ATTRIBUTE, "")
-    return int(text) if text.isascii() and text.isdigit() else FACTOR_MAX  # unset or invalid
+    return group is None or pop_count % 100 < int(value_of(group.attributes, PRIORITY_FACTOR, 100))

@@ -6,18 +6,20 @@ import functools
 from collections.abc import Mapping
 from typing import Final
 
+from dledger.attribute_types import FOREVER_MS
+from dledger.attributes import (
+    BACKLOG_BYTES_MAX,
+    BACKLOG_MESSAGES_MAX,
+    DEAD_LETTER_EXPIRED,
+    DEDUP_WINDOW_MS,
+    RETENTION_MS,
+)
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.model import TopicConfig
 from dledger.retention import (
-    BACKLOG_BYTES_MAX,
-    BACKLOG_MESSAGES_MAX,
     DEAD_LETTER_BYTES_MAX,
-    DEAD_LETTER_EXPIRED,
     DEAD_LETTERS_MAX,
-    DEDUP_WINDOW_MS,
     DEFAULT_DEDUP_WINDOW_MS,
-    FOREVER_MS,
-    RETENTION_MS,
     RetentionPolicy,
     default_policy,
     parse_policy,

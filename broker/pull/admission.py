@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from broker.context import BrokerContext
 from broker.replicated.lite_table import LiteTable
-from broker.runtime.client_registry import GUARD, REFUSE
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.quotas import PullQuotaExceededError
 from broker.topics.catalog import Catalog
+from dledger.attributes import GUARD, REFUSE, value_of
 from dledger.codes import Permission
 from dledger.errors import (
     GroupNotFoundError,
@@ -121,7 +121,7 @@ def check_filter(
         SubscriptionDiffersError: The client is no member, and a member uses a different filter.
     """
     config, clients = context.store.group(group), context.clients
-    is_guarded = config is not None and config.attributes.get(GUARD) == REFUSE
+    is_guarded = config is not None and value_of(config.attributes, GUARD) == REFUSE
     if is_guarded and not clients.client_id_of(group, connection_id):
         wanted = SubscriptionData(topic=topic, expression_type=filter_[0], expression=filter_[1])
         clients.check_same_filter(group, "", wanted)

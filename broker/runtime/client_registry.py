@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
+from dledger.attributes import GUARD, REFUSE, WARN
 from dledger.codes import RETRY_PREFIX, ResponseCode
 from dledger.errors import FlowControlError, InvalidParameterError, RequestError
 from dledger.message import trim
@@ -30,8 +31,6 @@ SubscriptionSet = tuple[tuple[str, str, str], ...]
 GROUPS_PER_HEARTBEAT_MAX = 1024
 TOPICS_PER_GROUP_MAX = 4096
 # The consumer group attribute that sets the policy for inconsistent subscriptions.
-GUARD = "subscription.guard"
-WARN, REFUSE = "warn", "refuse"
 
 
 class Subscription(Protocol):

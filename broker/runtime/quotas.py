@@ -14,17 +14,14 @@ Pulls and pops are trimmed to the tokens that are left.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final
 
+from dledger.attributes import QUOTA_BYTES, QUOTA_MESSAGES, value_of
 from dledger.codes import Refusal, ResponseCode
-from dledger.errors import FlowControlError, InvalidParameterError, MessageRejectedError
+from dledger.errors import FlowControlError, MessageRejectedError
 from dledger.model import GroupConfig, TopicConfig
 
-MESSAGES: Final = "quota.messages_per_second"
-BYTES: Final = "quota.bytes_per_second"
-NAMES: Final = (MESSAGES, BYTES)
-RATE_MAX: Final = 10**12
 BATCH_MAX_S: Final = 2.0
 _SHARE_S: Final = 0.5  # the tokens that any send can pass with, in seconds of quota
 _TRACKED_MAX: Final = 40_000
@@ -75,14 +72,15 @@ class _Pair:
     __slots__ = ("bytes", "config", "messages")
 
     def __init__(self, config: TopicConfig | GroupConfig, now_s: float) -> None:
-        limits = parse_quotas(config.attributes)
         self.config = config
-        self.messages = Bucket(limits[MESSAGES], now_s) if MESSAGES in limits else None
-        self.bytes = Bucket(limits[BYTES], now_s) if BYTES in limits else None
+        self.messages, self.bytes = (
+            Bucket(rate, now_s) if (rate := value_of(config.attributes, name)) else None
+            for name in (QUOTA_MESSAGES, QUOTA_BYTES)
+        )
 
     def costs(self, count: int, size_bytes: int) -> list[tuple[str, Bucket, int]]:
         """Return the name, the bucket and a request's cost for each quota that is set."""
-        both = ((MESSAGES, self.messages, count), (BYTES, self.bytes, size_bytes))
+        both = ((QUOTA_MESSAGES, self.messages, count), (QUOTA_BYTES, self.bytes, size_bytes))
         return [(name, bucket, cost) for name, bucket, cost in both if bucket is not None]
 
     def exceeded(self, now_s: float, count: int = 1, size_bytes: int = 1) -> str | None:
@@ -179,24 +177,3 @@ class Quotas:
                 self._pairs.clear()
             pair = self._pairs[kind, config.name] = _Pair(config, now_s)
         return pair
-
-
-def parse_quotas(attributes: Mapping[str, str]) -> dict[str, float]:
-    """Return the quotas defined in a topic's or consumer group's attributes.
-
-    Raises:
-        InvalidParameterError: A value is not a number in (0, 10^12].
-    """
-    found: dict[str, float] = {}
-    for name in NAMES:
-        text = attributes.get(name)
-        if text is None:
-            continue
-        try:
-            value = float(text)
-        except ValueError:
-            value = 0
-        if not 0 < value <= RATE_MAX:
-            raise InvalidParameterError(f"{name}={text[:40]} must be a number in (0, {RATE_MAX}]")
-        found[name] = value
-    return found

@@ -18,12 +18,12 @@ from broker.context import BrokerContext
 from broker.delays.admission import Delays
 from broker.messages.retention_policy import policy_of
 from broker.replicated.transaction_table import HALF_TOPIC
-from broker.runtime import quotas
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.send.encoding import EncodedSend, Origin
 from broker.send.lite_admission import admit_lite
 from broker.send.message_ttl import TtlTopics
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
+from dledger.attributes import SEND_LIMITS
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
 from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.model import TopicConfig
@@ -72,8 +72,7 @@ def has_rules(topic: TopicConfig, context: BrokerContext) -> bool:
         topic.has_priorities
         or topic.is_lite
         or policy_of(topic).keep_until_consumed
-        or policy_of(topic).has_backlog_limit
-        or not topic.attributes.keys().isdisjoint(quotas.NAMES)
+        or not SEND_LIMITS.isdisjoint(topic.attributes)
     )
 
 

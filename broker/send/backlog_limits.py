@@ -32,7 +32,7 @@ from broker.send.unacknowledged import Survey
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.topics.owed_rows import owed_row_bytes
-from dledger import retention
+from dledger.attributes import BACKLOG_BYTES_MAX, BACKLOG_MESSAGES_MAX
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Refusal
 from dledger.errors import DiskFullError, DLedgerError, FlowControlError
 from dledger.model import TopicConfig
@@ -104,13 +104,13 @@ class Backlog:
         """Describe the limit that a send would exceed, if any. An empty backlog takes any send."""
         for name, limit, held, added in (
             (
-                retention.BACKLOG_MESSAGES_MAX,
+                BACKLOG_MESSAGES_MAX,
                 policy.backlog_messages_max,
                 self.count + self.sending_count,
                 count,
             ),
             (
-                retention.BACKLOG_BYTES_MAX,
+                BACKLOG_BYTES_MAX,
                 policy.backlog_bytes_max,
                 self.size_bytes + self.sending_bytes,
                 size_bytes,

@@ -1,4 +1,4 @@
-"""Attributes of topics and consumer groups: string pairs changed individually. No I/O.
+"""Changes of the attributes of topics and consumer groups; `dledger.attributes` lists them.
 
 Any name is allowed. Some attributes that RocketMQ interprets would have no effect in dledger, so
 unsupported values for them are rejected instead of being ignored.
@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
+from broker.access.authorizer import principal_of
+from broker.context import BrokerContext
 from broker.replicated.feature_levels import Level, LevelTooLowError
-from dledger import retention
+from dledger.access.policies import Action, Kind, RequiredPermission
+from dledger.attributes import ATTRIBUTES, RESERVE_HOURS, RETENTION_MS, Attribute, Owner
 from dledger.errors import InvalidParameterError
+from dledger.remoting.commands import Command
 
 COUNT_MAX: Final = 64
 LENGTH_MAX: Final = 256
@@ -40,26 +44,61 @@ def change_attributes(attributes: Mapping[str, str], text: str) -> dict[str, str
             )
         changes[name] = value
     # The retention has two names. Setting one replaces the other.
-    names = {retention.RETENTION_MS, retention.RESERVE_HOURS}
+    names = {RETENTION_MS, RESERVE_HOURS}
     given = {name for name in names if f"+{name}" in changes}
     replaced = {f"-{name}": "" for name in names - given if given}
     return alter(attributes, replaced | changes)
 
 
-def check_retention(before: Mapping[str, str], after: Mapping[str, str], level: int) -> None:
-    """Check the retention attributes that a change sets, given the broker group's feature level.
+def check_values(
+    before: Mapping[str, str], after: Mapping[str, str], owner: Owner, level: int
+) -> None:
+    """Check the attributes that a change sets, given the broker group's feature level.
 
     Raises:
         InvalidParameterError: A value is invalid, or some replica would ignore it.
     """
-    for name in retention.ATTRIBUTES:
-        text = after.get(name)
-        if text is None or text == before.get(name):
-            continue
-        value = retention.parse_attribute(name, text)
-        is_default = name == retention.RESERVE_HOURS and value <= 0
-        if level < Level.TOPIC_POLICIES and not is_default:
-            raise LevelTooLowError(f"attribute {name}", Level.TOPIC_POLICIES, level)
+    for attribute in _changed(before, after, owner):
+        name = attribute.name
+        if name in after and attribute.parse(after[name]) is not None and level < attribute.level:
+            raise LevelTooLowError(f"attribute {name}", Level(attribute.level), level)
+
+
+class AttributeChange(NamedTuple):
+    """A change of the attributes of the topic or consumer group `name`."""
+
+    kind: Kind
+    name: str
+    before: Mapping[str, str]
+    after: Mapping[str, str]
+
+    def authorize(self, context: BrokerContext, command: Command) -> None:
+        """Raise `PermissionDeniedError` unless the request's principal may make the change."""
+        needs = (
+            RequiredPermission(self.kind, self.name, tuple(map(Action, attribute.actions)))
+            for attribute in self._attributes()
+        )
+        context.require(command, *needs, named=self.name)
+
+    def audit(self, context: BrokerContext, command: Command) -> None:
+        """Record the committed change. Attributes outside the table could hold secrets."""
+        if context.authorizer is not None:
+            for name in (attribute.name for attribute in self._attributes()):
+                change = f"set {name}={self.after[name]}" if name in self.after else f"unset {name}"
+                what = f"{change} of {self.kind.lower()} {self.name}"
+                context.authorizer.audit.changed(*principal_of(command), what)
+
+    def _attributes(self) -> list[Attribute]:
+        owner = Owner.GROUP if self.kind is Kind.GROUP else Owner.TOPIC
+        return _changed(self.before, self.after, owner)
+
+
+def _changed(before: Mapping[str, str], after: Mapping[str, str], owner: Owner) -> list[Attribute]:
+    return [
+        attribute
+        for name, attribute in ATTRIBUTES.items()
+        if attribute.owner & owner and before.get(name) != after.get(name)
+    ]
 
 
 def alter(attributes: Mapping[str, str], changes: Mapping[str, str]) -> dict[str, str]:

@@ -13,10 +13,10 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.replicated import commands
 from broker.replicated.command_types import CommandType
+from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import FlowControlError
 from dledger.model import TopicConfig
-from dledger.retention import KEEP_UNTIL_CONSUMED
 
 logger = logging.getLogger(__name__)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 
 import msgspec
 
@@ -21,15 +21,13 @@ from broker.context import BrokerContext
 from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import group_rules
-from broker.messages.priorities import check_factor
 from broker.replicated import commands
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
-from broker.runtime.client_registry import GUARD, REFUSE, WARN
-from broker.runtime.quotas import parse_quotas
 from broker.task_health import FATAL_ERRORS
-from broker.topics.attributes import alter
+from broker.topics.attributes import AttributeChange, alter, check_values
 from broker.topics.catalog import check_capacity
 from dledger.access.policies import Kind, RequiredPermission
+from dledger.attributes import Owner
 from dledger.codes import LANGUAGE
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
@@ -76,7 +74,7 @@ class GroupProcessor:
         group = decode_group_config(command.body)
         if language_of(command) != LANGUAGE:
             group = self._altered(group)
-        await self._put([_checked(group)])
+        await self._put(command, [group])
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -86,7 +84,7 @@ class GroupProcessor:
     async def put_many(self, connection: Connection, command: Command) -> None:
         """Create or update several consumer groups. If any is invalid, change none."""
         groups = decode_group_configs(command.body)
-        await self._put([_checked(self._altered(group)) for group in groups])
+        await self._put(command, [self._altered(group) for group in groups])
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -181,19 +179,30 @@ class GroupProcessor:
         As in RocketMQ, the request's attributes are changes to the stored attributes: `+name` or
         `name` sets an attribute, and `-name` removes it.
         """
-        known = self._context.store.group(group.name)
-        attributes = alter({} if known is None else known.attributes, group.attributes)
+        attributes = alter(self._stored_attributes(group.name), group.attributes)
         return msgspec.structs.replace(group, attributes=attributes)
 
-    async def _put(self, groups: list[GroupConfig]) -> None:
+    def _stored_attributes(self, name: str) -> Mapping[str, str]:
+        known = self._context.store.group(name)
+        return {} if known is None else known.attributes
+
+    async def _put(self, command: Command, groups: list[GroupConfig]) -> None:
+        for group in groups:
+            before = self._stored_attributes(group.name)
+            check_values(before, group.attributes, Owner.GROUP, self._context.store.level)
+            _check_settings(group)
         wanted = {group.name: group for group in groups}
         self._check_capacity(wanted.keys())
-        await change_each(wanted, lambda name: self._put_one(wanted[name]))
+        await change_each(wanted, lambda name: self._put_one(command, wanted[name]))
 
-    async def _put_one(self, group: GroupConfig) -> None:
+    async def _put_one(self, command: Command, group: GroupConfig) -> None:
+        before = self._stored_attributes(group.name)
+        change = AttributeChange(Kind.GROUP, group.name, before, group.attributes)
+        change.authorize(self._context, command)
         self._context.gate.check()
         self._check_capacity({group.name})
         await self._context.raft.submit(commands.encode_put_group(group))
+        change.audit(self._context, command)
         logger.info("consumer group created or updated: group=%s", group.name)
 
     def _check_capacity(self, wanted: Set[str]) -> None:
@@ -208,8 +217,7 @@ def _check_deletable(name: str) -> None:
         raise InvalidParameterError(f"the group[{name}] is a system group")
 
 
-def _checked(group: GroupConfig) -> GroupConfig:
-    """Validate a consumer group's configuration and return it."""
+def _check_settings(group: GroupConfig) -> None:
     validate_group(group.name)
     if not 0 <= group.retry_queue_count <= RETRY_QUEUES_MAX:
         raise InvalidParameterError(
@@ -224,9 +232,4 @@ def _checked(group: GroupConfig) -> GroupConfig:
             f"invalid consumeTimeoutMinute {group.consume_timeout_minutes}: expected 1 to "
             f"{RETRY_MAX}"
         )
-    parse_quotas(group.attributes)
-    check_factor(group.attributes)
     group_rules(group)
-    if group.attributes.get(GUARD, WARN) not in (WARN, REFUSE):
-        raise InvalidParameterError(f"{GUARD} must be {WARN} or {REFUSE}")
-    return group

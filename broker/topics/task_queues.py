@@ -38,12 +38,12 @@ from broker.topics.automatic_attributes import (
 )
 from broker.topics.consumption import Consumption, awaited_groups, has_group_table
 from broker.topics.provisional_exchanges import is_provisional
+from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.codes import EXCHANGE_SUFFIX, OWN_GROUP_DECIDED, TASK_PROPERTY
 from dledger.errors import DiskFailureError, DLedgerError, InvariantError, NotLeaderError
 from dledger.message import ReceivedMessage, decode_stored_batch, inflate
 from dledger.message.task_envelopes import is_celery_task
 from dledger.model import TopicConfig
-from dledger.retention import KEEP_UNTIL_CONSUMED
 from store.state.index_buffer import Queue
 from store.state.keys import UNIT
 from store.state.state_store import StateStore

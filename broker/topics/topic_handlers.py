@@ -27,14 +27,12 @@ from broker.access.permissions import (
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import check_parent
-from broker.messages.priorities import TYPE_ATTRIBUTE
 from broker.replicated import commands
 from broker.replicated.bindings import has_bindings
 from broker.replicated.feature_levels import LevelTooLowError
 from broker.runtime.bulk_changes import change_each
 from broker.runtime.message_reader import MessageReader
-from broker.runtime.quotas import parse_quotas
-from broker.topics.attributes import change_attributes, check_retention
+from broker.topics.attributes import AttributeChange, change_attributes, check_values
 from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
 from broker.topics.consumption import awaited_groups, groups_for_copy
@@ -42,6 +40,7 @@ from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
+from dledger.attributes import MESSAGE_TYPE, Owner
 from dledger.codes import (
     BINDINGS_UNKNOWN,
     EXCHANGE_AWAITS,
@@ -127,7 +126,7 @@ class TopicProcessor:
 
         Durability: committed on a majority and applied here before the response.
         """
-        await self._put([command.header(CreateTopicHeader)])
+        await self._put(command, [command.header(CreateTopicHeader)])
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -149,7 +148,7 @@ class TopicProcessor:
     async def create_many(self, connection: Connection, command: Command) -> None:
         """Create or update several topics. If any is invalid, change none."""
         headers = [_to_header(config) for config in decode_topic_configs(command.body)]
-        await self._put(headers)
+        await self._put(command, headers)
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -278,7 +277,7 @@ class TopicProcessor:
 
     # --- helpers ----------------------------------------------------------------------------
 
-    async def _put(self, headers: list[CreateTopicHeader]) -> None:
+    async def _put(self, command: Command, headers: list[CreateTopicHeader]) -> None:
         wanted = {header.topic: header for header in headers}
         async with self._turn(wanted.keys()):
             configs = await self._all_checked(headers)
@@ -287,7 +286,9 @@ class TopicProcessor:
                 each.name: await self._check_creation(each.name, each.is_lite, header.force)
                 for each, header in zip(configs, headers, strict=True)
             }
-            await change_each(wanted, lambda name: self._put_on_newest(wanted[name], cleared[name]))
+            await change_each(
+                wanted, lambda name: self._put_on_newest(command, wanted[name], cleared[name])
+            )
 
     @asynccontextmanager
     async def _turn(self, topics: Set[str]) -> AsyncIterator[None]:
@@ -304,7 +305,9 @@ class TopicProcessor:
                 raise TopicChangingError(f"topic {name} is being changed; try again") from None
             yield
 
-    async def _put_on_newest(self, header: CreateTopicHeader, clearance: Clearance) -> None:
+    async def _put_on_newest(
+        self, command: Command, header: CreateTopicHeader, clearance: Clearance
+    ) -> None:
         """Apply a request to the newest configuration, after any automatic change in flight."""
         groups = clearance.groups
         if header.topic.endswith(EXCHANGE_SUFFIX) and not self._context.store.topic(header.topic):
@@ -314,14 +317,19 @@ class TopicProcessor:
             header = replace(header, attributes=f"{header.attributes},{change}")
         for _ in range(_CHANGE_POLLS):
             with suppress(TopicChangingError):
-                return await self._put_one(self._checked(header), groups)
+                return await self._put_one(command, self._checked(header), groups)
             await asyncio.sleep(_CHANGE_POLL_S)
-        return await self._put_one(self._checked(header), groups)
+        return await self._put_one(command, self._checked(header), groups)
 
-    async def _put_one(self, config: TopicConfig, groups: Set[str]) -> None:
+    async def _put_one(self, command: Command, config: TopicConfig, groups: Set[str]) -> None:
+        existing = self._context.store.topic(config.name)
+        before = {} if existing is None else existing.attributes
+        change = AttributeChange(Kind.TOPIC, config.name, before, config.attributes)
+        change.authorize(self._context, command)
         self._context.gate.check()
         self._check_capacity({config.name})
         await self._changes.put(config, groups)
+        change.audit(self._context, command)
         logger.info(
             "topic created or updated: topic=%s queues=%d", config.name, config.write_queue_count
         )
@@ -392,10 +400,9 @@ class TopicProcessor:
         existing = self._context.store.topic(header.topic)
         before = {} if existing is None else existing.attributes
         attributes = change_attributes(before, header.attributes)
-        check_retention(before, attributes, self._context.store.level)
-        parse_quotas(attributes)
+        check_values(before, attributes, Owner.TOPIC, self._context.store.level)
         # A parent of lite topics has one queue, whatever a tool's default is.
-        is_lite = attributes.get(TYPE_ATTRIBUTE, "").upper() == lite.TYPE
+        is_lite = attributes.get(MESSAGE_TYPE, "").upper() == lite.TYPE
         config = TopicConfig(
             name=header.topic,
             read_queue_count=1 if is_lite else header.read_queue_count,

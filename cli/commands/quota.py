@@ -7,12 +7,19 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from broker.runtime.client_registry import GUARD, REFUSE, WARN
-from broker.runtime.quotas import BYTES, MESSAGES, parse_quotas
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
 from cli.output import print_json, print_line
 from cli.runner import require_group, run_admin
+from dledger.attributes import (
+    ATTRIBUTES,
+    GUARD,
+    QUOTA_BYTES,
+    QUOTA_MESSAGES,
+    REFUSE,
+    WARN,
+    value_of,
+)
 from dledger.errors import InvalidParameterError
 
 if TYPE_CHECKING:
@@ -101,9 +108,15 @@ async def _attributes(admin: AsyncAdmin, group: str) -> Mapping[str, str]:
 
 
 def _changes(messages: str | None, size: str | None) -> dict[str, str | None]:
-    given = {name: text for name, text in ((MESSAGES, messages), (BYTES, size)) if text is not None}
+    given = {
+        name: text
+        for name, text in ((QUOTA_MESSAGES, messages), (QUOTA_BYTES, size))
+        if text is not None
+    }
     try:
-        parse_quotas({name: text for name, text in given.items() if text != OFF})
+        for name, text in given.items():
+            if text != OFF:
+                ATTRIBUTES[name].parse(text)
     except InvalidParameterError as error:
         raise UsageError(str(error)) from error
     return {name: None if text == OFF else text for name, text in given.items()}
@@ -112,11 +125,10 @@ def _changes(messages: str | None, size: str | None) -> dict[str, str | None]:
 def _print_quotas(found: Mapping[str, Mapping[str, str]], json_output: bool) -> None:
     shown = {
         broker_group: {
-            "messages_per_second": quotas.get(MESSAGES),
-            "bytes_per_second": quotas.get(BYTES),
+            "messages_per_second": value_of(attributes, QUOTA_MESSAGES),
+            "bytes_per_second": value_of(attributes, QUOTA_BYTES),
         }
         for broker_group, attributes in found.items()
-        for quotas in (parse_quotas(attributes),)
     }
     if json_output:
         print_json(shown)

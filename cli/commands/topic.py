@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
@@ -11,16 +12,22 @@ import typer
 from broker.messages.lite_rules import expiration_ms
 from broker.messages.retention_policy import policy_of
 from broker.system_topics import is_system_topic
-from cli import retention_options as options
 from cli.cluster.extend import extend_topics
 from cli.cluster.retire import move_delayed
 from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, YesOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
+from cli.topic_options import (
+    describe_parent,
+    describe_policy,
+    other_values,
+    parse_options,
+    with_attribute_options,
+)
+from dledger.attributes import TOPIC_OPTIONS, Owner, check_owner
 from dledger.client.cluster.routes import parse_order
 from dledger.errors import InvalidParameterError, RemoteProtocolError, TopicNotFoundError
-from dledger.lite import EXPIRATION
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -36,6 +43,7 @@ Name = Annotated[str, typer.Argument(metavar="TOPIC")]
 
 @app.command("update", help="Change the given settings of an existing topic.")
 @app.command("create")
+@with_attribute_options
 def create(
     context: typer.Context,
     name: Name,
@@ -78,20 +86,13 @@ def create(
             "--lite", help="Create a parent of lite topics. It has one queue, in one broker group."
         ),
     ] = False,
-    lite_expiration: options.LiteExpiration = None,
-    retention: options.Retention = None,
-    keep_until_consumed: options.KeepUntilConsumed = None,
-    backlog_messages: options.BacklogMessages = None,
-    backlog_bytes: options.BacklogBytes = None,
-    ttl: options.Ttl = None,
-    dead_letter_expired: options.DeadLetterExpired = None,
-    dedup_window: options.DedupWindow = None,
     force: Annotated[
         bool,
         typer.Option("--force", help="Create it even if a broker group that is down may have it."),
     ] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
+    **typed: str | bool | None,
 ) -> None:
     """Create a topic, or change the given settings of an existing one.
 
@@ -102,57 +103,36 @@ def create(
         raise UsageError(f"--permission must be rw, r or w, not {permission}")
     if priorities is not None and queues is not None:
         raise UsageError("give --queues or --priorities, not both: each priority is a queue")
-    try:
-        changes = options.parse_retention(
-            retention=retention,
-            keep_until_consumed=keep_until_consumed,
-            backlog_messages=backlog_messages,
-            backlog_bytes=backlog_bytes,
-            ttl=ttl,
-            dead_letter_expired=dead_letter_expired,
-            dedup_window=dedup_window,
-        )
-        minutes = (
-            None if lite_expiration is None else options.parse_lite_expiration(lite_expiration)
-        )
-    except InvalidParameterError as error:
-        raise UsageError(str(error)) from error
-    not_for_parents = {
-        "--queues": queues,
-        "--priorities": priorities,
-        "--ttl": changes.get("ttl_s"),
-        "--dead-letter-expired": dead_letter_expired,
+    with _as_usage_error():
+        options = parse_options(typed)
+    given = {
+        f"--{TOPIC_OPTIONS[key].option}": TOPIC_OPTIONS[key].owner
+        for key, value in options.items()
+        if value
     }
+    for option, value in (("--queues", queues), ("--priorities", priorities)):
+        if value:
+            given[option] = Owner.ORDINARY_TOPIC
 
     async def operation(admin: AsyncAdmin) -> dict[str, TopicConfig]:
         targets = groups
         if context.info_name == "update":
             existing = await admin.topic(name)
             targets = groups or list(existing)
-        if lite or await _is_parent(admin, name):
-            if given := [option for option, value in not_for_parents.items() if value]:
-                raise UsageError(
-                    f"{given[0]} does not apply to a parent of lite topics, which has one queue, "
-                    "no priorities and no time to live"
-                )
-        elif minutes is not None:
-            raise UsageError(
-                "--lite-expiration needs a parent of lite topics: create one with --lite"
-            )
+        is_parent = lite or await _is_parent(admin, name)
+        with _as_usage_error():
+            for option, owner in given.items():
+                check_owner(option, owner, is_parent=is_parent)
         await admin.create_topic(
             name,
-            queue_count=priorities or queues,
+            queue_count=queues,
             permission=PERMISSIONS.get(permission or ""),
             broker_names=targets,
             lite=lite,
             force=force,
+            priorities=priorities,
+            **options,
         )
-        if minutes is not None:
-            await admin.inspector().change_topic(name, {EXPIRATION: str(minutes or -1)})
-        if changes:
-            await admin.retention().set(name, broker_names=targets, **changes)
-        if priorities is not None:
-            await admin.inspector().change_topic(name, {"message.type": "PRIORITY"})
         configs = await admin.topic(name)
         if groups and permission == "r":
             await move_delayed(admin, name, configs, groups, print_notice)
@@ -164,14 +144,26 @@ def create(
     if json_output:
         print_json({"topic": name, "groups": {group: _settings(c) for group, c in found.items()}})
     else:
-        counts = sorted({config.write_queue_count for config in found.values()})
-        if parent := next((config for config in found.values() if config.is_lite), None):
-            print_line(f"{name} in {', '.join(found)}: {_describe_parent(parent)}")
-        else:
-            print_line(f"{name}: {' or '.join(map(str, counts))} queues in {', '.join(found)}")
-        if changes:
-            for text in sorted({options.describe_policy(policy_of(c)) for c in found.values()}):
-                print_line(text)
+        _print_summary(name, found, with_policy=bool(options.keys() - {"lite_expiration_s"}))
+
+
+@contextmanager
+def _as_usage_error() -> Iterator[None]:
+    try:
+        yield
+    except InvalidParameterError as error:
+        raise UsageError(str(error)) from error
+
+
+def _print_summary(name: str, configs: Mapping[str, TopicConfig], *, with_policy: bool) -> None:
+    counts = sorted({config.write_queue_count for config in configs.values()})
+    if parent := next((config for config in configs.values() if config.is_lite), None):
+        print_line(f"{name} in {', '.join(configs)}: {describe_parent(parent)}")
+    else:
+        print_line(f"{name}: {' or '.join(map(str, counts))} queues in {', '.join(configs)}")
+    if with_policy:
+        for text in sorted(set(map(describe_policy, configs.values()))):
+            print_line(text)
 
 
 Everything = Annotated[bool, typer.Option("--all", help="Include system topics.")]
@@ -272,9 +264,9 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
             f"{name} in {group}: {config.read_queue_count} read queues, "
             f"{config.write_queue_count} write queues, {_permission(config.permission)}"
         )
-        print_line(f"  {options.describe_policy(policy_of(config))}")
+        print_line(f"  {describe_policy(config)}")
         if config.is_lite:
-            print_line(f"  {_describe_parent(config)}")
+            print_line(f"  {describe_parent(config)}")
         if config.has_priorities:
             print_line(f"  priorities 0 to {config.write_queue_count - 1}, one for each queue")
     print_table(
@@ -420,16 +412,13 @@ async def _is_parent(admin: AsyncAdmin, name: str) -> bool:
     return False
 
 
-def _describe_parent(config: TopicConfig) -> str:
-    return options.describe_lite_expiration(expiration_ms(config.attributes))
-
-
 def _settings(config: TopicConfig) -> dict[str, object]:
     settings = {
         "read_queues": config.read_queue_count,
         "write_queues": config.write_queue_count,
         "permission": _permission(config.permission),
         **msgspec.structs.asdict(policy_of(config)),
+        **other_values(config),
     }
     if config.is_lite:
         settings |= {"lite": True, "lite_expiration_ms": expiration_ms(config.attributes) or None}

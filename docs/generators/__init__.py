@@ -8,7 +8,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from docs.generators import api, broker_settings, client_settings, commands, errors, metrics
+from docs.generators import (
+    api,
+    attributes,
+    broker_settings,
+    client_settings,
+    commands,
+    errors,
+    metrics,
+)
 
 DIRECTORY: Final = Path(__file__).parent.parent / "reference"
 NOTICE: Final = "<!-- Generated from the code by `make docs`. Do not edit. -->"
@@ -18,6 +26,6 @@ def pages() -> dict[Path, str]:
     """Return the text of every reference page by path."""
     return {
         DIRECTORY / name: f"{NOTICE}\n\n{text}\n"
-        for module in (api, broker_settings, client_settings, commands, errors, metrics)
+        for module in (api, attributes, broker_settings, client_settings, commands, errors, metrics)
         for name, text in module.pages().items()
     }

@@ -29,7 +29,8 @@ NAVIGATION = {
     """,
     "Secure": "docs/security docs/security/users docs/security/permissions docs/security/*",
     "Reference": """
-        docs/reference/api docs/reference/client-settings docs/reference/broker-settings
+        docs/reference/api docs/reference/attributes
+        docs/reference/client-settings docs/reference/broker-settings
         docs/reference/cli docs/reference/metrics docs/reference/errors docs/options docs/rocketmq
         docs/glossary
     """,

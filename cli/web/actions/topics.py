@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
-from broker.runtime.quotas import BYTES, MESSAGES
+from broker.messages.retention_policy import policy_of
 from cli.diagnosis.causes import plural
-from cli.retention_options import option_values, parse_retention
 from cli.shell_quoting import command_line
+from cli.topic_options import parse_options, typed_value
 from cli.web.actions.base import Action, Field, Preview, Values, parse_count, to_group
 from cli.web.formatting import link
+from dledger.attribute_types import Switch
+from dledger.attributes import QUOTA_BYTES, QUOTA_MESSAGES, TOPIC_OPTIONS, Owner, TopicOptions
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -96,11 +98,23 @@ async def _delete_topic(admin: AsyncAdmin, values: Values) -> str:
     return f"Topic {values['name']} was deleted"
 
 
+# The attributes that have a text field, by the field's name.
+_TYPED: Final = {
+    each.option.replace("-", "_"): each
+    for each in TOPIC_OPTIONS.values()
+    if Owner.ORDINARY_TOPIC in each.owner and not isinstance(each.type, Switch)
+}
+
+
 async def _current_retention(admin: AsyncAdmin, values: Values) -> Values:
-    """Return the topic's retention policy as form values."""
-    policy = next(iter((await admin.retention().get(values["topic"])).values()))
+    """Return the topic's retention policy and limits as form values."""
+    topic = next(iter((await admin.topic(values["topic"])).values()))
+    policy = policy_of(topic)
     return {
-        **option_values(policy),
+        **{field: typed_value(topic, attribute) for field, attribute in _TYPED.items()},
+        "retention": _TYPED["retention"].type.show(policy.retention_ms)
+        if policy.retention_ms
+        else "",
         "keep": "yes" if policy.keep_until_consumed else "no",
         "expired": "dead-letter" if policy.dead_letter_expired else "skip",
     }
@@ -108,21 +122,20 @@ async def _current_retention(admin: AsyncAdmin, values: Values) -> Values:
 
 def _retention_texts(values: Values) -> dict[str, str]:
     """Return the times and limits of the form. An empty field restores its default."""
-    fields = ("retention", "backlog_messages", "backlog_bytes", "ttl")
-    return {field: values.get(field) or "default" for field in fields}
+    return {field: values.get(field) or "default" for field in _TYPED}
 
 
-def _retention_changes(values: Values) -> dict[str, Any]:
-    return parse_retention(
-        keep_until_consumed=values["keep"] == "yes",
-        dead_letter_expired=values["expired"] == "dead-letter",
-        **_retention_texts(values),
+def _retention_changes(values: Values) -> TopicOptions:
+    typed = {_TYPED[field].argument: text for field, text in _retention_texts(values).items()}
+    keeps, dead_letters = values["keep"] == "yes", values["expired"] == "dead-letter"
+    return parse_options(
+        {**typed, "keep_until_consumed": keeps, "dead_letter_expired": dead_letters}
     )
 
 
-async def _preview_retention(_admin: AsyncAdmin, values: Values) -> Preview:
+async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
     changes, texts = _retention_changes(values), _retention_texts(values)
-    keeps, dead_letters = changes["keep_until_consumed"], changes["dead_letter_expired"]
+    keeps, dead_letters = bool(changes["keep_until_consumed"]), bool(changes["dead_letter_expired"])
     age = texts["retention"] if changes["retention_s"] else "the cluster's retention"
     effects = [
         f"Messages older than {age} are deleted, including those stored now, "
@@ -133,6 +146,12 @@ async def _preview_retention(_admin: AsyncAdmin, values: Values) -> Preview:
     if changes["ttl_s"]:
         fate = "dead-lettered" if dead_letters else "skipped"
         effects.append(f"Messages that are not delivered within {texts['ttl']} are {fate}.")
+    current = _retention_texts(await _current_retention(admin, values))
+    effects += [
+        f"{attribute.label}: {current[field]} → {texts[field]}."
+        for field, attribute in _TYPED.items()
+        if current[field] != texts[field]
+    ]
     command = command_line(
         "topic update",
         values["topic"],
@@ -147,13 +166,13 @@ async def _preview_retention(_admin: AsyncAdmin, values: Values) -> Preview:
 
 
 async def _set_retention(admin: AsyncAdmin, values: Values) -> str:
-    await admin.retention().set(values["topic"], **_retention_changes(values))
+    await admin.retention().set_options(values["topic"], _retention_changes(values))
     return f"The retention of {values['topic']} was changed"
 
 
 def _quotas(values: Values) -> Mapping[str, str | None]:
     """Return the quota attributes to set. An empty field removes its quota."""
-    fields = ((MESSAGES, "messages"), (BYTES, "bytes"))
+    fields = ((QUOTA_MESSAGES, "messages"), (QUOTA_BYTES, "bytes"))
     texts = {name: values.get(field, "") for name, field in fields}
     return {name: str(parse_count(text, name)) if text else None for name, text in texts.items()}
 
@@ -164,7 +183,7 @@ async def _current_quotas(admin: AsyncAdmin, values: Values) -> Values:
         held = [config.attributes for config in (await admin.topic(values["topic"])).values()]
     else:
         held = [(await admin.inspector().group(values["group"])).attributes]
-    fields = (("messages", MESSAGES), ("bytes", BYTES))
+    fields = (("messages", QUOTA_MESSAGES), ("bytes", QUOTA_BYTES))
     return {field: next((a[name] for a in held if name in a), "") for field, name in fields}
 
 
@@ -229,11 +248,11 @@ RETENTION: Final = Action(
     verb="Set the retention",
     given=("topic",),
     inputs=(
-        Field(name="retention", label="Retention", is_optional=True, hint="30d"),
+        *(
+            Field(name=field, label=each.label, is_optional=True, hint=each.type.example)
+            for field, each in _TYPED.items()
+        ),
         Field(name="keep", label="Keep until consumed", choices=(("no", "No"), ("yes", "Yes"))),
-        Field(name="backlog_messages", label="Backlog limit", kind="number", is_optional=True),
-        Field(name="backlog_bytes", label="Backlog size limit", is_optional=True, hint="10GiB"),
-        Field(name="ttl", label="Time to live", is_optional=True, hint="5min"),
         Field(
             name="expired",
             label="Expired messages",

@@ -12,9 +12,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from broker.filters.tags import SubscriptionParseError
-from broker.runtime.quotas import BYTES, MESSAGES
+from broker.messages.retention_policy import policy_of
 from broker.system_topics import is_system_topic
-from cli.retention_options import describe_policy
+from cli.topic_options import describe_policy
 from cli.web import browsing
 from cli.web.browsing import Filter, Found
 from cli.web.charts import charts
@@ -24,6 +24,7 @@ from cli.web.listing import Listing
 from cli.web.overview import Overview, TopicRow
 from cli.web.pages.home import group_listing
 from cli.web.sessions import Session
+from dledger.attributes import QUOTA_BYTES, QUOTA_MESSAGES
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission
 from dledger.errors import BrokerResponseError, InvalidParameterError
 
@@ -162,17 +163,17 @@ async def _settings(admin: AsyncAdmin, name: str) -> tuple[dict[str, str], bool]
     A setting has several values if the topic's broker groups differ.
     """
     try:
-        configs, policies = await asyncio.gather(admin.topic(name), admin.retention().get(name))
+        configs = await admin.topic(name)
         waiting = await admin.retention().waiting_for(name)
     except BrokerResponseError as error:
         return {"Unknown": error.remark}, False
     found = {
         "Queues": [f"{config.write_queue_count} in {group}" for group, config in configs.items()],
         "Permission": [_permission(config.permission) for config in configs.values()],
-        "Retention": [describe_policy(policy) for policy in policies.values()],
+        "Retention": [describe_policy(config) for config in configs.values()],
         "Quota": [_quota(config.attributes) for config in configs.values()],
     }
-    if any(policy.keep_until_consumed for policy in policies.values()):
+    if any(policy_of(config).keep_until_consumed for config in configs.values()):
         found["Kept for"] = [", ".join(each) or "the first group" for each in waiting.values()]
     texts = {label: " / ".join(sorted(set(values))) for label, values in found.items()}
     return texts, any(config.is_lite for config in configs.values())
@@ -186,7 +187,7 @@ def _permission(bits: int) -> str:
 
 
 def _quota(attributes: Mapping[str, str]) -> str:
-    units = ((MESSAGES, "msg/s"), (BYTES, "B/s"))
+    units = ((QUOTA_MESSAGES, "msg/s"), (QUOTA_BYTES, "B/s"))
     return (
         ", ".join(f"{attributes[key]} {unit}" for key, unit in units if key in attributes) or "none"
     )

@@ -5,10 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import ClassVar
+from typing import ClassVar, Unpack
 
 import msgspec
 
+from dledger.attributes import (
+    MESSAGE_TYPE,
+    TOPIC_OPTIONS,
+    Owner,
+    TopicOptions,
+    changes_for,
+    check_owner,
+)
 from dledger.client.admin.backlogs import Waiting
 from dledger.client.admin.dead_letters import DeadLetters
 from dledger.client.admin.group_config import group_config
@@ -194,6 +202,8 @@ class AsyncAdmin(AsyncLifetime):
         wait_visible: bool = True,
         lite: bool = False,
         force: bool = False,
+        priorities: int | None = None,
+        **options: Unpack[TopicOptions],
     ) -> None:
         """Create a topic, or change only the given settings of an existing topic.
 
@@ -209,22 +219,36 @@ class AsyncAdmin(AsyncLifetime):
             lite: Create a parent of lite topics. It has one queue, in one broker group.
             force: Create an ordinary topic even if a broker group that is down may have it.
                 Consumers that start at the latest offset can then skip its messages.
+            priorities: Number of priority levels, instead of `queue_count`. Each is a queue.
+            options: Attributes such as `retention_s`; the reference of attributes lists them. A
+                number of 0 restores the default, and `retention_s=math.inf` means forever.
 
         Durability:
             On return, a majority of each broker group has committed the topic.
         """
         validate_topic(name)
+        changes = changes_for(options)
+        if priorities is not None and (queue_count is not None or priorities < 2):
+            raise InvalidParameterError(
+                f"invalid priorities {priorities}: expected 2 or more, and no queue_count"
+            )
+        queue_count = priorities or queue_count
         groups = await self._broker_groups(broker_names)
         known = await self._topic_configs(name, groups)
         holders = [*known]
         if len(holders) < len(groups):  # the others copy the topic, so avoid an outdated model
             holders = await self.migration().prefer_routed(holders)
         model = known[holders[0]] if holders else await self._model_topic(name, groups)
-        if lite or model.is_lite:
+        is_parent = lite or model.is_lite
+        for keyword in (keyword for keyword, value in options.items() if value):
+            check_owner(keyword, TOPIC_OPTIONS[keyword].owner, is_parent=is_parent)
+        if priorities:
+            check_owner("priorities", Owner.ORDINARY_TOPIC, is_parent=is_parent)
+        if is_parent:
             if broker_names is None:
                 groups = await self.migration().prefer_routed(groups)
             groups = lite_parent_groups(name, groups, known, broker_names, queue_count)
-            attributes = {**model.attributes, "message.type": LITE_TYPE}
+            attributes = {**model.attributes, MESSAGE_TYPE: LITE_TYPE}
             model = msgspec.structs.replace(model, attributes=attributes, **_ONE_QUEUE)
         given = {
             **({} if queue_count is None else dict.fromkeys(_QUEUE_COUNT_FIELDS, queue_count)),
@@ -242,6 +266,10 @@ class AsyncAdmin(AsyncLifetime):
                 await self._session.call_leader(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
         await fan_out(groups, create)
+        if changes:
+            await self.retention().set_options(name, options, broker_names and groups)
+        if priorities:
+            await self.inspector().change_topic(name, {MESSAGE_TYPE: "PRIORITY"})
         if wait_visible:
             await self._wait_visible(name, configs)
 
@@ -383,9 +411,10 @@ class AsyncAdmin(AsyncLifetime):
                 holders = [group for group in others if 0 in routed.get(group, ())]
                 holders = await self.migration().prefer_routed(holders)
                 for config in (await self._topic_configs(name, holders[:1])).values():
-                    is_priority = config.attributes.get("message.type", "").upper() == "PRIORITY"
                     count = config.write_queue_count  # each priority is a queue
-                    counts = dict.fromkeys(_QUEUE_COUNT_FIELDS, count) if is_priority else {}
+                    counts = (
+                        dict.fromkeys(_QUEUE_COUNT_FIELDS, count) if config.has_priorities else {}
+                    )
                     return msgspec.structs.replace(new, attributes=config.attributes, **counts)
         return new
 

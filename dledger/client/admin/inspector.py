@@ -21,7 +21,7 @@ from dledger.errors import (
 )
 from dledger.message import ReceivedMessage
 from dledger.model import GroupConfig
-from dledger.remoting.admin_headers import LocateMessageHeader, LocateMessageResponse, topic_header
+from dledger.remoting.admin_headers import LocateMessageHeader, LocateMessageResponse
 from dledger.remoting.bodies import encode_group_config
 from dledger.remoting.bodies.backlogs import TimerInfo
 from dledger.remoting.headers import QueryMessageHeader, to_ext
@@ -216,21 +216,14 @@ class Inspector:
             InvalidParameterError: A name or value contains a reserved character. Nothing took
                 effect.
         """
-        parts = []
         for key, value in changes.items():
             if "," in key + (value or "") or "=" in key:
                 raise InvalidParameterError(
                     f"invalid attribute {key!r}: a name must not contain ',' or '=', and "
                     "a value must not contain ','"
                 )
-            parts.append(f"-{key}" if value is None else f"+{key}={value}")
-        configs = await self._admin.topic(name)
-
-        async def change(group: str) -> None:
-            header = topic_header(configs[group], ",".join(parts))
-            await self._session.call_leader(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
-
-        await fan_out(configs, change)
+        configs, topology = await self._admin.topic(name), self._admin.topology()
+        await fan_out(configs, lambda group: topology.change(group, configs[group], changes))
 
     async def change_group(self, name: str, changes: Mapping[str, str | None]) -> None:
         """Set a consumer group's attributes in every broker group that has the consumer group.

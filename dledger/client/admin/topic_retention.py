@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from dledger import retention
+from dledger.attributes import (
+    ATTRIBUTES,
+    TopicOptions,
+    changes_for,
+)
+from dledger.client.admin.topology import Topology
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError, TopicNotFoundError
-from dledger.remoting.admin_headers import topic_header
 from dledger.remoting.bodies import decode_group_list
 from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
 from dledger.remoting.headers import QueryTopicConsumersHeader
@@ -19,6 +23,9 @@ from dledger.retention import RetentionPolicy
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
+
+# A request that only brokers know which support a feature level. Those check the level themselves.
+_PROBES: Final = {3: RequestCode.GET_RETENTION_RISKS, 4: RequestCode.GET_TOPIC_GROUPS}
 
 
 class TopicRetention:
@@ -76,30 +83,39 @@ class TopicRetention:
         Durability:
             On return, a majority of each broker group has committed the change.
         """
-        values = {
-            retention.RETENTION_MS: -1 if retention_s == math.inf else _milliseconds(retention_s),
-            retention.KEEP_UNTIL_CONSUMED: keep_until_consumed,
-            retention.BACKLOG_MESSAGES_MAX: backlog_messages_max,
-            retention.BACKLOG_BYTES_MAX: backlog_bytes_max,
-            retention.TTL_MS: _milliseconds(ttl_s),
-            retention.DEAD_LETTER_EXPIRED: dead_letter_expired,
-            retention.DEDUP_WINDOW_MS: _milliseconds(dedup_window_s),
-        }
-        changes = [_change(name, value) for name, value in values.items() if value is not None]
-        if retention_s == 0:
-            changes.append(f"-{retention.RESERVE_HOURS}")
-        configs = await self._admin.topic(topic)
+        options = TopicOptions(
+            retention_s=retention_s,
+            keep_until_consumed=keep_until_consumed,
+            backlog_messages_max=backlog_messages_max,
+            backlog_bytes_max=backlog_bytes_max,
+            ttl_s=ttl_s,
+            dead_letter_expired=dead_letter_expired,
+            dedup_window_s=dedup_window_s,
+        )
+        await self.set_options(topic, options, broker_names)
+
+    async def set_options(
+        self, topic: str, options: TopicOptions, broker_names: Sequence[str] | None = None
+    ) -> None:
+        """Like `set`, for any of the attributes that `AsyncAdmin.create_topic` takes."""
+        changes, configs = changes_for(options), await self._admin.topic(topic)
         names = list(configs if broker_names is None else broker_names)
         if missing := [name for name in names if name not in configs]:
             raise TopicNotFoundError(f"broker group {missing[0]} has no topic {topic}")
         if not changes:
             return
-        for name in names:
-            await self._check_support(name, topic)
+        levels = {
+            ATTRIBUTES[name].level: name for name, text in changes.items() if text is not None
+        }
+        if level := max(levels, default=0):
+            for name in names:
+                if not await self._knows(name, _PROBES[level], topic):
+                    raise InvalidParameterError(
+                        f"broker group {name} would ignore {levels[level]}: upgrade it first"
+                    )
 
         async def change(name: str) -> None:
-            header = topic_header(configs[name], ",".join(changes))
-            await self._session.call_leader(name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+            await Topology(self._session).change(name, configs[name], changes)
 
         if broker_names is None:
             await self._session.change_groups(change, names)
@@ -148,30 +164,12 @@ class TopicRetention:
 
         return any((await self._session.change_groups(release)).values())
 
-    async def _check_support(self, broker_name: str, topic: str) -> None:
-        """Reject a broker that would store the attributes but ignore them."""
+    async def _knows(self, broker_name: str, code: RequestCode, topic: str) -> bool:
         try:
-            code = RequestCode.GET_RETENTION_RISKS
             await self._session.call_leader(broker_name, code, {"topic": topic})
         except BrokerResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                raise InvalidParameterError(
-                    f"broker group {broker_name} has no retention per topic: upgrade it first"
-                ) from error
+                return False
             if error.code != ResponseCode.NO_PERMISSION:  # a denial shows that it knows the request
                 raise
-
-
-def _milliseconds(seconds: float | None) -> int | None:
-    if seconds is not None and not 0 <= seconds < math.inf:
-        raise InvalidParameterError(f"invalid duration {seconds} s: expected a number of 0 or more")
-    return None if seconds is None else math.ceil(round(seconds * 1000, 3))
-
-
-def _change(name: str, value: int) -> str:
-    """Return the validated attribute change that stores a boolean or a number."""
-    if value == 0 and not isinstance(value, bool):
-        return f"-{name}"
-    text = str(value).lower()
-    retention.parse_attribute(name, text)
-    return f"+{name}={text}"
+        return True

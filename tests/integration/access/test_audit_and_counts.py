@@ -1,13 +1,16 @@
 """Tests that message actions are audited and that counts cover only permitted topics."""
 
 import asyncio
+import dataclasses
 import re
 
 import pytest
 
 from cli.web.actions import SEND
-from dledger import Message, Producer, ReplayTarget
+from dledger import Admin, Message, Producer, ReplayTarget
+from dledger.attributes import ATTRIBUTES, TTL_MS
 from dledger.client.admin.client import AsyncAdmin
+from dledger.errors import BrokerResponseError
 from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
 from tests.support.users import cluster_with_users
 
@@ -89,3 +92,31 @@ def test_a_team_counts_only_its_own_timers(rights):
     assert asyncio.run(total("ann", topic="orders")) == 2
     assert asyncio.run(total("ann", unique_key="unknown")) == 0
     assert asyncio.run(total("monitor")) == 5
+
+
+def test_changed_attributes_are_audited_with_their_values(rights):
+    with Admin(**rights.known["ann"]) as admin:
+        admin.create_topic("orders", dedup_window_s=60)
+        rights.audit.clear()
+        admin.create_topic("orders", dedup_window_s=0, backlog_messages_max=5000)
+        attributes = {"priority.factor": "80", "own.note": "secret"}
+        admin.create_group(GroupConfig(name="shop-audited", attributes=attributes))
+    changes = [line for line in rights.audit if line.startswith("changed: user=ann ")]
+    assert [line.split(" ", 3)[3] for line in changes] == [
+        "set backlog.messages.max=5000 of topic orders",
+        "unset dedup.window.ms of topic orders",
+        "set priority.factor=80 of group shop-audited",
+    ]
+
+
+def test_an_attribute_needs_the_permission_in_its_row(rights, monkeypatch):
+    rights.user("maker", ("Topic:made", "Create"), ("Topic:made", "Get"))
+    row = dataclasses.replace(ATTRIBUTES[TTL_MS], actions=("Update",))
+    monkeypatch.setitem(ATTRIBUTES, TTL_MS, row)
+    with Admin(**rights.known["maker"]) as admin:
+        admin.create_topic("made", retention_s=3600)
+        with pytest.raises(BrokerResponseError, match="needs Update on"):
+            admin.create_topic("made", ttl_s=5)
+        assert [each.attributes for each in admin.topic("made").values()] == [
+            {"retention.ms": "3600000"}
+        ]

@@ -8,7 +8,7 @@ import shutil
 import pytest
 from pytest import approx
 
-from broker.runtime.quotas import MESSAGES
+from dledger.attributes import QUOTA_MESSAGES
 from dledger.codes import AUTO_CREATE_TOPIC, RequestCode, ResponseCode
 from dledger.model import GroupConfig, MessageQueue
 from dledger.remoting.bodies import (
@@ -230,7 +230,7 @@ async def test_a_topic_quota_rejects_sends_and_names_the_limit(tmp_path):
         ext = {
             "topic": "t", "defaultTopic": "TBW102", "readQueueNums": 1, "writeQueueNums": 1,
             "perm": 6, "topicFilterType": "SINGLE_TAG", "topicSysFlag": 0, "order": "false",
-            "attributes": f"+{MESSAGES}=3",
+            "attributes": f"+{QUOTA_MESSAGES}=3",
         }  # fmt: skip
         assert (await client.call(RequestCode.UPDATE_AND_CREATE_TOPIC, ext)).code == 0
         broker._clock.hold()
@@ -244,7 +244,7 @@ async def test_a_topic_quota_rejects_sends_and_names_the_limit(tmp_path):
         half = {"TRAN_MSG": "true", "PGROUP": "p"}
         answer = await client.send("t", b"x", properties=half, sys_flag=4)
         assert answer.code == ResponseCode.SYSTEM_BUSY, "a transaction is no way around it"
-        ext["attributes"] = f"+{MESSAGES}=-3"
+        ext["attributes"] = f"+{QUOTA_MESSAGES}=-3"
         answer = await client.call(RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
         assert answer.code == ResponseCode.INVALID_PARAMETER
 
@@ -253,14 +253,14 @@ async def test_a_group_quota_slows_pulls(tmp_path):
     async with single_broker(tmp_path, clock=FreezableClock()) as (broker, client):
         await filled(client)
         broker._clock.hold()
-        group = GroupConfig(name="g", attributes={MESSAGES: "2"})
+        group = GroupConfig(name="g", attributes={QUOTA_MESSAGES: "2"})
         code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
         assert (await client.call(code, None, encode_group_config(group))).code == 0
         assert (await client.pull("t")).code == 0
         answer = await client.pull("t")
         assert answer.code == ResponseCode.FLOW_CONTROL
         assert "group g: quota.messages_per_second = 2" in answer.remark
-        bad = encode_group_config(GroupConfig(name="g", attributes={MESSAGES: "much"}))
+        bad = encode_group_config(GroupConfig(name="g", attributes={QUOTA_MESSAGES: "much"}))
         assert (await client.call(code, None, bad)).code == ResponseCode.INVALID_PARAMETER
 
 

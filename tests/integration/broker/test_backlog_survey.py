@@ -9,8 +9,8 @@ from broker.disk import queue_walk
 from broker.replicated.commands import encode_put_topic
 from broker.send import unacknowledged
 from broker.send.unacknowledged import Survey, Unacknowledged
+from dledger.attributes import BACKLOG_MESSAGES_MAX
 from dledger.codes import RequestCode
-from dledger.retention import BACKLOG_MESSAGES_MAX
 from tests.support.brokers import single_broker
 from tests.support.waiting import until
 

@@ -7,11 +7,11 @@ import pytest
 
 from broker.disk.compaction import Compactor
 from broker.replicated.commands import encode_delete_topic, encode_put_topic
+from dledger.attributes import KEEP_UNTIL_CONSUMED, RETENTION_MS
 from dledger.codes import RequestCode, ResponseCode
 from dledger.message import decode_stored_batch
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.retention import decode_retention_risks
-from dledger.retention import KEEP_UNTIL_CONSUMED, RETENTION_MS
 from store.state import index_buffer
 from tests.integration.broker.test_backup import back_up, restored_group
 from tests.support.brokers import (

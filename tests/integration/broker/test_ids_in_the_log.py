@@ -20,12 +20,12 @@ from broker.replicated.commands import (
     encode_raise_level,
 )
 from broker.replicated.feature_levels import NEWEST
+from dledger.attributes import DEDUP_WINDOW_MS
 from dledger.codes import DEDUP_ID_PROPERTY
 from dledger.errors import FlowControlError
 from dledger.message import encode_batch_element, encode_properties
 from dledger.model import TopicConfig
 from dledger.remoting.headers import SendMessageHeaderV2
-from dledger.retention import DEDUP_WINDOW_MS
 from store.state import id_index
 from tests.integration.broker.test_backup import back_up, restored_group
 from tests.integration.broker.test_delayed_bodies import DAY_S, SEGMENT, running

@@ -7,7 +7,7 @@ import pytest
 
 from broker.monitoring.metrics import QUEUES_AT_ONCE, SAMPLES_AT_ONCE, BrokerMetrics
 from broker.monitoring.metrics_server import HEAD_BYTES_MAX, MetricsServer
-from broker.runtime.quotas import MESSAGES
+from dledger.attributes import QUOTA_MESSAGES
 from dledger.codes import RequestCode
 from dledger.errors import ConfigError
 from dledger.runtime.private_files import write_atomic, write_file
@@ -70,7 +70,7 @@ def test_quota_rejections_are_counted(tmp_path):
             ext = {
                 "topic": "t", "defaultTopic": "", "readQueueNums": 1, "writeQueueNums": 1,
                 "perm": 6, "topicFilterType": "SINGLE_TAG", "order": "false",
-                "attributes": f"+{MESSAGES}=1",
+                "attributes": f"+{QUOTA_MESSAGES}=1",
             }  # fmt: skip
             assert (await client.call(RequestCode.UPDATE_AND_CREATE_TOPIC, ext)).code == 0
             clock.hold()

@@ -15,18 +15,18 @@ from broker.disk.queue_positions import QueuePositions
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import encode_put_topic, encode_raise_level
 from broker.replicated.feature_levels import NEWEST
-from dledger.codes import RequestCode
-from dledger.errors import DiskFullError, StoreError
-from dledger.model import TopicConfig
-from dledger.remoting.bodies.dedup import Action, ForwardOutputs, ForwardResult, Output, OutputSet
-from dledger.remoting.bodies.migration import decode_body, encode_body
-from dledger.retention import (
+from dledger.attributes import (
     BACKLOG_MESSAGES_MAX,
     DEAD_LETTER_EXPIRED,
     KEEP_UNTIL_CONSUMED,
     RETENTION_MS,
     TTL_MS,
 )
+from dledger.codes import RequestCode
+from dledger.errors import DiskFullError, StoreError
+from dledger.model import TopicConfig
+from dledger.remoting.bodies.dedup import Action, ForwardOutputs, ForwardResult, Output, OutputSet
+from dledger.remoting.bodies.migration import decode_body, encode_body
 from store.filesystem import OsFileSystem
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies
 from tests.integration.broker.test_delays import PARKING, send_back

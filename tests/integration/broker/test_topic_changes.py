@@ -17,13 +17,13 @@ from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.topics import queue_changes
 from broker.topics.consumption import Consumption
 from dledger import AsyncAdmin, MessageQueue
+from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.codes import REPLAY_GROUP, RequestCode, ResponseCode
 from dledger.errors import NotLeaderError
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.admin_headers import ResetOffsetHeader
 from dledger.remoting.bodies import decode_consume_stats, decode_topic_config
 from dledger.remoting.headers import CreateTopicHeader
-from dledger.retention import KEEP_UNTIL_CONSUMED
 from dledger.testing import AsyncLocalCluster
 from tests.support.brokers import single_broker
 from tests.support.waiting import until

@@ -7,7 +7,6 @@ import uuid
 import msgspec
 import pytest
 
-from broker.runtime.quotas import MESSAGES
 from dledger import (
     AsyncAdmin,
     AsyncProducer,
@@ -17,6 +16,7 @@ from dledger import (
     ProducerConfig,
     SimpleConsumerConfig,
 )
+from dledger.attributes import QUOTA_MESSAGES
 from dledger.codes import RequestCode
 from dledger.errors import BrokerResponseError
 from dledger.grpc import definitions_pb2 as pb
@@ -188,7 +188,7 @@ async def test_automatic_batches_shrink_to_the_quota(plain, topic, options):
         AsyncAdmin(nameserver=plain.nameserver) as admin,
         AsyncProducer("p", nameserver=plain.nameserver, config=PATIENT) as producer,
     ):
-        await admin.inspector().change_topic(topic, {MESSAGES: "100"})
+        await admin.inspector().change_topic(topic, {QUOTA_MESSAGES: "100"})
         began = time.monotonic()
         results = await asyncio.gather(
             *(producer.send(Message(topic, b"x"), **options) for _ in range(250))

@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from broker.runtime.quotas import MESSAGES
 from dledger import AsyncAdmin, Message
+from dledger.attributes import QUOTA_MESSAGES
 from dledger.errors import (
     GroupNotFoundError,
     InvalidParameterError,
@@ -99,18 +99,18 @@ async def test_a_topic_quota_throttles_the_producer(tmp_path):
         admin = AsyncAdmin(nameserver=group.nameserver, config=group.admin_config)
         async with group.producer() as producer, admin:
             inspector = admin.inspector()
-            await inspector.change_topic("t", {MESSAGES: "20"})
-            assert (await admin.topic("t"))["broker-a"].attributes == {MESSAGES: "20"}
+            await inspector.change_topic("t", {QUOTA_MESSAGES: "20"})
+            assert (await admin.topic("t"))["broker-a"].attributes == {QUOTA_MESSAGES: "20"}
             began = time.monotonic()
             for _ in range(50):
                 await producer.send(Message("t", b"x"))
             assert time.monotonic() - began > 1.0
-            await inspector.change_topic("t", {MESSAGES: "0.001"})
+            await inspector.change_topic("t", {QUOTA_MESSAGES: "0.001"})
             with pytest.raises(SendFailedError, match=r"quota\.messages_per_second") as failed:
                 for _ in range(2):
                     await producer.send(Message("t", b"x"))
             assert failed.value.definite
-            await inspector.change_topic("t", {MESSAGES: None})
+            await inspector.change_topic("t", {QUOTA_MESSAGES: None})
             assert (await admin.topic("t"))["broker-a"].attributes == {}
             await producer.send(Message("t", b"x"))
 
@@ -121,9 +121,9 @@ async def test_changing_attributes_rejects_unknown_names_and_invalid_values(tmp_
         async with admin:
             inspector = admin.inspector()
             with pytest.raises(TopicNotFoundError):
-                await inspector.change_topic("none", {MESSAGES: "1"})
+                await inspector.change_topic("none", {QUOTA_MESSAGES: "1"})
             with pytest.raises(GroupNotFoundError):
-                await inspector.change_group("none", {MESSAGES: "1"})
+                await inspector.change_group("none", {QUOTA_MESSAGES: "1"})
             await group.create_topic("t")
             with pytest.raises(InvalidParameterError):
                 await inspector.change_topic("t", {"a": "1,-b"})

@@ -13,7 +13,7 @@ from broker.messages.expiry import ExpiryFilter
 from broker.replicated.commands import encode_put_topic
 from broker.send.backlog_limits import Backlog
 from broker.topics.consumption import Consumption, Unconsumed
-from dledger import retention
+from dledger.attributes import BACKLOG_MESSAGES_MAX, KEEP_UNTIL_CONSUMED, RETENTION_MS, TTL_MS
 from dledger.clock import SystemClock
 from dledger.codes import RequestCode, ResponseCode
 from dledger.message import decode_stored_batch
@@ -36,10 +36,10 @@ pytestmark = pytest.mark.usefixtures("steady_time")
 CLUSTER_DAYS, TTL_DAYS, BACKLOG_MAX = 2.5, 1.5, 7
 RETENTION_DAYS = {"short": 0.5, "long": 6.5, "work": CLUSTER_DAYS, "fresh": 6.5}
 ATTRIBUTES = {
-    "short": {retention.RETENTION_MS: str(DAY // 2)},
-    "long": {retention.RETENTION_MS: str(13 * DAY // 2)},
-    "work": {retention.KEEP_UNTIL_CONSUMED: "true", retention.BACKLOG_MESSAGES_MAX: "7"},
-    "fresh": {retention.RETENTION_MS: str(13 * DAY // 2), retention.TTL_MS: str(3 * DAY // 2)},
+    "short": {RETENTION_MS: str(DAY // 2)},
+    "long": {RETENTION_MS: str(13 * DAY // 2)},
+    "work": {KEEP_UNTIL_CONSUMED: "true", BACKLOG_MESSAGES_MAX: "7"},
+    "fresh": {RETENTION_MS: str(13 * DAY // 2), TTL_MS: str(3 * DAY // 2)},
 }
 STEPS = ["send"] * 8 + ["pass_a_day"] * 8 + ["consume"] * 2 + ["fail_over", "restore"] * 2
 

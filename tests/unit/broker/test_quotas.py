@@ -2,14 +2,8 @@
 
 import pytest
 
-from broker.runtime.quotas import (
-    BYTES,
-    MESSAGES,
-    PullQuotaExceededError,
-    QuotaExceededError,
-    Quotas,
-    parse_quotas,
-)
+from broker.runtime.quotas import PullQuotaExceededError, QuotaExceededError, Quotas
+from dledger.attributes import ATTRIBUTES, QUOTA_BYTES, QUOTA_MESSAGES
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.model import GroupConfig, TopicConfig
 
@@ -27,7 +21,7 @@ def test_without_quota_everything_passes():
 
 def test_a_bucket_allows_one_second_of_quota_and_refills():
     quotas = Quotas()
-    topic = TopicConfig(name="t", attributes={MESSAGES: "10"})
+    topic = TopicConfig(name="t", attributes={QUOTA_MESSAGES: "10"})
     for _ in range(10):
         send(quotas, topic, 1, 100, 5.0)
     with pytest.raises(QuotaExceededError, match=r"topic t: quota.messages_per_second = 10 is"):
@@ -42,14 +36,14 @@ def test_a_bucket_allows_one_second_of_quota_and_refills():
 
 def test_a_send_larger_than_the_quota_passes_and_delays_later_sends():
     quotas = Quotas()
-    topic = TopicConfig(name="t", attributes={BYTES: "1000"})
+    topic = TopicConfig(name="t", attributes={QUOTA_BYTES: "1000"})
     send(quotas, topic, 1, 5000, 0.0)
     with pytest.raises(QuotaExceededError, match="bytes_per_second"):
         send(quotas, topic, 1, 1, 3.9)
     send(quotas, topic, 1, 1, 4.1)
 
 
-@pytest.mark.parametrize("attributes", [{MESSAGES: "20"}, {BYTES: "2000"}])
+@pytest.mark.parametrize("attributes", [{QUOTA_MESSAGES: "20"}, {QUOTA_BYTES: "2000"}])
 def test_a_batch_of_more_than_two_seconds_is_rejected_with_a_size_that_passes(attributes):
     quotas = Quotas()
     topic = TopicConfig(name="t", attributes=attributes)
@@ -63,7 +57,7 @@ def test_a_batch_of_more_than_two_seconds_is_rejected_with_a_size_that_passes(at
 
 def test_a_single_message_passes_while_a_batch_waits():
     quotas = Quotas()
-    topic = TopicConfig(name="t", attributes={MESSAGES: "20"})
+    topic = TopicConfig(name="t", attributes={QUOTA_MESSAGES: "20"})
     send(quotas, topic, 20, 1, 0.0)
     with pytest.raises(QuotaExceededError):
         send(quotas, topic, 10, 1, 0.25)
@@ -73,7 +67,7 @@ def test_a_single_message_passes_while_a_batch_waits():
 
 def test_a_read_is_trimmed_to_the_quota_that_is_left():
     quotas = Quotas()
-    group = GroupConfig(name="g", attributes={MESSAGES: "5", BYTES: "1000"})
+    group = GroupConfig(name="g", attributes={QUOTA_MESSAGES: "5", QUOTA_BYTES: "1000"})
     assert quotas.trim_pull(group, 256, 10**6, 0.0) == (5, 1000)
     quotas.pulled(group, 3, 2000, 0.0)
     assert quotas.trim_pull(group, 256, 10**6, 0.0) == (2, 1)
@@ -82,7 +76,7 @@ def test_a_read_is_trimmed_to_the_quota_that_is_left():
 
 def test_a_rejected_send_uses_no_quota():
     quotas = Quotas()
-    topic = TopicConfig(name="t", attributes={MESSAGES: "1", BYTES: "1000"})
+    topic = TopicConfig(name="t", attributes={QUOTA_MESSAGES: "1", QUOTA_BYTES: "1000"})
     send(quotas, topic, 1, 500, 0.0)
     for _ in range(100):
         with pytest.raises(QuotaExceededError):
@@ -92,13 +86,13 @@ def test_a_rejected_send_uses_no_quota():
 
 def test_a_changed_quota_takes_effect_immediately():
     quotas = Quotas()
-    send(quotas, TopicConfig(name="t", attributes={MESSAGES: "1"}), 2, 1, 0.0)
-    send(quotas, TopicConfig(name="t", attributes={MESSAGES: "100"}), 50, 1, 0.0)
+    send(quotas, TopicConfig(name="t", attributes={QUOTA_MESSAGES: "1"}), 2, 1, 0.0)
+    send(quotas, TopicConfig(name="t", attributes={QUOTA_MESSAGES: "100"}), 50, 1, 0.0)
 
 
 def test_a_pull_is_checked_before_and_charged_afterwards():
     quotas = Quotas()
-    group = GroupConfig(name="g", attributes={MESSAGES: "5"})
+    group = GroupConfig(name="g", attributes={QUOTA_MESSAGES: "5"})
     quotas.check_pull(group, 0.0)
     quotas.pulled(group, 32, 1000, 0.0)
     with pytest.raises(PullQuotaExceededError, match="group g"):
@@ -110,4 +104,4 @@ def test_a_pull_is_checked_before_and_charged_afterwards():
 @pytest.mark.parametrize("text", ["0", "-1", "x", "", "nan", "inf", "1e13"])
 def test_a_quota_is_a_positive_number(text):
     with pytest.raises(InvalidParameterError, match=r"quota\.bytes_per_second"):
-        parse_quotas({BYTES: text})
+        ATTRIBUTES[QUOTA_BYTES].parse(text)

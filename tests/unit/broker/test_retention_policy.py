@@ -4,21 +4,21 @@ import pytest
 
 from broker.messages.expiry import ExpiryFilter, has_ttl
 from broker.messages.retention_policy import RetentionPolicy, policy_of
-from broker.topics.attributes import change_attributes, check_retention
-from cli.retention_options import option_values, parse_retention
+from broker.topics.attributes import change_attributes, check_values
+from cli.topic_options import parse_options, typed_value
+from dledger.attribute_types import FOREVER_MS
+from dledger.attributes import TOPIC_OPTIONS, Owner, changes_for
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.message import encode_properties, encode_stored
 from dledger.model import TopicConfig
-from dledger.retention import ATTRIBUTES, DEAD_LETTERS_MAX, FOREVER_MS
+from dledger.retention import DEAD_LETTERS_MAX, POLICY_ATTRIBUTES
 from store.state.keys import UNIT
 
 HOUR = 3_600_000
-NO_OPTIONS = dict.fromkeys(
-    (
-        *("retention", "keep_until_consumed", "backlog_messages"),
-        *("backlog_bytes", "ttl", "dead_letter_expired"),
-    )
-)
+
+
+def check(before, after, level):
+    check_values(before, after, Owner.TOPIC, level)
 
 
 def policy(*changes, name="t"):
@@ -54,40 +54,59 @@ def test_retries_and_dead_letters_are_kept_unless_the_topic_says_otherwise():
     assert not policy("+keep.until.consumed=false", name="%DLQ%g").keep_until_consumed
 
 
-@pytest.mark.parametrize("name", ATTRIBUTES)
+@pytest.mark.parametrize("name", POLICY_ATTRIBUTES)
 def test_a_new_value_must_be_valid_and_needs_the_feature_level(name):
     valid = {name: "true" if name.endswith(("consumed", "letter")) else "5"}
-    check_retention({}, valid, 3)
-    check_retention({name: "old text"}, {name: "old text", "other": "1"}, 2)
+    check({}, valid, 3)
+    check({name: "old text"}, {name: "old text", "other": "1"}, 2)
     with pytest.raises(InvalidParameterError, match="upgrade all its replicas"):
-        check_retention({}, valid, 2)
+        check({}, valid, 2)
     for text in ("-2", "1.5", "soon"):
         with pytest.raises(InvalidParameterError, match=f"{name}={text} must be"):
-            check_retention({}, {name: text}, 3)
+            check({}, {name: text}, 3)
 
 
 def test_options_are_shown_as_they_are_typed():
-    given = {"retention": "30d", "backlog_messages": "7", "backlog_bytes": "10GB", "ttl": "90s"}
-    assert parse_retention(**NO_OPTIONS | given) == {
+    given = {
+        "retention_s": "30d",
+        "backlog_messages_max": "7",
+        "backlog_bytes_max": "10GB",
+        "ttl_s": "90s",
+    }
+    assert parse_options(given) == {
         "retention_s": 30 * 86_400,
         "backlog_messages_max": 7,
         "backlog_bytes_max": 10**10,
         "ttl_s": 90,
     }
-    stored = policy(
-        f"+retention.ms={720 * HOUR},+backlog.messages.max=7",
-        f"+backlog.bytes.max={10**10},+message.ttl.ms=90000",
-    )
-    assert option_values(stored) == given
+    stored = changes_for(parse_options(given))
+    assert stored == {
+        "retention.ms": str(720 * HOUR),
+        "backlog.messages.max": "7",
+        "backlog.bytes.max": str(10**10),
+        "message.ttl.ms": "90000",
+    }
+    topic = TopicConfig(name="t", attributes=stored)
+    assert {name: typed_value(topic, TOPIC_OPTIONS[name]) for name in given} == given
 
 
 @pytest.mark.parametrize(
     ("option", "text"),
-    [("retention", "30"), ("retention", "0d"), ("ttl", "-1s"), ("backlog_bytes", "1G")],
+    [
+        ("retention_s", "30"),
+        ("retention_s", "0d"),
+        ("ttl_s", "-1s"),
+        ("backlog_bytes_max", "1G"),
+        ("backlog_bytes_max", "0.5B"),
+        ("backlog_messages_max", "0"),
+        ("lite_expiration_s", "90s"),
+        ("lite_expiration_s", "0s"),
+        ("lite_expiration_s", "31d"),
+    ],
 )
 def test_an_ambiguous_option_is_refused(option, text):
     with pytest.raises(InvalidParameterError, match="expected"):
-        parse_retention(**NO_OPTIONS | {option: text})
+        parse_options({option: text})
 
 
 @pytest.mark.parametrize(
