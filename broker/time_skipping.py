@@ -46,7 +46,7 @@ class TimeSkipper:
         """Move the group clock forward, then run the timers, leases and retention that are due."""
         services, context = self._services, self._context
         await self.move_clock(group_ms)
-        services.holds.expire()
+        services.leases.expire()
         for name in context.store.topics:
             services.pops.visibility_changed(name)
         wall_ms = context.clock.wall_ms()

@@ -70,7 +70,6 @@ from broker.offsets.resets import ResetProcessor
 from broker.other_groups import OtherGroups
 from broker.pop.ack_batcher import PendingChanges, PopAcks
 from broker.pop.acks import PopAckProcessor, PopDeadLetterProcessor
-from broker.pop.blocked_consumers import BlockedConsumers
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import PopProcessor
 from broker.pop.leases import PopLeases
@@ -78,7 +77,6 @@ from broker.pull.handler import PullProcessor
 from broker.pull.message_lookup import QueryProcessor
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.live_settings import LiveSettings
-from broker.replicated.offset_resets import PendingResets
 from broker.replicated.queue_locks import LockClock
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.message_reader import MessageReader
@@ -139,7 +137,7 @@ class Services:
     sends: SendProcessor
     pulls: PullProcessor
     pops: PopProcessor
-    holds: PopLeases
+    leases: PopLeases
     lite: LiteDelivery
     lite_sweeper: LiteSweeper
     exchanges: ExchangeRouter
@@ -300,17 +298,21 @@ def make_services(
     raft.add_listener(lock_clock)
     topics = TopicChanges(context, client, lambda: peer_groups.unknown)
     in_flight = PendingChanges(context.raft, context.log)
-    pops, pop_acks, holds, pop_dead_letters, letter_writer = _make_pop_handlers(
-        context,
-        catalog,
-        reader,
-        resets.pending,
-        in_flight,
-        store_host=store_host,
-        redirect=redirect,
+
+    def on_visibility(topic: str) -> None:
+        pops.visibility_changed(topic)
+
+    leases = PopLeases(context, on_visibility=on_visibility, redirect=redirect)
+    dead_letters = PopDeadLetters(
+        context, catalog, in_flight, store_host=store_host, on_dead_lettered=on_visibility
+    )
+    pops = PopProcessor(
+        context, catalog, reader, resets.pending, leases, dead_letters, redirect=redirect
     )
     lite_subscriptions = LiteSubscriptions(context, catalog, reader)
-    lite = LiteDelivery(context, catalog, lite_subscriptions, letter_writer, redirect=redirect)
+    lite = LiteDelivery(
+        context, catalog, lite_subscriptions, leases, dead_letters, redirect=redirect
+    )
     offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
@@ -360,7 +362,7 @@ def make_services(
         pulls,
         pops.polls,
         pops,
-        holds,
+        leases,
         lite_subscriptions,
         lite.polls,  # before `lite`, whose state the last responses read
         lite,
@@ -412,9 +414,18 @@ def make_services(
         ExportProcessor(context, timers, other_groups),
         ImportProcessor(context, catalog, delays, store_host=store_host),
         pops,
-        pop_acks,
-        holds,
-        pop_dead_letters,
+        PopAckProcessor(
+            context,
+            PopAcks(context.raft, context.gate, in_flight),
+            dead_letters,
+            in_flight,
+            leases,
+            on_acknowledged=pops.acknowledged,
+            on_visibility=on_visibility,
+            redirect=redirect,
+        ),
+        leases,
+        PopDeadLetterProcessor(context, dead_letters, redirect=redirect),
         lite_subscriptions,
         lite,
         LiteTools(context, reader, lite_subscriptions, lite),
@@ -424,7 +435,7 @@ def make_services(
             context,
             outputs,
             output_forwarder,
-            Ownership(context, lock_clock, in_flight, letter_writer, offsets.record_member_commit),
+            Ownership(context, lock_clock, in_flight, dead_letters, offsets.record_member_commit),
             reader,
             other_groups,
             on_acknowledged=pops.acknowledged,
@@ -452,7 +463,7 @@ def make_services(
         sends=sends,
         pulls=pulls,
         pops=pops,
-        holds=holds,
+        leases=leases,
         lite=lite,
         lite_sweeper=LiteSweeper(context, lite_subscriptions, lite),
         exchanges=exchanges,
@@ -460,37 +471,6 @@ def make_services(
         handlers=handlers,
         listeners=listeners,
     )
-
-
-def _make_pop_handlers(
-    context: BrokerContext,
-    catalog: Catalog,
-    reader: MessageReader,
-    resets: PendingResets,
-    in_flight: PendingChanges,
-    *,
-    store_host: bytes,
-    redirect: Callable[[Connection, Command], None],
-) -> tuple[PopProcessor, PopAckProcessor, PopLeases, PopDeadLetterProcessor, PopDeadLetters]:
-    acks = PopAcks(context.raft, context.gate, in_flight)
-    pops = PopProcessor(context, catalog, reader, resets, redirect=redirect)
-    dead_letters = pops.dead_letters = PopDeadLetters(
-        context, catalog, in_flight, store_host=store_host, on_dead_lettered=pops.visibility_changed
-    )
-    holds = PopLeases(context, on_visibility=pops.visibility_changed, redirect=redirect)
-    blocked = pops.blocked = BlockedConsumers(context, holds)
-    processor = PopAckProcessor(
-        context,
-        acks,
-        dead_letters,
-        in_flight,
-        blocked,
-        on_acknowledged=pops.acknowledged,
-        on_visibility=pops.visibility_changed,
-        redirect=redirect,
-    )
-    burials = PopDeadLetterProcessor(context, dead_letters, redirect=redirect)
-    return pops, processor, holds, burials, dead_letters
 
 
 EXPIRY_SWEEP_S = 10.0

@@ -28,8 +28,9 @@ from broker.replicated.pop_leases import (
     RUNS_PER_COMMAND_MAX,
     LeasedRun,
     holder_of,
+    leased_row,
 )
-from broker.replicated.pop_table import queue_key, run_row, runs_of_holder
+from broker.replicated.pop_table import runs_of_holder
 from dledger.codes import EXT_NO_FORWARD, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, LeadershipLostError, NotLeaderError
@@ -235,9 +236,9 @@ class LeaseReporter:
     The leader renews the leases of those consumers. Call on the event loop.
     """
 
-    def __init__(self, context: BrokerContext, holds: PopLeases, client: RemotingClient) -> None:
+    def __init__(self, context: BrokerContext, leases: PopLeases, client: RemotingClient) -> None:
         self._context = context
-        self._holds = holds
+        self._leases = leases
         self._client = client
         self._consumers = LiveConsumers(self._has_leases, self._is_unacked)
         self._is_running = False
@@ -296,7 +297,7 @@ class LeaseReporter:
                 if not taken.done():
                     taken.set_result(error)
 
-            self._holds.take(report, done)
+            self._leases.take(report, done)
             error = await taken
             if error is not None:
                 raise error
@@ -320,12 +321,7 @@ class LeaseReporter:
         return bool(runs_of_holder(self._context.store.rows, holder_of(client_id), limit=1))
 
     def _is_unacked(self, run: LeasedRun) -> bool:
-        store = self._context.store
-        topic = store.topic(run.topic)
-        if topic is None:
-            return False
-        queue = queue_key(run.group, topic.topic_id, run.queue_id)
-        return run_row(store.rows, queue, run.key) is not None
+        return leased_row(self._context.store, run) is not None
 
     def _now_s(self) -> float:
         return self._context.clock.monotonic()

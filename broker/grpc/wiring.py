@@ -48,7 +48,7 @@ def make_service(
     message_ids = context.appender.message_ids
     if message_ids is None:
         raise InvariantError("the appender has no message id table for deduplication")
-    renewal = LeaseReporter(context, services.holds, services.client)
+    renewal = LeaseReporter(context, services.leases, services.client)
 
     def lost(client: GrpcClient) -> None:
         connection_lost(cast("Connection", client))

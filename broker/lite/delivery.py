@@ -24,8 +24,8 @@ from broker.lite.subscriptions import LiteSubscriptions
 from broker.messages.dead_letters import deliveries_max
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import BYTES_MAX, COUNT_MAX, check_lease, poll_time_ms, redelivered
+from broker.pop.leases import PopLeases
 from broker.pop.selection import DeadLetterCandidate
-from broker.pop.undelivered import release_undelivered
 from broker.pull.admission import check_group, count_fetched, read_limits
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
@@ -35,7 +35,6 @@ from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable
 from broker.replicated.pop_leases import holder_of
 from broker.replicated.pop_table import RunKey
 from broker.runtime.alarm import Alarm
-from broker.runtime.repair_wait import retry_during_repair
 from broker.runtime.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.topics.catalog import Catalog
@@ -100,6 +99,7 @@ class LiteDelivery(Service):
         context: BrokerContext,
         catalog: Catalog,
         subscriptions: LiteSubscriptions,
+        leases: PopLeases,
         dead_letters: PopDeadLetters,
         *,
         redirect: Callable[[Connection, Command], None],
@@ -108,6 +108,7 @@ class LiteDelivery(Service):
         self._context = context
         self._catalog = catalog
         self._subscriptions = subscriptions
+        self._leases = leases
         self._dead_letters = dead_letters
         self.polls: LongPolls[_Pop] = LongPolls(
             context, serve=self._serve, respond_empty=self._respond, redirect=redirect
@@ -234,18 +235,19 @@ class LiteDelivery(Service):
                     self._wake(pop.key, consumers.ready.add(name))
             if error is not None:
                 self.polls.fail(pop, error)
-                return
-            popped, tasks = cast("_Result", result), context.tasks
-            try:
-                deliver(*popped)
-            except RepairPendingError:
-                retry_during_repair(
-                    tasks,
-                    partial(deliver, *popped),
-                    lambda error: tasks.spawn(self._release(pop, popped, error), "pop-release"),
-                )
+            else:
+                self.polls.attempt(partial(self._deliver, cast("_Result", result)), pop)
 
-        def deliver(pop_ms: int, delivered: Iterable[tuple[int, int]]) -> None:
+        context, total = self._context, sum(count for _, count in counts)
+        times = context.clock.wall_ms(), context.group_clock.now_ms(), pop.header.invisible_ms
+        command = PopLite(*pop.key, pop.client, *times, counts, follows_all)
+        context.raft.propose(encode_entry(command), done)
+        consumers.proposed.update(name for name, _ in counts)
+
+    def _deliver(self, popped: _Result, pop: _Pop) -> None:
+        pop_ms, delivered = popped
+
+        def send() -> None:
             body = [
                 redelivered(stored, earlier)
                 for offset, earlier in delivered
@@ -256,18 +258,8 @@ class LiteDelivery(Service):
             else:
                 asyncio.get_running_loop().call_soon(self.polls.resume, pop)
 
-        context, total = self._context, sum(count for _, count in counts)
-        times = context.clock.wall_ms(), context.group_clock.now_ms(), pop.header.invisible_ms
-        command = PopLite(*pop.key, pop.client, *times, counts, follows_all)
-        context.raft.propose(encode_entry(command), done)
-        consumers.proposed.update(name for name, _ in counts)
-
-    async def _release(self, pop: _Pop, popped: _Result, error: Exception) -> None:
-        """Fail a pop whose messages are leased, but unreadable."""
-        (pop_ms, delivered), header = popped, pop.header
-        messages = [(QUEUE_ID, RunKey(offset, pop_ms), offset) for offset, _ in delivered]
-        await release_undelivered(self._context, header.consumer_group, header.topic, messages)
-        pop.connection.reply_error(pop.command, error)
+        messages = ((QUEUE_ID, RunKey(offset, pop_ms), offset) for offset, _ in delivered)
+        self._leases.deliver(pop, messages, pop.header.invisible_ms, send)
 
     def _respond(self, pop: _Pop, pop_ms: int = 0, body: Iterable[bytes | memoryview] = ()) -> None:
         header, messages, consumers = pop.header, list(body), self._consumers(pop.key)

@@ -23,9 +23,9 @@ from broker.access.permissions import ACKS_IN_BODY, SUB, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
 from broker.pop.ack_batcher import PendingChanges, PopAcks
-from broker.pop.blocked_consumers import BlockedConsumers
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import INVISIBLE_MAX_MS
+from broker.pop.leases import PopLeases
 from broker.pop.selection import DeadLetterCandidate
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
@@ -93,7 +93,7 @@ class PopAckProcessor:
         acks: PopAcks,
         dead_letters: PopDeadLetters,
         in_flight: PendingChanges,
-        blocked: BlockedConsumers,
+        leases: PopLeases,
         *,
         on_acknowledged: Callable[[str], None],
         on_visibility: Callable[[str], None],
@@ -106,7 +106,7 @@ class PopAckProcessor:
             acks: The batcher of acknowledgements.
             dead_letters: Knows the messages being dead-lettered, which cannot be acknowledged.
             in_flight: Tracks the messages whose visibility is being changed.
-            blocked: Extends the leases of blocked workers.
+            leases: Extends the leases of blocked workers.
             on_acknowledged: Called with a topic that now has fewer unacked messages.
             on_visibility: Called with a topic in which more messages may be visible.
             redirect: Receives requests that had no effect because leadership was lost.
@@ -115,7 +115,7 @@ class PopAckProcessor:
         self._acks = acks
         self._dead_letters = dead_letters
         self._pending_changes = in_flight
-        self._blocked = blocked
+        self._leases = leases
         self._on_acknowledged = on_acknowledged
         self._on_visibility = on_visibility
         self._redirect = redirect
@@ -226,7 +226,7 @@ class PopAckProcessor:
             connection.reply(command, 0, to_ext(response))
             if not is_release:
                 run = LeasedRun(*message_key[:3], RunKey(header.queue_offset, result[0]))
-                self._blocked.watch(connection, command, [run], header.invisible_ms)
+                self._leases.watch(connection, command, [run], header.invisible_ms)
             self._on_visibility(header.topic)
 
         self._pending_changes.begin([message_key])

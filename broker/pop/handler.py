@@ -26,8 +26,8 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.dead_letters import deliveries_max
 from broker.messages.priorities import follows_priority
 from broker.messages.retention_policy import policy_of
-from broker.pop.blocked_consumers import BlockedConsumers
 from broker.pop.dead_letters import PopDeadLetters
+from broker.pop.leases import PopLeases
 from broker.pop.request_state import (
     ANY_QUEUE,
     PopRequest,
@@ -36,7 +36,6 @@ from broker.pop.request_state import (
     record_receiver,
 )
 from broker.pop.selection import Choice, PopCriteria, QueueView, Test
-from broker.pop.undelivered import release_undelivered
 from broker.pull.admission import (
     check_filter,
     check_group,
@@ -53,12 +52,10 @@ from broker.replicated.bindings import is_routed
 from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Part, PopMessages, Popped
-from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row
 from broker.runtime.alarm import Alarm
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
-from broker.runtime.repair_wait import retry_during_repair
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
@@ -70,7 +67,6 @@ from dledger.errors import (
     FlowControlError,
     InvalidParameterError,
     InvariantError,
-    RepairPendingError,
 )
 from dledger.message import (
     ORDER_REVIVE_QUEUE,
@@ -186,6 +182,8 @@ class PopProcessor(Service):
         catalog: Catalog,
         reader: MessageReader,
         resets: PendingResets,
+        leases: PopLeases,
+        dead_letters: PopDeadLetters,
         *,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
@@ -194,13 +192,13 @@ class PopProcessor(Service):
         self._catalog = catalog
         self._reader = reader
         self._resets = resets
+        self._leases = leases
+        self._dead_letters = dead_letters
         self._expired = ExpiredMessages(context, catalog)
         self._history = HistoryRecorder(context)
         self.polls: LongPolls[PopRequest] = LongPolls(
             context, serve=self._run, respond_empty=self._respond_empty, redirect=redirect
         )
-        self.dead_letters: PopDeadLetters | None = None  # set during broker wiring
-        self.blocked: BlockedConsumers | None = None  # likewise
         # (group, topic ID, queue ID) with a pop in flight, and those that other pops skipped.
         self._busy: set[tuple[str, int, int]] = set()
         self._contended: set[tuple[str, int, int]] = set()
@@ -364,7 +362,8 @@ class PopProcessor(Service):
                 bytes_max=bytes_max - size,
                 expiry=expiry,
             )
-            self._dead_letter(request, queue_id, choice)
+            for dead in choice.dead:
+                self._dead_letters.dead_letter(criteria.group, topic.name, queue_id, dead)
             scan.rest += choice.rest
             if choice.is_full:
                 self._full.add(topic.topic_id)
@@ -431,11 +430,6 @@ class PopProcessor(Service):
             return end_offset_at(self._context, self._reader, topic, queue_id, request.since_ms)
 
         return QueueView(store, request.criteria, topic, queue_id, first_offset)
-
-    def _dead_letter(self, request: PopRequest, queue_id: int, choice: Choice) -> None:
-        if self.dead_letters is not None:
-            for dead in choice.dead:
-                self.dead_letters.dead_letter(request.group, request.topic.name, queue_id, dead)
 
     def _take(self, request: PopRequest, scan: QueueScan) -> None:
         """Propose the selection, then deliver its messages, or scan again if there are none."""
@@ -568,29 +562,13 @@ class PopProcessor(Service):
     # --- responses ------------------------------------------------------------------------------
 
     def _deliver(self, request: PopRequest, scan: QueueScan, pop_ms: int) -> None:
-        """Respond with leased messages. An error would hide them until their lease ends."""
-        respond = partial(self._respond, request, scan, pop_ms)
-        try:
-            respond()
-        except RepairPendingError:
-            tasks, release = self._context.tasks, partial(self._release, request, scan, pop_ms)
-            retry_during_repair(
-                tasks, respond, lambda error: tasks.spawn(release(error), "pop-release")
-            )
-
-    async def _release(
-        self, request: PopRequest, scan: QueueScan, pop_ms: int, error: Exception
-    ) -> None:
-        """Fail a pop whose messages are leased, but unreadable."""
-        messages = [
+        messages = (
             (queue_id, RunKey(choice.messages[0].offset, pop_ms), message.offset)
             for queue_id, choice in scan.found
             for message in choice.messages
-        ]
-        topic = request.topic.name
-        await release_undelivered(self._context, request.group, topic, messages)
-        request.connection.reply_error(request.command, error)
-        self.visibility_changed(topic)
+        )
+        send = partial(self._respond, request, scan, pop_ms)
+        self._leases.deliver(request, messages, request.invisible_ms, send)
 
     def _respond(self, request: PopRequest, scan: QueueScan, pop_ms: int) -> None:
         found = [(queue_id, choice) for queue_id, choice in scan.found if choice.messages]
@@ -609,12 +587,6 @@ class PopProcessor(Service):
         group, topic = request.group, request.topic.name
         count_fetched(self._context, group, topic, count, size_bytes)
         record_receiver(self._context, request, found, pop_ms)
-        if self.blocked is not None:
-            runs = [
-                LeasedRun(group, topic, queue_id, RunKey(choice.messages[0].offset, pop_ms))
-                for queue_id, choice in found
-            ]
-            self.blocked.watch(request.connection, request.command, runs, request.invisible_ms)
         request.connection.reply(request.command, 0, ext, "FOUND", body)
 
     def _respond_to_notification(

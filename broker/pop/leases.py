@@ -1,15 +1,23 @@
-"""Handler for KEEP_POPPED, which renews leases while a consumer is alive. Leader only.
+"""The leases of pops and lite pops, from their delivery to their expiry. Leader only.
 
-Each replica reports its connected consumers: which are alive, which messages they have received,
-and which have disconnected. The leader turns the reports into log entries
-(`broker.replicated.pop_leases`) and ends the leases of consumers that fall silent.
+The broker renews a lease in two cases:
+
+* Each replica reports its 5.x push consumers with KEEP_POPPED: which are alive, which messages they
+  have received, and which have disconnected. The leader turns the reports into log entries
+  (`broker.replicated.pop_leases`), and ends the leases of consumers that fall silent.
+* A task worker renews its own leases, but cannot while a task holds the interpreter lock or blocks
+  the event loop. Its operating system still answers for its connection, though. If a request
+  carries EXT_EXTEND_IF_BLOCKED, the leader extends the lease while the connection is open and
+  silent. A killed process closes the connection, TCP keepalive detects a lost machine, and the
+  server's idle timeout ends the connection of a worker that stays blocked.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Annotated, Final
 
 import msgspec
@@ -19,6 +27,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
+from broker.replicated.pop_commands import Change, ChangeVisibility
 from broker.replicated.pop_leases import (
     HOLDERS_PER_COMMAND_MAX,
     RUNS_PER_COMMAND_MAX,
@@ -30,11 +39,17 @@ from broker.replicated.pop_leases import (
     all_leases,
     holder_of,
     lease_row,
+    leased_row,
 )
+from broker.replicated.pop_table import RunKey
+from broker.runtime.alarm import Alarm
+from broker.runtime.repair_wait import retry_during_repair
+from broker.runtime.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
+from dledger.codes import EXT_EXTEND_IF_BLOCKED
 from dledger.codes import RequestCode as Code
-from dledger.errors import DLedgerError, InvalidParameterError
+from dledger.errors import DLedgerError, InvalidParameterError, RepairPendingError
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
@@ -46,6 +61,13 @@ SILENCE_MAX_MS: Final = 45_000
 # Grace period for consumers whose leases expired while there was no leader.
 GRACE_MS: Final = 12_000
 _RETRY_MS: Final = 1000
+_VISIBLE_AT_ONCE: Final = 0
+BLOCKED_LEASE_MIN_MS: Final = 1000
+_CHECKS: Final = 4  # of a worker that may block, per lease duration
+_OVERDUE: Final = 0.55  # a running worker renews while more than this share of the lease is left
+_MISSED_RENEWALS_MAX: Final = 3  # after that, the worker is taken not to have the messages
+
+Leased = tuple[int, RunKey, int]  # the queue ID, run and offset of a message
 
 _ClientId = Annotated[str, msgspec.Meta(min_length=1, max_length=1024)]
 
@@ -86,8 +108,28 @@ encode_report = msgspec.msgpack.Encoder().encode
 _decode_report = msgspec.msgpack.Decoder(ConsumerReport).decode
 
 
+@dataclass(slots=True)
+class _Watch:
+    """The messages of one response to a worker that may block, and the worker's activity."""
+
+    connection: Connection
+    runs: Sequence[LeasedRun]
+    lease_ms: int
+    read_count: int
+    is_overdue: bool = False
+    missed_renewals: int = 0  # checks at which the worker was running but had not renewed
+
+    def needs_extension(self, left_ms: int, read_count: int) -> bool:
+        """Record a check, and return whether the worker is blocked and its lease is ending."""
+        is_silent, self.read_count = read_count == self.read_count, read_count
+        is_ending = left_ms <= self.lease_ms * _OVERDUE
+        self.is_overdue |= is_ending
+        self.missed_renewals += self.is_overdue and not is_silent
+        return is_silent and is_ending
+
+
 class PopLeases(Service):
-    """Renewal and expiry of pop leases. Call on the event loop."""
+    """Delivery, renewal and expiry of leases. Call on the event loop."""
 
     def __init__(
         self,
@@ -104,7 +146,111 @@ class PopLeases(Service):
         self._context = context
         self._on_visibility = on_visibility
         self._redirect = redirect
-        self._timer: asyncio.TimerHandle | None = None
+        self._alarm = Alarm(self.expire)
+
+    # --- delivery -------------------------------------------------------------------------------
+
+    def deliver(
+        self,
+        request: WaitingRequest,
+        messages: Iterable[Leased],
+        lease_ms: int,
+        send: Callable[[], None],
+    ) -> None:
+        """Send the response to a pop whose messages are leased.
+
+        An error response would hide them until their lease ends. So this waits for the repair of a
+        damaged message, and releases the messages if that fails.
+
+        Args:
+            request: The pop.
+            messages: Its leased messages. They are iterated at most once.
+            lease_ms: The duration of their lease.
+            send: Reads the messages and responds. Must be safe to repeat after an error.
+        """
+
+        def send_and_watch() -> None:
+            send()
+            group, topic = request.group, request.topic.name
+            runs = (LeasedRun(group, topic, queue_id, key) for queue_id, key, _ in messages)
+            self.watch(request.connection, request.command, runs, lease_ms)
+
+        try:
+            send_and_watch()
+        except RepairPendingError:
+            tasks = self._context.tasks
+            retry_during_repair(
+                tasks,
+                send_and_watch,
+                lambda error: tasks.spawn(self._release(request, messages, error), "pop-release"),
+            )
+
+    async def _release(
+        self, request: WaitingRequest, messages: Iterable[Leased], error: Exception
+    ) -> None:
+        """Fail a pop, and make its messages visible again without counting their delivery."""
+        context, group, topic = self._context, request.group, request.topic.name
+        if context.store.level >= Level.TOPIC_POLICIES:
+            changes = [
+                Change(group, topic, *each, _VISIBLE_AT_ONCE, is_release=True) for each in messages
+            ]
+            command = ChangeVisibility(
+                context.clock.wall_ms(), changes, context.group_clock.stamp_ms()
+            )
+            try:
+                context.gate.check()
+                await context.raft.submit(encode_entry(command))
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError as failure:  # they are redelivered when their lease ends
+                logger.debug("cannot release messages: group=%s error=%s", group, failure)
+        request.connection.reply_error(request.command, error)
+        self._on_visibility(topic)
+
+    # --- workers that may block -----------------------------------------------------------------
+
+    def watch(
+        self, connection: Connection, command: Command, runs: Iterable[LeasedRun], lease_ms: int
+    ) -> None:
+        """Extend a request's leases while its worker is blocked, if the request asks for it."""
+        if command.ext.get(EXT_EXTEND_IF_BLOCKED) and lease_ms >= BLOCKED_LEASE_MIN_MS:
+            distinct = list(dict.fromkeys(runs))
+            self._check_later(_Watch(connection, distinct, lease_ms, connection.read_count))
+
+    def _check_later(self, watch: _Watch) -> None:
+        asyncio.get_running_loop().call_later(watch.lease_ms / _CHECKS / 1000, self._check, watch)
+
+    def _check(self, watch: _Watch) -> None:
+        context, connection = self._context, watch.connection
+        if connection.is_closing or not context.raft.is_serving:
+            return
+        now_ms = context.group_clock.now_ms()
+        rows = ((run, leased_row(context.store, run)) for run in watch.runs)
+        left_ms = {run: row.until_ms - now_ms for run, row in rows if row and row.until_ms > now_ms}
+        if not left_ms:
+            return  # they were acknowledged or renewed, or have expired
+        watch.runs = list(left_ms)
+        if watch.needs_extension(min(left_ms.values()), connection.read_count):
+            self._extend(watch)
+        if watch.missed_renewals <= _MISSED_RENEWALS_MAX:
+            self._check_later(watch)
+
+    def _extend(self, watch: _Watch) -> None:
+        """Renew a blocked worker's lease for its full duration. Its handles stay valid."""
+        context, connection = self._context, watch.connection
+        try:
+            context.gate.check()
+        except FATAL_ERRORS:
+            raise
+        except DLedgerError as error:
+            logger.debug("cannot extend a lease: peer=%s error=%s", connection.peer, error)
+            return
+        if group_ms := context.group_clock.stamp_ms():  # else the time would count from the pop
+            holder, until_ms = holder_of(f"connection {connection.id}"), group_ms + watch.lease_ms
+            lease = Lease(holder, context.config.replica_id, until_ms, [*watch.runs])
+            self._propose(RenewLeases(watch.lease_ms, [lease], group_ms), _ignore)
+
+    # --- reports of replicas --------------------------------------------------------------------
 
     @handles(Code.KEEP_POPPED, at=HandledBy.LEADER, requires=[SERVERS])
     def report(self, connection: Connection, command: Command) -> None:
@@ -113,7 +259,7 @@ class PopLeases(Service):
         The response is sent when the resulting lease changes are committed.
 
         Raises:
-            DLedgerError: The request was rejected.
+            DLedgerError: The request was refused.
         """
         try:
             report = _decode_report(command.body)
@@ -131,7 +277,7 @@ class PopLeases(Service):
         `callback` is called once, with None or the error.
 
         Raises:
-            DLedgerError: The report was rejected.
+            DLedgerError: The report was refused.
         """
         self._context.gate.check()
         commands = self._commands(report)
@@ -150,21 +296,6 @@ class PopLeases(Service):
         if not commands:
             callback(None)
 
-    def extend(self, holder: str, runs: Sequence[LeasedRun], lease_ms: int) -> None:
-        """Keep popped messages invisible for `lease_ms` from now. Their handles stay valid.
-
-        Raises:
-            DLedgerError: The broker accepts no writes.
-        """
-        context = self._context
-        context.gate.check()
-        group_ms = context.group_clock.stamp_ms()
-        if group_ms:  # otherwise the time would count from the pop
-            lease = Lease(
-                holder_of(holder), context.config.replica_id, group_ms + lease_ms, [*runs]
-            )
-            self._propose(RenewLeases(lease_ms, [lease], group_ms), _ignore)
-
     def _commands(self, report: ConsumerReport) -> list[RenewLeases | EndLeases]:
         store, now_ms = self._context.store, self._context.group_clock.now_ms()
         if store.level < Level.USERS:
@@ -172,11 +303,11 @@ class PopLeases(Service):
         commands: list[RenewLeases | EndLeases] = []
         if report.living:
             until_ms = now_ms + SILENCE_MAX_MS
-            holds = [
+            leases = [
                 Lease(holder_of(living.client_id), report.replica, until_ms, living.runs)
                 for living in report.living
             ]
-            commands.append(self._hold(holds))
+            commands.append(self._renewal(leases))
         ended = []
         for gone in report.gone:
             holder = holder_of(gone.client_id)
@@ -188,9 +319,9 @@ class PopLeases(Service):
             commands.append(EndLeases(now_ms, ended, report.returned))
         return commands
 
-    def _hold(self, holds: list[Lease]) -> RenewLeases:
+    def _renewal(self, leases: list[Lease]) -> RenewLeases:
         longest_ms = int(self._context.config.timing.hold_max_s * 1000)
-        return RenewLeases(longest_ms, holds, self._context.group_clock.stamp_ms())
+        return RenewLeases(longest_ms, leases, self._context.group_clock.stamp_ms())
 
     def _propose(
         self, command: RenewLeases | EndLeases, callback: Callable[[DLedgerError | None], None]
@@ -221,15 +352,15 @@ class PopLeases(Service):
         grace period. The extension is a log entry, so repeated leader changes do not restart it.
         """
         now_ms = self._context.group_clock.now_ms()
-        holds = all_leases(self._context.store.rows)
+        leases = all_leases(self._context.store.rows)
         late = [
             Lease(holder, row.seen_by, now_ms + GRACE_MS)
-            for holder, row in holds
+            for holder, row in leases
             if row.until_ms <= now_ms
         ]
         for at in range(0, len(late), HOLDERS_PER_COMMAND_MAX):
-            self._propose(self._hold(late[at : at + HOLDERS_PER_COMMAND_MAX]), _ignore)
-        waits_ms = [row.until_ms - now_ms for _, row in holds]
+            self._propose(self._renewal(late[at : at + HOLDERS_PER_COMMAND_MAX]), _ignore)
+        waits_ms = [row.until_ms - now_ms for _, row in leases]
         if waits_ms:
             self._arm(min(GRACE_MS if wait_ms <= 0 else wait_ms for wait_ms in waits_ms))
 
@@ -239,21 +370,20 @@ class PopLeases(Service):
 
     def close(self) -> None:
         """Stop the expiry timer."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._alarm.cancel()
 
     def _arm(self, wait_ms: int) -> None:
-        if self._timer is None and self._context.raft.is_serving:
-            loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(wait_ms / 1000, self.expire)
+        if self._context.raft.is_serving:
+            self._alarm.set(wait_ms)
 
     def expire(self) -> None:
         """End the leases of consumers that have been silent for too long."""
         self.close()
         now_ms = self._context.group_clock.now_ms()
-        holds = all_leases(self._context.store.rows)
-        over = [EndedLease(holder, row.until_ms) for holder, row in holds if row.until_ms <= now_ms]
+        leases = all_leases(self._context.store.rows)
+        over = [
+            EndedLease(holder, row.until_ms) for holder, row in leases if row.until_ms <= now_ms
+        ]
         if over:
             logger.info(
                 "leases of unresponsive pop consumers expired, redelivering their "
@@ -264,8 +394,8 @@ class PopLeases(Service):
             self._propose(command, self._expired)
             return
         self._context.tasks.health.record_success("lease-expiry")
-        if holds:
-            self._arm(min(row.until_ms for _, row in holds) - now_ms)
+        if leases:
+            self._arm(min(row.until_ms for _, row in leases) - now_ms)
 
     def _expired(self, error: DLedgerError | None) -> None:
         if error is not None:

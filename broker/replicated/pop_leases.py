@@ -21,9 +21,18 @@ from typing import Annotated, Final
 
 import msgspec
 
-from broker.replicated.pop_table import U62, RunKey, queue_key, run_row, runs_of_holder, set_time
+from broker.replicated.pop_table import (
+    U62,
+    RunKey,
+    RunRow,
+    queue_key,
+    run_row,
+    runs_of_holder,
+    set_time,
+)
 from store.state.feature_tables import POP, RowReader
 from store.state.keys import TOPIC_ID
+from store.state.state_store import StateStore
 from store.state.write_batch import WriteBatch
 
 HOLDER_BYTES: Final = 16
@@ -126,6 +135,14 @@ def lease_row(rows: RowReader, holder: bytes) -> LeaseRow | None:
     """Return a consumer's lease, or None."""
     raw = rows.get(POP, b"l" + holder)
     return None if raw is None else _decode(raw)
+
+
+def leased_row(store: StateStore, run: LeasedRun) -> RunRow | None:
+    """Return the row of a run, or None if none of its messages is unacknowledged."""
+    topic = store.topic(run.topic)
+    if topic is None:
+        return None
+    return run_row(store.rows, queue_key(run.group, topic.topic_id, run.queue_id), run.key)
 
 
 def all_leases(rows: RowReader) -> list[tuple[bytes, LeaseRow]]:

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
+from dledger.codes import EXT_EXTEND_IF_BLOCKED, EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import FlowControlError, InvariantError
 from dledger.remoting.bodies.lite import SubscriptionChange, encode_subscription_changes
 from tests.integration.access.test_access import SECRET, Cluster
@@ -281,3 +281,15 @@ async def test_the_statistics_count_it(tmp_path, kind):
         info = await client.call(RequestCode.GET_BROKER_RUNTIME_INFO)
         assert json.loads(info.body)["table"]["parkedPulls"] == "1"
         waiting.cancel()
+
+
+@pytest.mark.parametrize("name", ["pops", "lite"])
+async def test_the_lease_of_a_blocked_worker_lasts_until_it_disconnects(tmp_path, name):
+    kind = Kind(name)
+    async with kind.broker(tmp_path) as (broker, client):
+        await kind.send(client)
+        async with connected(client.address) as worker:
+            await done(kind.poll(worker, ext={"invisibleTime": 1000, EXT_EXTEND_IF_BLOCKED: 1}))
+            assert (await kind.poll(client, 1500)).code == kind.empty
+            waiting = await kind.waiting(broker, client)
+        assert b"news" in bytes((await soon(waiting)).body)

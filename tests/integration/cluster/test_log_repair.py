@@ -34,9 +34,9 @@ exchange, repairer, scrubber, startup = (
     import_module(f"{server_loader.__name__}.broker.repair.{name}")
     for name in ("exchange", "repairer", "scrubber", "startup")
 )
-pop, lite, undelivered, repair_wait = (
+pop, lite, leases, repair_wait = (
     import_module(f"{server_loader.__name__}.broker.{name}")
-    for name in ("pop.handler", "lite.delivery", "pop.undelivered", "runtime.repair_wait")
+    for name in ("pop.handler", "lite.delivery", "pop.leases", "runtime.repair_wait")
 )
 
 SETTINGS = {"store": {"segment_bytes": 64 << 10, "tail_cache_bytes": 0}}
@@ -144,7 +144,7 @@ def test_a_pop_that_fails_during_a_long_repair_is_no_delivery(
             message = Message("jobs", body)
             producer.send(message.with_lite_topic("a") if is_lite else message)
     processor = lite.LiteDelivery if is_lite else pop.PopProcessor
-    respond, released = processor._respond, []
+    respond, release_now, released = processor._respond, leases.PopLeases._release, []
 
     def respond_after_a_release(*arguments: object) -> None:
         if not released:
@@ -152,12 +152,12 @@ def test_a_pop_that_fails_during_a_long_repair_is_no_delivery(
         respond(*arguments)
 
     async def release(*arguments: object) -> None:
-        await undelivered.release_undelivered(*arguments)
+        await release_now(*arguments)
         released.append(arguments)
 
     monkeypatch.setattr(repair_wait, "WAIT_S", 0.1)
     monkeypatch.setattr(processor, "_respond", respond_after_a_release)
-    monkeypatch.setattr(lite if is_lite else pop, "release_undelivered", release)
+    monkeypatch.setattr(leases.PopLeases, "_release", release)
     if is_lite:
         consumer = LiteConsumer("g", "jobs", lite_topics="a", **options)
     else:

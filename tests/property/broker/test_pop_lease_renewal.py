@@ -99,7 +99,7 @@ class Group:
             raise ConnectionLostError("nobody leads")
 
         client = SimpleNamespace(request=request)
-        self.renewal = LeaseReporter(parts.context, parts.holds, client)
+        self.renewal = LeaseReporter(parts.context, parts.leases, client)
 
     def change_leader(self, kept, fresh):
         self.broker.change_leader(kept=kept, fresh=fresh)

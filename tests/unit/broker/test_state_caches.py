@@ -99,7 +99,6 @@ KEPT = {
     "lite/reports.py:LiteReport": ("one request", None),
     "lite/subscriptions.py:LiteSubscriptions": (LEADER_ONLY, None),
     "lite/sweeper.py:_Pass": (LEADER_ONLY, None),
-    "pop/leases.py:PopLeases": (LEADER_ONLY, None),
     "pop/handler.py:PopProcessor": (LEADER_ONLY, None),
     "pull/handler.py:PullProcessor": (NOTIFIED, "_replay_to _selected"),
     "pull/long_polls.py:LongPolls": (NOTIFIED, "_woken"),
