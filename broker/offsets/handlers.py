@@ -137,16 +137,7 @@ class OffsetProcessor:
 
         offset = header.commit_offset
         if self._skips_future_messages(topic, header.queue_id, offset):
-            if self._context.store.applied_index < self._context.raft.commit_index:
-                # A follower may have served the messages already.
-                raise FlowControlError(
-                    f"the leader has yet to apply offset {offset} of queue {header.queue_id} of "
-                    f"{topic.name}: try again"
-                )
-            raise InvalidParameterError(
-                f"offset {offset} is beyond the end of queue {header.queue_id} of {topic.name}, "
-                "which keeps its messages until they are consumed: commit at most the queue's end"
-            )
+            raise self._beyond_end_error(topic, header.queue_id, offset)
 
         def committed(error: DLedgerError | None) -> None:
             if error is None and offset != header.commit_offset:
@@ -200,6 +191,18 @@ class OffsetProcessor:
         return (
             policy_of(topic).keep_until_consumed
             and offset > self._context.store.queue_bounds(topic.topic_id, queue_id)[1]
+        )
+
+    def _beyond_end_error(self, topic: TopicConfig, queue_id: int, offset: int) -> DLedgerError:
+        if self._context.store.applied_index < self._context.raft.commit_index:
+            # A follower may have served the messages already.
+            return FlowControlError(
+                f"the leader has yet to apply offset {offset} of queue {queue_id} of "
+                f"{topic.name}: try again"
+            )
+        return InvalidParameterError(
+            f"offset {offset} is beyond the end of queue {queue_id} of {topic.name}, "
+            "which keeps its messages until they are consumed: commit at most the queue's end"
         )
 
     async def _ignore(self, connection: Connection, command: Command) -> None:

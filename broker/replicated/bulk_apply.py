@@ -129,19 +129,22 @@ def apply_single_messages(
         records[key_bytes] += (key, stored_at)
         applied += 1
         stored += (queue, unit)
-    if not applied:
-        return 0
+    if applied:
+        _append_runs(batch, runs, effects)
+        for key_bytes, pieces in records.items():
+            batch.put_keys(key_bytes, b"".join(pieces))
+        if producers:
+            batch.record_single_sends(producers, decode_limits(limits))
+        batch.set_digest(after_messages(batch.digest, stored))
+    return applied
+
+
+def _append_runs(batch: WriteBatch, runs: dict[bytes, _Run], effects: AppliedEffects) -> None:
     for queue, run in runs.items():
         if run.units:
             topic_id, queue_id = keys.QUEUE_KEY.unpack(queue)
             batch.append_units(topic_id, queue_id, run.stop - len(run.units), b"".join(run.units))
             effects.queues[topic_id, queue_id] = run.stop
-    for key_bytes, pieces in records.items():
-        batch.put_keys(key_bytes, b"".join(pieces))
-    if producers:
-        batch.record_single_sends(producers, decode_limits(limits))
-    batch.set_digest(after_messages(batch.digest, stored))
-    return applied
 
 
 @lru_cache

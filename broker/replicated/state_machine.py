@@ -62,6 +62,7 @@ from broker.replicated.move_command import index_move
 from broker.replicated.offset_resets import without_stale_commits
 from broker.replicated.topic_generations import begin_generation, end_generation
 from dledger.errors import StoreError, invariant
+from dledger.model import TopicConfig
 from store.state import keys
 from store.state.feature_tables import RowChanges
 from store.state.state_store import StateStore
@@ -161,24 +162,6 @@ def apply_attached(
         pending_outputs.apply_attached(batch.rows, attached)
     else:
         transaction_table.apply_attached(batch.rows, attached)
-
-
-def topic_deleted(batch: WriteBatch, topic_id: int) -> None:
-    """Delete all feature state of a deleted topic."""
-    offset_resets.drop_topic(batch.rows, topic_id)
-    pop_table.drop_topic(batch.rows, topic_id)
-    request_modes.drop_topic(batch.rows, topic_id)
-    bindings.drop_topic(batch.rows, topic_id)
-    dedup_table.drop_topic(batch.rows, topic_id)
-
-
-def group_deleted(batch: WriteBatch, name: str) -> None:
-    """Delete all feature state of a consumer group that is deleted with its offsets."""
-    offset_resets.drop_group(batch.rows, name)
-    pop_table.drop_group(batch.rows, name)
-    request_modes.drop_group(batch.rows, name)
-    bindings.drop_group(batch.rows, name)
-    topic_generations.drop_group(batch.rows, name)
 
 
 Buffer = bytes | bytearray | memoryview
@@ -450,28 +433,9 @@ def _apply_messages(
 def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects) -> object:
     match command:
         case PutTopic(config, only_create):
-            topic = batch.topic(config.name)
-            # Automatic creation must not overwrite a topic that was created after the proposal.
-            if topic is None or not only_create:
-                effects.topics.append(config.name)
-                topic = batch.put_topic(config)
-                if batch.level >= Level.USERS:
-                    begin_generation(batch, topic)
-            return topic
+            return _put_topic(batch, config, effects, only_create=only_create)
         case DeleteTopic(name):
-            topic = batch.topic(name)
-            if topic is None:
-                return False
-            effects.topics.append(name)
-            # Earlier entries of this batch may have written the topic. Do not report its queues.
-            for queue in [queue for queue in effects.queues if queue[0] == topic.topic_id]:
-                del effects.queues[queue]
-            if batch.level >= Level.USERS:
-                # Before the deletion, while the queues' end offsets can still be read.
-                end_generation(batch, topic)
-            topic_deleted(batch, topic.topic_id)
-            topic_groups.drop_topic(batch.rows, name)
-            return batch.delete_topic(name)
+            return _delete_topic(batch, name, effects)
         case PutGroup(config, only_create):
             group = batch.group(config.name)
             if group is None or not only_create:
@@ -479,15 +443,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
                 group = batch.put_group(config)
             return group
         case DeleteGroup(name, delete_offsets):
-            if delete_offsets:
-                group_deleted(batch, name)
-            elif batch.level >= Level.DATA_IN_LOG:
-                topic_generations.drop_group(batch.rows, name)
-            topic_groups.drop_group(batch.rows, name)
-            existed = batch.delete_group(name, delete_offsets=delete_offsets)
-            if existed:
-                effects.groups.append(name)
-            return existed
+            return _delete_group(batch, name, effects, delete_offsets=delete_offsets)
         case CommitOffsets():
             # A commit that raced with an offset reset must not undo the reset.
             stored = batch.put_consumer_offsets(without_stale_commits(batch, offsets_of(command)))
@@ -515,3 +471,53 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             return None
         case _:
             assert_never(command)
+
+
+def _put_topic(
+    batch: WriteBatch, config: TopicConfig, effects: AppliedEffects, *, only_create: bool
+) -> TopicConfig:
+    topic = batch.topic(config.name)
+    # Automatic creation must not overwrite a topic that was created after the proposal.
+    if topic is None or not only_create:
+        effects.topics.append(config.name)
+        topic = batch.put_topic(config)
+        if batch.level >= Level.USERS:
+            begin_generation(batch, topic)
+    return topic
+
+
+def _delete_topic(batch: WriteBatch, name: str, effects: AppliedEffects) -> bool:
+    topic = batch.topic(name)
+    if topic is None:
+        return False
+    effects.topics.append(name)
+    # Earlier entries of this batch may have written the topic. Do not report its queues.
+    for queue in [queue for queue in effects.queues if queue[0] == topic.topic_id]:
+        del effects.queues[queue]
+    if batch.level >= Level.USERS:
+        # Before the deletion, while the queues' end offsets can still be read.
+        end_generation(batch, topic)
+    offset_resets.drop_topic(batch.rows, topic.topic_id)
+    pop_table.drop_topic(batch.rows, topic.topic_id)
+    request_modes.drop_topic(batch.rows, topic.topic_id)
+    bindings.drop_topic(batch.rows, topic.topic_id)
+    dedup_table.drop_topic(batch.rows, topic.topic_id)
+    topic_groups.drop_topic(batch.rows, name)
+    return batch.delete_topic(name)
+
+
+def _delete_group(
+    batch: WriteBatch, name: str, effects: AppliedEffects, *, delete_offsets: bool
+) -> bool:
+    if delete_offsets:
+        offset_resets.drop_group(batch.rows, name)
+        pop_table.drop_group(batch.rows, name)
+        request_modes.drop_group(batch.rows, name)
+        bindings.drop_group(batch.rows, name)
+    if delete_offsets or batch.level >= Level.DATA_IN_LOG:
+        topic_generations.drop_group(batch.rows, name)
+    topic_groups.drop_group(batch.rows, name)
+    existed = batch.delete_group(name, delete_offsets=delete_offsets)
+    if existed:
+        effects.groups.append(name)
+    return existed
