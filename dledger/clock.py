@@ -1,4 +1,4 @@
-"""Clock interface, with the system clock and a manual clock for tests."""
+"""The interface of clocks, and the system clock."""
 
 from __future__ import annotations
 
@@ -28,24 +28,3 @@ class SystemClock:
     def monotonic(self) -> float:
         """Return the monotonic time in seconds."""
         return time.monotonic()
-
-
-class ManualClock:
-    """A clock for tests that moves only when `advance` is called."""
-
-    def __init__(self, wall_ms: int = 1_700_000_000_000, monotonic: float = 1000.0) -> None:
-        self._wall_ms = float(wall_ms)
-        self._monotonic = monotonic
-
-    def wall_ms(self) -> int:
-        """Return the simulated wall time."""
-        return int(self._wall_ms)
-
-    def monotonic(self) -> float:
-        """Return the simulated monotonic time."""
-        return self._monotonic
-
-    def advance(self, seconds: float) -> None:
-        """Move the wall time and the monotonic time forward."""
-        self._monotonic += seconds
-        self._wall_ms += seconds * 1000

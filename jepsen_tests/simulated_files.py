@@ -1,7 +1,7 @@
 """An in-memory file system that simulates power loss, process crashes, full disks and errors.
 
-Like `dledger.clock.ManualClock` for time, it lets tests and simulations run the real store code. It
-is more adversarial than a real disk where that is cheap:
+It lets tests and simulations run the real store code. It is more adversarial than a real disk where
+that is cheap:
 
 * A power loss keeps an arbitrary subset of the unsynced sectors and directory changes.
 * A synced file can vanish if its directory was not synced.

@@ -29,17 +29,6 @@ class Maintenance(Protocol):
         ...
 
 
-class InlineMaintenance:
-    """A `Maintenance` that runs each job immediately, for simulations and tests."""
-
-    async def run(self, work: Callable[[], T], meanwhile: Callable[[], None] | None = None) -> T:
-        """Run a job and return its result, or raise its exception."""
-        return work()
-
-    def close(self) -> None:
-        """Do nothing."""
-
-
 class MaintenanceThread:
     """A `Maintenance` backed by one thread."""
 

@@ -3,15 +3,48 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Sequence
 
 from dledger.errors import OffsetOutOfRangeError
 from store.log.record import LogEntry
-from store.log.record_cache import RecordCache
 from store.log.segment import Segment, Span
 from store.log.tail_cache import TailCache
 
 _RECORD_CACHE_BYTES = 4 << 20
+_RECORD_OVERHEAD_BYTES = 200  # Python object overhead per record
+
+
+class RecordCache:
+    """The most recently used records, by log index.
+
+    A record holds many messages, which consumers read one by one. The cache saves verifying the
+    whole record for each of them.
+    """
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._bytes = 0
+        self._records: OrderedDict[int, bytes] = OrderedDict()
+
+    def get(self, index: int) -> bytes | None:
+        """Return a record, or None if it is not cached."""
+        record = self._records.get(index)
+        if record is not None:
+            self._records.move_to_end(index)
+        return record
+
+    def add(self, index: int, record: bytes) -> None:
+        """Add a record that is not cached, and evict the least recently used ones."""
+        self._records[index] = record
+        self._bytes += len(record) + _RECORD_OVERHEAD_BYTES
+        while self._bytes > self._bytes_max:
+            self._bytes -= len(self._records.popitem(last=False)[1]) + _RECORD_OVERHEAD_BYTES
+
+    def clear(self) -> None:
+        """Remove all records."""
+        self._records.clear()
+        self._bytes = 0
 
 
 class LogReader:

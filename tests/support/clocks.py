@@ -1,6 +1,27 @@
-"""A clock that tests can freeze, so that nothing expires early on a busy machine."""
+"""Clocks that tests control, so that nothing expires early on a busy machine."""
 
-from dledger.clock import ManualClock, SystemClock
+from dledger.clock import SystemClock
+
+
+class ManualClock:
+    """A clock that moves only when `advance` is called."""
+
+    def __init__(self, wall_ms: int = 1_700_000_000_000, monotonic: float = 1000.0) -> None:
+        self._wall_ms = float(wall_ms)
+        self._monotonic = monotonic
+
+    def wall_ms(self) -> int:
+        """Return the simulated wall time."""
+        return int(self._wall_ms)
+
+    def monotonic(self) -> float:
+        """Return the simulated monotonic time."""
+        return self._monotonic
+
+    def advance(self, seconds: float) -> None:
+        """Move the wall time and the monotonic time forward."""
+        self._monotonic += seconds
+        self._wall_ms += seconds * 1000
 
 
 class FreezableClock(SystemClock):

@@ -10,13 +10,13 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from dledger.clock import ManualClock
 from dledger.raft.config import RaftConfig
 from dledger.raft.engine import Engine
 from dledger.raft.member_configuration import Configuration, Member, bootstrap
 from dledger.raft.membership import Membership
 from dledger.raft.pysyncobj_adapter import LEADER, engine_clock
 from jepsen_tests.sim.list_snapshots import Writer
+from tests.support.clocks import ManualClock
 from tests.support.memory_log import ListMachine, MemoryLog, entry
 
 Message = dict[str, Any]

@@ -18,13 +18,13 @@ from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Statistics
 from broker.runtime.topic_orders import TopicOrders
 from broker.send.handler import SendProcessor
-from dledger.clock import ManualClock
 from dledger.errors import FlowControlError, LeadershipLostError, MessageRejectedError
 from dledger.message import pack_host
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.commands import decode_frames
 from dledger.remoting.server import RemotingServer, ServerConfig
 from store.state.producer_state import DuplicateStatus
+from tests.support.clocks import ManualClock
 
 TOPICS = (
     TopicConfig(name="t", topic_id=1, read_queue_count=4, write_queue_count=2),

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from broker.disk import state_repair
-from broker.disk.maintenance_thread import InlineMaintenance
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.replicated.feature_levels import Level
 from store.state.page_checksums import DamagedPageError
 from store.state.state_store import MARK_FILE
 from tests.integration.broker.test_disks import config, serving, until
+from tests.support.workers import InlineMaintenance
 from tests.unit.store.test_page_checksums import flip_at
 
 

@@ -18,8 +18,8 @@ from cli.cluster.plan_host import HostSupervisor, describe_leader
 from cli.cluster.processes import ProcessPlan
 from cli.cluster.status import GroupStatus, ReplicaStatus
 from cli.main import run
-from dledger.clock import ManualClock
 from dledger.config import build_config
+from tests.support.clocks import ManualClock
 from tests.support.ports import free_port_base
 from tests.support.process_cluster import registered, wait_leader
 from tests.support.waiting import wait_until

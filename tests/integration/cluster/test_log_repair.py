@@ -20,11 +20,11 @@ from dledger.errors import Corruption, CorruptRecordError, DLedgerError, RepairP
 from dledger.model import GroupConfig
 from dledger.testing import LocalCluster, server_loader
 from store.log.commit_log import CommitLog
-from store.log.group_commit import ManualSyncWorker
 from store.log.record import HEADER_BYTES, MAGIC_BYTES
 from store.state.clean_shutdown import CleanMark, read_mark, write_mark
 from store.state.state_store import MARK_FILE
 from tests.support.waiting import wait_until
+from tests.support.workers import ManualSyncWorker
 
 # The cluster runs its own copies of the server's modules.
 raft_setup = import_module(f"{server_loader.__name__}.broker.cluster.raft_setup")

@@ -16,7 +16,7 @@ import pytest
 from store.filesystem import Mapping, OsFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import KIB, MIB, StoreConfig
-from store.log.group_commit import ManualSyncWorker
+from tests.support.workers import ManualSyncWorker
 
 CONFIG = StoreConfig(segment_bytes=512 * KIB, disk_free_bytes_min=0, tail_cache_bytes=MIB)
 

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import KIB, StoreConfig
-from store.log.group_commit import ManualSyncWorker
 from store.log.record import HEADER_BYTES, decode_records, encode_record
+from tests.support.workers import ManualSyncWorker
 
 DIRECTORY = Path("/log")
 

@@ -11,7 +11,6 @@ import pytest
 from broker.append.appender import Appender, AppenderConfig, EncodedMessage
 from broker.replicated.applied_effects import MessagesApplied
 from broker.replicated.messages_command import SendIdentity, decode_messages
-from dledger.clock import ManualClock
 from dledger.errors import (
     CommitTimeoutError,
     ConfigError,
@@ -28,6 +27,7 @@ from dledger.errors import (
 )
 from dledger.model import QueueUnit, TopicConfig
 from store.state.producer_state import DeduplicationLimits, DuplicateStatus, RecordedBatch
+from tests.support.clocks import ManualClock
 from tests.support.virtual_loop import run_virtual
 
 TOPIC = TopicConfig(name="t", topic_id=1)

@@ -17,7 +17,6 @@ from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX, retentions_in_force
 from broker.disk.join_marker import move_aside
 from broker.disk.stores import open_stores
-from dledger.clock import ManualClock
 from dledger.errors import StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from store.filesystem import OsFileSystem
@@ -27,6 +26,7 @@ from store.log.durable_mark import DurableMark
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
 from tests.support.brokers import config_for
+from tests.support.clocks import ManualClock
 
 SEGMENT_BYTES = 64 * 1024
 LOG_CONFIG = StoreConfig(segment_bytes=SEGMENT_BYTES, disk_free_bytes_min=1)

@@ -13,9 +13,9 @@ import pytest
 from broker.cluster import environment_checks
 from broker.cluster.environment_checks import ClockSkewMonitor, warn_unreachable_addresses
 from broker.config import BrokerConfig, ReplicaConfig
-from dledger.clock import ManualClock
 from dledger.tls.acceptor import Acceptor
 from tests.support.certificates import Certificates
+from tests.support.clocks import ManualClock
 from tests.support.waiting import until
 
 

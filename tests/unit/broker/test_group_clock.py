@@ -20,9 +20,9 @@ from broker.replicated.group_clock import (
     newest_mark,
 )
 from broker.replicated.state_machine import BrokerStateMachine
-from dledger.clock import ManualClock
 from dledger.model import TopicConfig
 from store.state.feature_tables import GROUP_TIME
+from tests.support.clocks import ManualClock
 from tests.support.state_machine import LogEntry, Machine
 
 

@@ -8,7 +8,6 @@ import pytest
 
 from broker.disk import indexer
 from broker.disk.indexer import Indexer, rebuild_file, recover_index
-from broker.disk.maintenance_thread import InlineMaintenance
 from broker.replicated.commands import encode_put_topic
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
 from dledger.model import TopicConfig
@@ -18,6 +17,7 @@ from store.state import index_buffer, keys, message_index
 from store.state.index_file import IndexRebuildingError
 from store.state.state_store import StateStore
 from tests.support.state_machine import ListLog, Machine, content, find_by_key
+from tests.support.workers import InlineMaintenance
 
 COUNT = 50
 

@@ -14,8 +14,8 @@ from broker.replicated.commands import decode_entry
 from broker.replicated.pop_commands import Change
 from broker.replicated.pop_table import RunKey
 from broker.task_health import TaskHealth
-from dledger.clock import ManualClock
 from dledger.errors import CommitTimeoutError, DiskFullError, DLedgerError, FlowControlError
+from tests.support.clocks import ManualClock
 
 PLACE = ("g", "t", 0, 7)
 

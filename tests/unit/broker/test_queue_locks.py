@@ -12,10 +12,10 @@ from broker.replicated.queue_locks import (
     lock_key,
     lockable_queues,
 )
-from dledger.clock import ManualClock
 from dledger.errors import InvariantError
 from store.state.feature_tables import LOCKS
 from tests.support import state_machine as machine_support
+from tests.support.clocks import ManualClock
 
 T0, T1 = ("t", 0), ("t", 1)
 

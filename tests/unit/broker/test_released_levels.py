@@ -16,7 +16,6 @@ from types import SimpleNamespace
 import pytest
 
 from broker.disk.indexer import recover_index
-from broker.disk.maintenance_thread import InlineMaintenance
 from broker.disk.old_snapshot import convert_prepared
 from broker.disk.stores import Stores
 from dledger.errors import DiskFullError
@@ -26,6 +25,7 @@ from store.state.lmdb_env import DATA_FILE, ReadOnlyFile
 from store.state.snapshots import Snapshots
 from store.state.state_store import MARK_FILE, StateStore
 from tests.support.state_machine import ListLog, LogEntry, Machine
+from tests.support.workers import InlineMaintenance
 
 TESTDATA = Path(__file__).parents[1] / "testdata"
 LOGS = json.loads(gzip.decompress((TESTDATA / "level_1.json.gz").read_bytes()))

@@ -14,7 +14,6 @@ from broker.append.write_gate import WriteGate
 from broker.disk import snapshot_scheduler
 from broker.disk.disk_budget import DiskBudget
 from broker.disk.follower_retention import FollowerRetention
-from broker.disk.maintenance_thread import InlineMaintenance
 from broker.disk.retention import Retention, age_boundary
 from broker.disk.segment_age import DatedSegment, before_marks
 from broker.disk.snapshot_scheduler import Snapshotter
@@ -32,19 +31,19 @@ from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.timer_commands import deliver_prefix
 from broker.runtime.statistics import Counters
 from broker.task_health import TaskHealth
-from dledger.clock import ManualClock
 from dledger.errors import DiskFullError, OffsetOutOfRangeError
 from dledger.model import TopicConfig
 from jepsen_tests.simulated_files import SimulatedFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import StoreConfig
-from store.log.group_commit import InlineSyncWorker
 from store.log.segment import SegmentRange
 from store.state import keys
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
 from tests.support.brokers import config_for
+from tests.support.clocks import ManualClock
 from tests.support.waiting import until
+from tests.support.workers import InlineMaintenance, InlineSyncWorker
 
 HOUR = 3_600_000
 

@@ -16,23 +16,22 @@ import pytest
 from broker.config import BrokerConfig
 from broker.disk import snapshot_scheduler
 from broker.disk.install_marker import read_marker
-from broker.disk.maintenance_thread import InlineMaintenance
 from broker.disk.snapshot_install import Installer
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.stores import Stores, open_stores
 from broker.replicated.feature_levels import NEWEST
 from broker.task_health import TaskHealth
-from dledger.clock import ManualClock
 from dledger.errors import DiskFailureError, DiskFullError, DLedgerError
 from dledger.raft.interfaces import SnapshotWriter
 from jepsen_tests.simulated_files import SimulatedFileSystem
 from store import durable_io
-from store.log.group_commit import ManualSyncWorker
 from store.log.record import encode_record
 from store.state.snapshots import SnapshotInfo, Snapshots
 from store.state.state_store import StateStore
 from tests.support.brokers import config_for
+from tests.support.clocks import ManualClock
 from tests.support.waiting import until
+from tests.support.workers import InlineMaintenance, ManualSyncWorker
 
 FIRST = encode_record(500_000, 900, 3, b"\x01first")
 APPLIED = 903

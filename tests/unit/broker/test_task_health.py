@@ -6,8 +6,8 @@ import pytest
 
 from broker.task_health import FAILING_AFTER, INSTANCE_IDLE_S, TaskHealth
 from cli.diagnosis.checks import Level, Observation, diagnose
-from dledger.clock import ManualClock
 from dledger.errors import DiskFailureError, DiskFullError, NotLeaderError
+from tests.support.clocks import ManualClock
 
 
 def fail(health, times, error=None):

@@ -22,7 +22,6 @@ from broker.replicated.timer_commands import TimerMoveBuilder
 from broker.runtime.timer_bodies import TimerBodies
 from broker.system_topics import TIMER_TOPIC
 from broker.task_health import TaskHealth
-from dledger.clock import ManualClock
 from dledger.errors import (
     CommitTimeoutError,
     DiskFullError,
@@ -36,6 +35,7 @@ from dledger.model import TopicConfig
 from store.state.feature_tables import RECALLS
 from store.state.state_store import StateStore
 from store.state.timer_table import TIMERS
+from tests.support.clocks import ManualClock
 from tests.support.waiting import DEADLINE_S, until
 
 Decided = Callable[[object, DLedgerError | None], None]

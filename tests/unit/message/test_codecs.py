@@ -11,8 +11,8 @@ import pytest
 import zstandard
 
 from dledger import message as m
-from dledger.clock import ManualClock
 from dledger.errors import InvalidParameterError, MessageRejectedError, RemoteProtocolError
+from tests.support.clocks import ManualClock
 
 BATCH = bytes.fromhex(
     """

@@ -5,11 +5,11 @@ import random
 import pytest
 
 from dledger.access.policies import Action, Kind, RequiredPermission, make_rule
-from dledger.clock import ManualClock
 from nameserver.authorizer import REQUIREMENTS
 from nameserver.handlers import NameserverProcessor
 from nameserver.read_access import KnownUser, UserDirectory
 from nameserver.route_table import RouteTable
+from tests.support.clocks import ManualClock
 
 HERE = "10.0.0.1"
 SEE = RequiredPermission(Kind.CLUSTER, "*", (Action.GET,))

@@ -11,12 +11,12 @@ import threading
 
 import pytest
 
-from dledger.clock import ManualClock
 from dledger.errors import ConnectFailedError
 from dledger.net import dns as lookup
 from dledger.net.dns import FRESH_S, NAMES_MAX, THREADS_MAX, Resolver, connect_to
 from dledger.remoting.client import ClientConfig, RemotingClient
 from dledger.tls.dialer import Dialer
+from tests.support.clocks import ManualClock
 
 DEADLINE_S = 60
 

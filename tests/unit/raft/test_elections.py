@@ -7,8 +7,8 @@ import random
 
 import pytest
 
-from dledger.clock import ManualClock
 from dledger.raft.pysyncobj_adapter import CANDIDATE, FOLLOWER, LEADER
+from tests.support.clocks import ManualClock
 from tests.support.one_replica import Message, OurReplica
 from tests.support.raft_group import RaftGroup
 from tests.support.virtual_loop import run_virtual

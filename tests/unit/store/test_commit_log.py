@@ -23,8 +23,8 @@ from dledger.errors import (
 from store.filesystem import OsFileSystem
 from store.log.commit_log import LOCK_NAME, CommitLog
 from store.log.config import KIB, StoreConfig
-from store.log.group_commit import InlineSyncWorker, ManualSyncWorker
 from store.log.record import HEADER_BYTES, decode_records, encode_record
+from tests.support.workers import InlineSyncWorker, ManualSyncWorker
 
 SMALL = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0)
 COLD = StoreConfig(

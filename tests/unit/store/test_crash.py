@@ -20,7 +20,7 @@ from dledger.errors import StoreError
 from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import KIB, StoreConfig
-from store.log.group_commit import ManualSyncWorker
+from tests.support.workers import ManualSyncWorker
 
 DIRECTORY = Path("/log")
 CONFIG = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0, tail_cache_bytes=20_000)

@@ -18,9 +18,9 @@ from jepsen_tests.simulated_files import SimulatedFileSystem
 from store.filesystem import OsFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import KIB, StoreConfig
-from store.log.group_commit import ManualSyncWorker
 from store.log.record import encode_record
 from tests.support.waiting import DEADLINE_S
+from tests.support.workers import ManualSyncWorker
 
 LOG = Path("/log")
 CONFIG = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0)

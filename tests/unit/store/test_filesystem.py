@@ -13,12 +13,12 @@ from random import Random
 import pytest
 
 from broker.disk.stores import open_stores
-from dledger.clock import ManualClock
 from dledger.errors import DataDirectoryLockedError, DiskFailureError, DLedgerError
 from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
 from store.filesystem import FileSystem, OsFileSystem
 from store.log.group_commit import SyncWork, ThreadSyncWorker
 from tests.support.brokers import config_for
+from tests.support.clocks import ManualClock
 from tests.support.waiting import DEADLINE_S
 
 

@@ -12,10 +12,10 @@ from dledger.errors import OffsetOutOfRangeError
 from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import KIB, StoreConfig
-from store.log.group_commit import InlineSyncWorker
 from store.log.index_file import SUFFIX
 from store.log.record import encode_record
 from store.log.segment import segment_name
+from tests.support.workers import InlineSyncWorker
 
 CONFIG = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0)
 DIRECTORY = Path("/log")

@@ -13,10 +13,10 @@ from jepsen_tests.simulated_files import PowerLossError, SimulatedFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import StoreConfig
 from store.log.durable_mark import FILE_NAME, encode_slot
-from store.log.group_commit import ManualSyncWorker
 from store.log.head_removal import COPY_NAME
 from store.log.raw_records import RawRecords, RecordId, identify
 from store.log.record import encode_record
+from tests.support.workers import ManualSyncWorker
 
 CONFIG = StoreConfig(segment_bytes=64 << 10, disk_free_bytes_min=0)
 

@@ -13,10 +13,10 @@ from store.log.commit_log import CommitLog
 from store.log.config import KIB, StoreConfig
 from store.log.durable_mark import FILE_NAME as MARK_NAME
 from store.log.durable_mark import DurableMark
-from store.log.group_commit import ManualSyncWorker
 from store.log.record import HEADER_BYTES, encode_record
 from store.log.segment import parse_segment_name, segment_name
 from store.log.verify import verify_directory
+from tests.support.workers import ManualSyncWorker
 
 CONFIG = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0)
 LOG = Path("/log")

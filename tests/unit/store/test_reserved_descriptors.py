@@ -17,10 +17,10 @@ from dledger.errors import DiskFullError
 from dledger.net.descriptors import raise_limit
 from store.log.commit_log import CommitLog
 from store.log.config import KIB, StoreConfig
-from store.log.group_commit import InlineSyncWorker
 from store.reserved_descriptors import RESERVED_DESCRIPTORS
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
+from tests.support.workers import InlineSyncWorker
 
 
 @contextmanager

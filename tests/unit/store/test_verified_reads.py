@@ -10,10 +10,10 @@ import pytest
 from dledger.errors import CorruptRecordError
 from store.log.commit_log import CommitLog
 from store.log.config import KIB, StoreConfig
-from store.log.group_commit import ManualSyncWorker
+from store.log.reader import RecordCache
 from store.log.record import HEADER_BYTES
-from store.log.record_cache import RecordCache
 from store.log.segment import segment_name
+from tests.support.workers import ManualSyncWorker
 
 CONFIG = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0, tail_cache_bytes=0)
 BODY = b"pay 100 " * 125
