@@ -27,12 +27,11 @@ from typing import Any, Final
 
 from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 
-from dledger.client.consumer.simple_consumer import COUNT_MAX
+from dledger.client.leasing.fetcher import Fetcher, FetchScheduler
+from dledger.client.leasing.leases import Disposition, Lease, LeaseManager
+from dledger.client.leasing.receiver import Receiver
 from dledger.client.producer.outputs import is_invalid
-from dledger.client.workqueue.client import PRIORITY_MAX, WorkQueueClient
-from dledger.client.workqueue.fetcher import Fetcher, FetchScheduler
-from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
-from dledger.client.workqueue.receiver import QueueReceiver
+from dledger.client.workqueue import PRIORITY_MAX, WorkQueueClient
 from dledger.codes import TASK_PROPERTY
 from dledger.errors import ConfigError, DLedgerError, InvalidParameterError, PermissionDeniedError
 from dledger.message import Message
@@ -41,6 +40,7 @@ from dledger.tls.config import TlsConfig
 logger = logging.getLogger(__name__)
 
 DEFAULT_PRIORITY_MAX: Final = 9
+PREFETCH_MAX: Final = 32
 _CLOSE_S: Final = 10.0
 _current_run: Final[ContextVar[_Run | None]] = ContextVar("dledger_taskiq_run", default=None)
 
@@ -85,8 +85,8 @@ class DLedgerBroker(AsyncBroker):
             ConfigError: `lease_s`, `prefetch` or `max_priority` is out of range.
         """
         super().__init__()
-        if not 1 <= prefetch <= COUNT_MAX:
-            raise ConfigError("prefetch", prefetch, f"must be from 1 to {COUNT_MAX}")
+        if not 1 <= prefetch <= PREFETCH_MAX:
+            raise ConfigError("prefetch", prefetch, f"must be from 1 to {PREFETCH_MAX}")
         if not 1 <= lease_s <= 86_400:
             raise ConfigError("lease_s", lease_s, "must be from 1 to 86400")
         if max_priority is not None and not 1 <= max_priority <= PRIORITY_MAX:
@@ -190,7 +190,7 @@ class DLedgerBroker(AsyncBroker):
         client, leases = connection.client, connection.leases
         with contextlib.suppress(DLedgerError):  # otherwise the first send creates the queue
             await client.ensure_topic(self.queue_name)
-        receiver = QueueReceiver(client.session, self.queue_name, may_block=True)
+        receiver = client.receiver(self.queue_name, may_block=True)
         await receiver.check_access()
         listener = _Listener(receiver, leases, self._prefetch)
         connection.listeners.add(listener)
@@ -258,7 +258,7 @@ class _Connection:
 class _Listener:
     """The prefetch buffer of one `listen` call. It is filled only while Taskiq asks for a task."""
 
-    def __init__(self, receiver: QueueReceiver, leases: LeaseManager, prefetch: int) -> None:
+    def __init__(self, receiver: Receiver, leases: LeaseManager, prefetch: int) -> None:
         self._leases = leases
         self._prefetch = prefetch
         self._buffer: deque[Lease] = deque()

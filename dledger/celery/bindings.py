@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from dledger.client.cluster.binding_requests import change_bindings
-from dledger.client.workqueue.client import WorkQueueClient
+from dledger.client.workqueue import WorkQueueClient
 from dledger.codes import EXCHANGE_SUFFIX
 from dledger.errors import ConnectFailedError, DLedgerError, NotPermittedError
 from dledger.message.binding_rules import BindingRule

@@ -24,7 +24,7 @@ from dledger.celery.prefetch import REQUEUES_MAX, PrefetchBuffer
 from dledger.celery.routing import Destination
 from dledger.celery.routing_channel import RoutingChannel, priority_max_of
 from dledger.celery.shared_queues import SharedQueue
-from dledger.client.workqueue.leases import Disposition, Lease
+from dledger.client.leasing.leases import Disposition, Lease
 from dledger.errors import ClientClosedError, DLedgerError
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from dledger.celery.options import Cluster
 from dledger.client.sync.background_loop import BackgroundLoop
 from dledger.client.sync.primitives import Semaphore
 from dledger.client.tasks import TaskSet
-from dledger.client.workqueue.client import SEND_TIMEOUT_S, WorkQueueClient
+from dledger.client.workqueue import SEND_TIMEOUT_S, WorkQueueClient
 from dledger.errors import (
     ClientClosedError,
     ConnectFailedError,

@@ -29,9 +29,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from dledger.celery import chords
-from dledger.client.consumer.pop_requests import is_permanent
+from dledger.client.leasing.leases import Disposition
+from dledger.client.leasing.pop_requests import is_permanent
 from dledger.client.producer.outputs import is_invalid
-from dledger.client.workqueue.leases import Disposition
 from dledger.errors import ClientClosedError, DLedgerError
 from dledger.runtime.private_files import write_atomic
 

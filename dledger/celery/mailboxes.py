@@ -23,8 +23,8 @@ from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.inbox import Inbox
 from dledger.celery.payload import is_dropped, published, to_payload
 from dledger.celery.routing import READERS, Binding, Names, expression_of
-from dledger.client.consumer.pop_requests import is_permanent
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
+from dledger.client.leasing.pop_requests import is_permanent
 from dledger.client.retry import backoff_s
 from dledger.errors import DLedgerError, OffsetOutOfRangeError, PermissionDeniedError
 from dledger.message import ReceivedMessage

@@ -16,7 +16,7 @@ from typing import Any, Final
 from kombu.utils.json import JSONEncoder, loads
 
 from dledger.celery.routing import Destination, encode
-from dledger.client.workqueue.client import PRIORITY_MAX
+from dledger.client.workqueue import PRIORITY_MAX
 from dledger.codes import TASK_PROPERTY
 from dledger.errors import MessageRejectedError
 from dledger.message import Message, Property, ReceivedMessage

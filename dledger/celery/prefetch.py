@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.inbox import Inbox
-from dledger.client.workqueue.fetcher import FetchScheduler
-from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
+from dledger.client.leasing.fetcher import FetchScheduler
+from dledger.client.leasing.leases import Disposition, Lease, LeaseManager
 from dledger.errors import ClientClosedError
 
 AHEAD_MAX: Final = 128

@@ -11,7 +11,7 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from dledger.celery.routing import Binding, Destination, Names
-from dledger.client.workqueue.client import PRIORITY_MAX
+from dledger.client.workqueue import PRIORITY_MAX
 
 
 class RoutingChannel(virtual.Channel):

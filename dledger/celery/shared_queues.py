@@ -14,9 +14,9 @@ from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.payload import is_dropped, is_early, published, to_message, to_payload
 from dledger.celery.prefetch import BufferedMessage, PrefetchBuffer
 from dledger.celery.routing import Binding, Destination, expression_of
-from dledger.client.workqueue.fetcher import Fetcher
-from dledger.client.workqueue.leases import Disposition, Lease
-from dledger.client.workqueue.receiver import QueueReceiver
+from dledger.client.leasing.fetcher import Fetcher
+from dledger.client.leasing.leases import Disposition, Lease
+from dledger.client.leasing.receiver import Receiver
 from dledger.errors import DLedgerError
 from dledger.message.binding_rules import BindingRule, address_to_queue
 from dledger.runtime.lifecycle import start_task
@@ -56,7 +56,7 @@ class SharedQueue:
         self._prefetch = prefetch
         self._exchanges: dict[str, ExchangeBindings] = {}  # by topic
         self._reader: Reader | None = None
-        self._receiver: QueueReceiver | None = None
+        self._receiver: Receiver | None = None
         self._consuming: tuple[Fetcher, asyncio.Task[None]] | None = None
 
     # --- consuming ------------------------------------------------------------------------------
@@ -119,21 +119,21 @@ class SharedQueue:
         random.shuffle(sources)  # a backlog in one broker group must not starve the others
         for source in sources:
             while found := await receiver.pop(source, 1, leases.lease_s):
-                lease = leases.add(receiver, found[0])
+                lease = leases.add(receiver.popper, found[0])
                 payload = None if lease is None else self._open(lease)
                 if lease is not None and payload is not None:
                     return payload, lease
         return None
 
-    async def _open_receiver(self) -> QueueReceiver:
+    async def _open_receiver(self) -> Receiver:
         if self._receiver is None:
             unrouted = {
                 topic: expression_of(bindings)
                 for topic, bindings in list(self._bindings.items())
                 if not await self._exchange(topic).add(_rules(bindings), is_complete=True)
             }
-            self._receiver = QueueReceiver(
-                self._client.session, self._name, unrouted, may_block=worker.may_block()
+            self._receiver = self._client.receiver(
+                self._name, unrouted, may_block=worker.may_block()
             )
         return self._receiver
 
@@ -215,8 +215,8 @@ class SharedQueue:
         await self._prefetch.settle()
         return await self._client.purge(await self._whole_queue())
 
-    async def _whole_queue(self) -> QueueReceiver:
-        return QueueReceiver(self._client.session, self._name, await self._unrouted())
+    async def _whole_queue(self) -> Receiver:
+        return self._client.receiver(self._name, await self._unrouted())
 
     # --- bindings -------------------------------------------------------------------------------
 
@@ -233,12 +233,12 @@ class SharedQueue:
             if not await self._exchange(topic).is_routed()
         }
 
-    async def _repair_bindings(self, receiver: QueueReceiver) -> None:
+    async def _repair_bindings(self, receiver: Receiver) -> None:
         while True:
             await asyncio.sleep(REPAIR_S)
             await asyncio.gather(*(self._repair(topic, receiver) for topic in list(self._bindings)))
 
-    async def _repair(self, topic: str, receiver: QueueReceiver) -> None:
+    async def _repair(self, topic: str, receiver: Receiver) -> None:
         rules = _rules(self._bindings.get(topic, []))
         try:
             await self._exchange(topic).repair(rules, was_routed=topic not in receiver.topics)

@@ -26,8 +26,8 @@ import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.config import AdminConfig, SimpleConsumerConfig
-from dledger.client.consumer.pop_requests import Popper
 from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
+from dledger.client.leasing.pop_requests import Popper
 from dledger.codes import DEAD_LETTER_PREFIX, RequestCode
 from dledger.errors import DLedgerError
 from dledger.message import Message, Property, ReceivedMessage, decode_receipt
@@ -139,15 +139,16 @@ class PopOracle:
         return out is not None and now_s < out.end_s - CLOCK_S
 
 
-class _OrderedPopper(Popper):
-    """A popper that requests ordered delivery, as FIFO consumers do."""
+def _request_order(popper: Popper) -> None:
+    """Make a popper request ordered delivery, as FIFO consumers do."""
+    request = popper._request
 
-    async def _request(
-        self, source: Any, code: RequestCode, ext: dict[str, str], **times: float
-    ) -> Any:
+    async def ordered(source: Any, code: RequestCode, ext: dict[str, str], **times: float) -> Any:
         if code in (RequestCode.POP_MESSAGE, RequestCode.NOTIFICATION):
             ext = {**ext, "order": "true"}
-        return await super()._request(source, code, ext, **times)
+        return await request(source, code, ext, **times)
+
+    popper._request = ordered  # type: ignore[method-assign]
 
 
 class Pops(Feature):
@@ -256,7 +257,7 @@ class Pops(Feature):
             clock=client.clock,
         )
         if self._in_order:
-            consumer._popper = _OrderedPopper(consumer._session, GROUP)
+            _request_order(consumer._popper)
         while True:
             try:
                 await consumer.start()

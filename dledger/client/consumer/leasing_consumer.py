@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Coroutine, Sequence
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -21,25 +22,22 @@ from dledger.client.consumer.ack_and_send import (
     is_transient,
     returns_coroutine,
 )
-from dledger.client.consumer.pop_requests import (
-    Popper,
-    receipt_of,
-)
-from dledger.client.consumer.redelivery import BrokerRedelivery
 from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.credentials import client_credentials
-from dledger.client.handler_validation import FailureLog
-from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
+from dledger.client.hooks import EVERYWHERE, HandleHook
 from dledger.client.ignored_options import IgnoredOptions, NackWatch
+from dledger.client.leasing.pop_requests import Popper, is_permanent, receipt_of
+from dledger.client.leasing.receiver import HookFilter
 from dledger.client.results import SendResult
+from dledger.client.retry import backoff_s
 from dledger.clock import Clock, SystemClock
 from dledger.errors import (
-    ConnectionLostError,
     DLedgerError,
     InvalidParameterError,
     ReceiptHandleError,
+    RouteNotFoundError,
 )
-from dledger.message import Message, ReceivedMessage, Rejection, validate_group
+from dledger.message import Message, ReceivedMessage, validate_group
 from dledger.message.delivery_state import DeliveryState, next_delivery_number
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime.lifecycle import AsyncLifetime
@@ -105,11 +103,11 @@ class LeasingConsumer(AsyncLifetime):
             credentials=client_credentials(access_key, secret_key),
         )
         self._hooks = (*EVERYWHERE.handle, *hooks)
-        self._failures = FailureLog(group)
         self._nacks = NackWatch(
             IgnoredOptions(group), "call change_invisible_duration() or reject()"
         )
         self._popper = Popper(self._session, group)
+        self._hook_filter = HookFilter(self._popper, self._hooks)
         self._unsent = UnsentInputs(group)
         self._closed = False
 
@@ -123,7 +121,7 @@ class LeasingConsumer(AsyncLifetime):
                 back. Nothing took effect if the error is `definite`.
             InvalidParameterError: The message was not received by a simple consumer. Nothing took
                 effect.
-            BrokerResponseError: The broker rejected the request.
+            BrokerResponseError: The broker refused the request.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: The acknowledgement failed
                 or has an unknown outcome. It is safe to retry.
 
@@ -270,29 +268,54 @@ class LeasingConsumer(AsyncLifetime):
                 message may also be redelivered.
         """
         mark_given_back(message)
-        broker_name = self._popper.broker_of(message)
-        redelivery = BrokerRedelivery(
-            self._session,
-            self.group,
-            reconsume_max=None,
-            timeout_s=self.config.session.operation_timeout_s,
-        )
-        rejection = Rejection(dead_letter=True, reason=reason)
-        if not await redelivery.send_back(message, broker_name, rejection):
-            raise ConnectionLostError(
-                f"broker group {broker_name} did not confirm the dead letter; the message "
-                "will be redelivered"
-            )
-        if message.delivery_state is not None:
-            message.delivery_state.is_dead_letter = True
-        await self._popper.ack(message)
+        await self._popper.dead_letter(message, reason)
 
-    def _delivered(self, messages: list[ReceivedMessage]) -> None:
-        """Start to follow the messages of a pop."""
+    async def _receive(
+        self,
+        wait_s: float,
+        pop: Callable[[float, float], Awaitable[list[ReceivedMessage]]],
+        wait: Callable[[float], Awaitable[None]] | None = None,
+        *,
+        has_topic: bool,
+    ) -> list[ReceivedMessage]:
+        """Pop until there are messages, `wait_s` is over, or the consumer is closed.
+
+        Transient errors are retried for at least the operation timeout, even beyond `wait_s`.
+
+        Args:
+            pop: Takes the rest of `wait_s`, and the time at which to stop looking for leaders.
+            wait: Waits for messages after an empty pop, if `pop` does not. Takes the same rest.
+            has_topic: The topic is known to have existed, so a missing route is a transient error.
+        """
+        now, retry_s = asyncio.get_running_loop().time, self.config.session.operation_timeout_s
+        deadline, failures, failing_since = now() + wait_s, 0, math.inf
+        while True:
+            try:
+                limit = max(deadline, min(failing_since, now()) + retry_s)
+                found = await pop(max(0.0, deadline - now()), limit)
+                left_s = deadline - now()
+                if found or self._closed or left_s <= 0:
+                    return found
+                failures, failing_since = 0, math.inf
+                if wait is not None:
+                    await wait(left_s)
+            except DLedgerError as error:
+                if self._closed:
+                    return []
+                failures, failing_since = failures + 1, min(failing_since, now())
+                is_missing = isinstance(error, RouteNotFoundError) and not has_topic
+                limit = deadline if is_missing else max(deadline, failing_since + retry_s)
+                if is_permanent(error) or now() >= limit:
+                    raise
+                await asyncio.sleep(backoff_s(failures, 0.02, 0.5))
+
+    def _accept(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
+        """Start to follow the messages of a pop, and return those that pass the hooks."""
         self._nacks.watch(messages)
         self._unsent.discard(messages)
         for message in messages:
             message.delivery_state = DeliveryState(next_delivery_number(), self.group)
+        return self._hook_filter.passing(messages)
 
     def _check_receive(self, max_messages: int, invisible_s: float, wait_s: float) -> None:
         if not 1 <= max_messages <= self.config.receive_max:
@@ -306,14 +329,3 @@ class LeasingConsumer(AsyncLifetime):
         if not 0 <= wait_s < 1 << 31:
             raise InvalidParameterError("wait_s must not be negative")
         self._session.check_open()
-
-    def _apply_hooks(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
-        """Return the messages that pass the hooks; the others stay unacknowledged."""
-        passed = []
-        client_id = self._session.client_id
-        for message, error in run_receive_hooks(self._hooks, messages, self.group, client_id):
-            if error is None:
-                passed.append(message)
-            else:
-                self._failures.record(message, error)
-        return passed

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import functools
 import logging
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
 from dledger.client.config import SimpleConsumerConfig, one_of
+from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.leasing_consumer import LeasingConsumer, lease_ms, mark_given_back
-from dledger.client.consumer.pop_requests import PopSource, is_permanent
 from dledger.client.hooks import HandleHook
-from dledger.client.retry import backoff_s
+from dledger.client.leasing.pop_requests import PopSource, consumer_data
+from dledger.client.tasks import TaskSet
 from dledger.clock import Clock
 from dledger.codes import RequestCode
 from dledger.errors import (
@@ -25,7 +27,6 @@ from dledger.errors import (
 from dledger.lite import check_subscribed_name
 from dledger.message import ReceivedMessage, validate_topic
 from dledger.model import ConsumeFrom
-from dledger.remoting.bodies import ConsumerData, SubscriptionData
 from dledger.remoting.bodies.lite import (
     EXT_EVICTED,
     POLICY_MAX,
@@ -105,7 +106,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         self._changing = asyncio.Lock()  # a renewal must not overtake a change
         self._has_subscribed = False
         self._renewal: asyncio.Task[None] | None = None
-        self._background: set[asyncio.Task[object]] = set()
+        self._returns = TaskSet()
 
     def __repr__(self) -> str:
         return f"<AsyncLiteConsumer {self.group} topic={self.topic} lite_topics={len(self._names)}>"
@@ -127,10 +128,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         await self._session.start(self.close)
         try:
             await self._change("PARTIAL_ADD", self._names)
-            parent = SubscriptionData(topic=self.topic, expression="*", version=0)
-            data = ConsumerData(
-                group=self.group, consume_type="CONSUME_POP", subscriptions=[parent]
-            )
+            data = consumer_data(self.group, [subscribe(self.topic, "*", 0)], ConsumeFrom.LATEST)
             self._session.join(data, [self.topic], lambda: None)
             await self._session.heartbeat_now()
         except BaseException:
@@ -153,9 +151,7 @@ class AsyncLiteConsumer(LeasingConsumer):
                 async with asyncio.timeout(_CLOSE_TIMEOUT_S):
                     await self._change("COMPLETE_REMOVE", ())
         await self._session.close()
-        for task in self._background:
-            task.cancel()
-        await asyncio.gather(*self._background, return_exceptions=True)
+        await asyncio.gather(*self._returns.cancel(), return_exceptions=True)
 
     # --- subscriptions --------------------------------------------------------------------------
 
@@ -275,7 +271,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         if per_topic < 1:
             raise InvalidParameterError(f"invalid per_topic {per_topic}: expected at least 1")
         if per_topic > 1 and self._hooks:
-            # A hook that rejects one message must not let its successors through.
+            # A hook that fails for one message must not let its successors through.
             per_topic = 1
         header = PopLiteHeader(
             client_id=self._session.client_id,
@@ -285,41 +281,23 @@ class AsyncLiteConsumer(LeasingConsumer):
             invisible_ms=max(1, round(invisible_s * 1000)),
             per_topic_max=min(per_topic, max_messages),
         )
-        loop = asyncio.get_running_loop()
-        deadline, failures, failing_since = loop.time() + wait_s, 0, 0.0
-        while True:
-            header.poll_ms = int(max(0.0, min(deadline - loop.time(), self.config.poll_s)) * 1000)
-            try:
-                found = await self._pop(header)
-            except DLedgerError as error:
-                if self._closed:
-                    return []
-                failures, failing_since = failures + 1, failing_since if failures else loop.time()
-                limit = max(deadline, failing_since + self.config.session.operation_timeout_s)
-                if is_permanent(error) or loop.time() >= limit:
-                    raise
-                await asyncio.sleep(backoff_s(failures, 0.02, 0.5))
-                continue
-            failures = 0
-            self._delivered(found)
-            found = self._apply_hooks(found) if self._hooks else found
-            if found or self._closed or loop.time() >= deadline:
-                return found
+        return await self._receive(wait_s, functools.partial(self._pop, header), has_topic=True)
 
-    async def _pop(self, header: PopLiteHeader) -> list[ReceivedMessage]:
+    async def _pop(
+        self, header: PopLiteHeader, wait_s: float, _deadline: float
+    ) -> list[ReceivedMessage]:
         """Pop once. If the caller is cancelled, whatever the broker still delivers is returned."""
+        header.poll_ms = int(min(wait_s, self.config.poll_s) * 1000)
         source, timeout_s = await self._source(), self.config.leader_wait_s
         request = start_task(self._popper.pop_lite(source, header, timeout_s=timeout_s))
         try:
             found, evicted = await asyncio.shield(request)
         except asyncio.CancelledError:
-            task: asyncio.Task[object] = start_task(self._return(request))
-            self._background.add(task)
-            task.add_done_callback(self._background.discard)
+            self._returns.spawn(self._return(request), "release messages")
             raise
         if not self._changing.locked():  # otherwise the notice may predate a new subscription
             self._evicted(evicted)
-        return found
+        return self._accept(found)
 
     async def _return(self, request: asyncio.Task[tuple[list[ReceivedMessage], list[str]]]) -> None:
         with suppress(DLedgerError):  # the leases also expire

@@ -29,9 +29,9 @@ from dledger import (
     SimpleConsumerConfig,
 )
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer import pop_requests
 from dledger.client.consumer.ack_and_send import is_transient
 from dledger.client.consumer.unsent_inputs import latest_call
+from dledger.client.leasing import pop_requests
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError
 from dledger.inbox.watch import Watch
@@ -489,7 +489,7 @@ def test_an_inbox_sees_the_failed_call_of_any_copy(stage, passed):
 @pytest.mark.parametrize("turn_s", [1, 0], ids=["waits", "overtakes"])
 @pytest.mark.parametrize("is_batch", [False, True], ids=["ack", "ack_all"])
 async def test_an_ack_follows_the_extension_in_flight(stage, monkeypatch, is_batch, turn_s):
-    monkeypatch.setattr("dledger.client.consumer.pop_requests._TURN_S", turn_s)
+    monkeypatch.setattr("dledger.client.leasing.pop_requests._TURN_S", turn_s)
     stage.put(b"in")
     settings = {"subscriptions": {stage.name: "*"}, **stage.place}
     async with AsyncSimpleConsumer(stage.name, **settings) as consumer:
@@ -504,7 +504,7 @@ async def test_an_ack_follows_the_extension_in_flight(stage, monkeypatch, is_bat
 async def test_a_refusal_uses_up_no_retry_though_an_extension_is_in_flight(
     stage, monkeypatch, turn_s
 ):
-    monkeypatch.setattr("dledger.client.consumer.pop_requests._TURN_S", turn_s)
+    monkeypatch.setattr("dledger.client.leasing.pop_requests._TURN_S", turn_s)
     stage.fill(stage.near)
     stage.put(b"in")
     config = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=1))

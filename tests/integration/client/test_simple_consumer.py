@@ -12,6 +12,7 @@ from dledger import (
     ConsumeFrom,
     Message,
     PushConsumerConfig,
+    SessionConfig,
     SimpleConsumer,
     SimpleConsumerConfig,
     Sql,
@@ -19,6 +20,7 @@ from dledger import (
 from dledger.errors import (
     ClientClosedError,
     ConfigError,
+    ConnectFailedError,
     InvalidParameterError,
     ReceiptHandleError,
     RouteNotFoundError,
@@ -147,6 +149,42 @@ def test_a_blocked_receive_continues_at_the_new_leader():
             assert time.monotonic() - started < 25
 
     with_cluster(scenario, replicas=3)
+
+
+def test_a_transient_error_at_the_end_of_a_wait_is_retried():
+    async def scenario(cluster):
+        config = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=1.0))
+        async with simple(cluster, config=config) as consumer:
+            now, pop = asyncio.get_running_loop().time, consumer._popper.pop
+            errors, deadline = [ConnectFailedError("no leader")] * 2, now() + 1.0
+
+            async def fail_late(*arguments, **settings):
+                if errors and now() >= deadline:
+                    raise errors.pop()
+                return await pop(*arguments, **settings)
+
+            consumer._popper.pop = fail_late
+            assert await consumer.receive(wait_s=1.0) == []
+            assert not errors
+
+    with_cluster(scenario)
+
+
+def test_closing_ends_a_waiting_receive():
+    async def scenario(cluster):
+        async with simple(cluster) as consumer:
+            waiting, wait = asyncio.Event(), consumer._popper.wait
+
+            async def note_wait(*arguments):
+                waiting.set()
+                return await wait(*arguments)
+
+            consumer._popper.wait = note_wait
+            receiving = asyncio.create_task(consumer.receive(wait_s=600))
+            await waiting.wait()
+        assert await asyncio.wait_for(receiving, 10) == []
+
+    with_cluster(scenario)
 
 
 def test_filters_and_subscriptions():

@@ -18,7 +18,7 @@ from taskiq.exceptions import SendTaskError
 from taskiq.receiver import Receiver
 
 from dledger import AsyncAdmin, AsyncProducer, Message, SimpleConsumer
-from dledger.client.workqueue.leases import Disposition, LeaseManager
+from dledger.client.leasing.leases import Disposition, LeaseManager
 from dledger.errors import ConfigError, ConnectFailedError
 from dledger.model import GroupConfig
 from dledger.taskiq import DLedgerBroker

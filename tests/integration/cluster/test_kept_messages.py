@@ -462,7 +462,7 @@ def test_deleting_a_queue_spares_the_others_that_share_its_direct_exchange(scene
 def test_deleting_a_queue_spares_the_bound_ones_on_a_broker_that_reports_no_bindings(
     scene, monkeypatch
 ):
-    monkeypatch.setattr("dledger.client.workqueue.client.EXT_HAS_BINDINGS", "absent")
+    monkeypatch.setattr("dledger.client.workqueue.EXT_HAS_BINDINGS", "absent")
     own, other = (Queue(name, Exchange("old"), routing_key="old") for name in ("old", "old-2"))
     with Connection(f"dledger://{scene.cluster.nameserver}") as connection:
         send = partial(connection.Producer().publish, exchange="old", routing_key="old")

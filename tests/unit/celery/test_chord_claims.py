@@ -15,7 +15,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from dledger.celery import follow_ups, worker
 from dledger.celery.channel import Channel
 from dledger.celery.transport import Transport
-from dledger.client.workqueue.leases import Disposition, Lease
+from dledger.client.leasing.leases import Disposition, Lease
 from dledger.errors import MessageRejectedError
 
 

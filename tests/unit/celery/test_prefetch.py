@@ -12,7 +12,7 @@ from dledger.celery.prefetch import (
     PrefetchBuffer,
     ReadAhead,
 )
-from dledger.client.workqueue.leases import Disposition
+from dledger.client.leasing.leases import Disposition
 from dledger.message import ReceivedMessage
 from tests.support.virtual_loop import run_virtual
 
@@ -29,22 +29,22 @@ class Link:
 
 
 class Receiver:
-    """A fake consumer that records acked and released messages."""
+    """A fake popper that records acked and released messages."""
 
     group = "g"
 
     def __init__(self):
         self.done, self.returned = [], []
 
-    async def ack_all(self, messages, *, patience_s):
+    async def ack_all(self, messages, patience_s):
         self.done += [message.queue_offset for message in messages]
         return [None] * len(messages)
 
-    async def release(self, message, delay_s=0.0):
+    async def release(self, message, delay_ms=0):
         return False  # as a broker of an earlier release
 
-    async def change_invisible_duration(self, message, seconds):
-        if not seconds:
+    async def change(self, message, invisible_ms):
+        if not invisible_ms:
             self.returned.append(message.queue_offset)
 
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dledger.client.consumer.ack_batcher import IN_FLIGHT_MAX, AckBatcher, call_with_handle
+from dledger.client.leasing.ack_batcher import IN_FLIGHT_MAX, AckBatcher, call_with_handle
 from dledger.codes import EXT_LINGER_MS, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, ReceiptHandleError, RequestTimeoutError
 from dledger.message import NORMAL_MARK, ReceiptHandle, decode_receipt

@@ -3,9 +3,9 @@
 import asyncio
 from collections import deque
 
-from dledger.client.consumer.pop_requests import PopSource
-from dledger.client.workqueue.fetcher import Fetcher, FetchScheduler
-from dledger.client.workqueue.leases import Disposition, LeaseManager
+from dledger.client.leasing.fetcher import Fetcher, FetchScheduler
+from dledger.client.leasing.leases import Disposition, LeaseManager
+from dledger.client.leasing.pop_requests import PopSource
 from dledger.message import ReceivedMessage
 from tests.support.virtual_loop import run_virtual
 
@@ -15,6 +15,7 @@ class Queue:
 
     def __init__(self, name, count, *, failures=0, can_release=True):
         self.group = name
+        self.popper = self
         self.can_release = can_release
         self.released = []
         self.messages = deque(
@@ -36,7 +37,7 @@ class Queue:
     async def ack(self, message):
         pass
 
-    async def release(self, message, delay_s=0.0):
+    async def release(self, message, delay_ms=0):
         if self.can_release:
             self.released.append(message.physical_offset)
         return self.can_release

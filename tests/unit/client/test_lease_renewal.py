@@ -2,7 +2,7 @@
 
 import asyncio
 
-from dledger.client.workqueue.leases import Disposition, LeaseManager
+from dledger.client.leasing.leases import Disposition, LeaseManager
 from dledger.errors import ReceiptHandleError, RequestTimeoutError
 from dledger.message import ReceivedMessage
 from tests.support.virtual_loop import run_virtual
@@ -11,7 +11,7 @@ LEASE_S = 9.0
 
 
 class Receiver:
-    """A fake consumer that records calls and raises the errors queued in `errors`."""
+    """A fake popper that records calls and raises the errors queued in `errors`."""
 
     def __init__(self, group="g"):
         self.group = group
@@ -28,23 +28,23 @@ class Receiver:
     async def ack(self, message):
         await self._record("ack", message.queue_id)
 
-    async def ack_all(self, messages, *, patience_s):
+    async def ack_all(self, messages, patience_s):
         await asyncio.sleep(0.001)
         errors = [self.errors.pop(0) if self.errors else None for _ in messages]
         done = [m.queue_id for m, error in zip(messages, errors, strict=True) if error is None]
         self.calls.append(("together", *done))
         return errors
 
-    async def reject(self, message, reason=""):
+    async def dead_letter(self, message, reason):
         await self._record("reject", message.queue_id)
 
-    async def release(self, message, delay_s=0.0):
+    async def release(self, message, delay_ms=0):
         if self.can_release:
             await self._record("release", message.queue_id)
         return self.can_release
 
-    async def change_invisible_duration(self, message, seconds):
-        await self._record(seconds, message.queue_id)
+    async def change(self, message, invisible_ms):
+        await self._record(invisible_ms / 1000, message.queue_id)
 
 
 def message(delivery=1, offset=5):

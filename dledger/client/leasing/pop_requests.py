@@ -1,18 +1,20 @@
-"""The requests of a simple consumer: pop, long poll, acknowledge and change a lease."""
+"""The requests that begin, change and end leases: pop, long poll, acknowledge and dead-letter."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.ack_batcher import AckBatcher, call_with_handle, error_of
 from dledger.client.consumer.decompression import decode_messages
-from dledger.client.consumer.filters import MATCH_ALL, Subscription
+from dledger.client.consumer.filters import Subscription
+from dledger.client.consumer.redelivery import BrokerRedelivery
+from dledger.client.consumer.subscription_check import to_subscription_data
+from dledger.client.leasing.ack_batcher import AckBatcher, call_with_handle, error_of
 from dledger.codes import (
     EXT_EXTEND_IF_BLOCKED,
     EXT_NO_FORWARD,
@@ -36,12 +38,14 @@ from dledger.message import (
     Property,
     ReceiptHandle,
     ReceivedMessage,
+    Rejection,
     decode_receipt,
     decode_start_offsets,
     retry_mark,
 )
 from dledger.message.delivery_state import DeliveryState
-from dledger.model import MessageQueue
+from dledger.model import ConsumeFrom, MessageQueue
+from dledger.remoting.bodies import ConsumerData
 from dledger.remoting.bodies.lite import EXT_EVICTED, PopLiteHeader
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
@@ -66,7 +70,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True, slots=True)
 class PopSource:
-    """A topic in one broker group, from which a simple consumer receives messages."""
+    """A topic in one broker group, from which messages are popped."""
 
     topic: str
     broker_name: str
@@ -87,8 +91,8 @@ class Popper:
 
     def __init__(self, session: ClientSession, group: str, *, may_block: bool = False) -> None:
         self._lease_fields = {EXT_EXTEND_IF_BLOCKED: "1"} if may_block else {}
-        self._session = session
-        self._group = group
+        self.session = session
+        self.group = group
         self._acks = AckBatcher(session, group)
         self._changing: WeakValueDictionary[int, _Turns] = WeakValueDictionary()
 
@@ -96,36 +100,34 @@ class Popper:
         self,
         source: PopSource,
         subscription: Subscription,
-        *,
         count_max: int,
-        invisible_ms: int,
-        from_newest: bool,
-        wait_s: float,
+        lease_s: float,
         timeout_s: float,
+        *,
+        from_newest: bool = False,
     ) -> list[ReceivedMessage]:
-        """Receive and lease ("pop") messages. Each has its receipt handle in property POP_CK.
+        """Lease ("pop") the available messages. Each has its receipt handle in property POP_CK.
 
         Args:
             source: The topic and broker group.
             subscription: The filter.
             count_max: The maximum number of messages.
-            invisible_ms: The lease duration.
-            from_newest: Start at the end of a queue in which the group has no offset.
-            wait_s: The long-poll timeout; 0 returns immediately.
+            lease_s: The lease duration.
             timeout_s: The timeout for finding the leader.
+            from_newest: Start at the end of a queue in which the group has no offset.
 
         Raises:
-            BrokerResponseError: The broker rejected the request.
+            BrokerResponseError: The broker refused the request.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: There was no response. Any
                 messages that were leased are redelivered when their leases expire.
         """
         header = PopMessageHeader(
-            consumer_group=self._group,
+            consumer_group=self.group,
             topic=source.topic,
             queue_id=ANY_QUEUE,
             message_count_max=count_max,
-            invisible_ms=invisible_ms,
-            poll_ms=int(wait_s * 1000),
+            invisible_ms=max(1, round(lease_s * 1000)),
+            poll_ms=0,
             born_ms=0,
             init_mode=1 if from_newest else 0,
             expression_type=subscription.expression_type,
@@ -133,7 +135,7 @@ class Popper:
         )
         ext = {**to_ext(header), **self._lease_fields}
         response = await self._request(
-            source, RequestCode.POP_MESSAGE, ext, wait_s=wait_s, timeout_s=timeout_s
+            source, RequestCode.POP_MESSAGE, ext, wait_s=0, timeout_s=timeout_s
         )
         if response.code in _NOTHING:
             return []
@@ -154,7 +156,7 @@ class Popper:
     async def wait(self, source: PopSource, subscription: Subscription, wait_s: float) -> bool:
         """Long-poll without popping; return whether messages are available. Raises like `pop`."""
         header = NotificationHeader(
-            consumer_group=self._group,
+            consumer_group=self.group,
             topic=source.topic,
             queue_id=ANY_QUEUE,
             poll_ms=int(wait_s * 1000),
@@ -172,7 +174,7 @@ class Popper:
         await self._in_turn(message, lambda: self._acks.ack(*self._handle(message)))
 
     async def ack_all(
-        self, messages: Sequence[ReceivedMessage], patience_s: float
+        self, messages: Sequence[ReceivedMessage], patience_s: float = 0.0
     ) -> list[DLedgerError | None]:
         """Acknowledge several messages. See `AsyncSimpleConsumer.ack_all`."""
         handles = [self._handle(message) for message in messages]
@@ -186,6 +188,21 @@ class Popper:
             for at, error in zip(repeats, await asyncio.gather(*repeats.values()), strict=True):
                 errors[at] = error
         return errors
+
+    async def dead_letter(self, message: ReceivedMessage, reason: str) -> None:
+        """Store a message as a dead letter and acknowledge it. See `AsyncSimpleConsumer.reject`."""
+        broker_name = self.source_of(message).broker_name
+        timeout_s = self.session.config.operation_timeout_s
+        broker = BrokerRedelivery(self.session, self.group, reconsume_max=None, timeout_s=timeout_s)
+        rejection = Rejection(dead_letter=True, reason=reason)
+        if not await broker.send_back(message, broker_name, rejection):
+            raise ConnectionLostError(
+                f"broker group {broker_name} did not confirm the dead letter; the message "
+                "will be redelivered"
+            )
+        if message.delivery_state is not None:
+            message.delivery_state.is_dead_letter = True
+        await self.ack(message)
 
     async def change(self, message: ReceivedMessage, invisible_ms: int) -> None:
         """Set the remaining lease duration of a message and update its receipt handle."""
@@ -225,7 +242,7 @@ class Popper:
 
         async def request() -> None:
             (handle, _), receipt = self._handle(message), receipt_of(message)
-            if state.is_uncounted or not self._session.has_leader(handle.broker_name):
+            if state.is_uncounted or not self.session.has_leader(handle.broker_name):
                 return
             state.is_uncounted = True  # even after an error that may hide a success
             try:
@@ -282,7 +299,7 @@ class Popper:
     async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:
         handle, topic = self._handle(message)
         header = ChangeInvisibleTimeHeader(
-            consumer_group=self._group,
+            consumer_group=self.group,
             topic=topic,
             queue_id=handle.queue_id,
             handle=handle.encode(),
@@ -290,7 +307,7 @@ class Popper:
             invisible_ms=invisible_ms,
         )
         ext = {**to_ext(header), **self._lease_fields}
-        response = await call_with_handle(self._session, handle, code, ext)
+        response = await call_with_handle(self.session, handle, code, ext)
         changed = response.header(ChangeInvisibleTimeResponse)
         message.properties[Property.POP_CHECKPOINT] = handle._replace(
             start=handle.offset,
@@ -304,10 +321,6 @@ class Popper:
         handle, topic = self._handle(message)
         return MessageQueue(topic, handle.broker_name, handle.queue_id)
 
-    def broker_of(self, message: ReceivedMessage) -> str:
-        """Return the name of the broker group that leased `message`."""
-        return self._handle(message)[0].broker_name
-
     # --- internals ----------------------------------------------------------------------------
 
     async def _request(
@@ -319,7 +332,7 @@ class Popper:
         wait_s: float,
         timeout_s: float,
     ) -> Command:
-        session, name = self._session, source.broker_name
+        session, name = self.session, source.broker_name
         deadline = asyncio.get_running_loop().time() + max(timeout_s, 0.05)
         address = await session.leader(name, deadline)
         try:
@@ -370,7 +383,7 @@ class Popper:
         handle = decode_receipt(receipt_of(message), message.queue_offset)
         topic = message.topic
         if handle.retry_mark != NORMAL_MARK:
-            topic = RETRY_PREFIX + self._group
+            topic = RETRY_PREFIX + self.group
         return handle, topic
 
 
@@ -387,9 +400,16 @@ def _is_stale(error: DLedgerError | None) -> bool:
     return isinstance(error, ReceiptHandleError) and error.definite
 
 
-def subscribe_unfiltered(topic: str, version: int) -> Subscription:
-    """Return an unfiltered subscription without validating the topic name."""
-    return Subscription(topic, MATCH_ALL, (), version)
+def consumer_data(
+    group: str, subscriptions: Iterable[Subscription], consume_from: ConsumeFrom
+) -> ConsumerData:
+    """Return what heartbeats say about a member that pops."""
+    return ConsumerData(
+        group=group,
+        consume_type="CONSUME_POP",
+        consume_from=consume_from.value,
+        subscriptions=[to_subscription_data(each) for each in subscriptions],
+    )
 
 
 def is_permanent(error: DLedgerError) -> bool:

@@ -14,17 +14,18 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from dledger.client.consumer.pop_requests import PopSource, is_permanent
+from dledger.client.leasing.leases import Disposition, Lease, LeaseManager
+from dledger.client.leasing.pop_requests import PopSource, is_permanent
+from dledger.client.leasing.receiver import Receiver
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet
-from dledger.client.workqueue.leases import Disposition, Lease, LeaseManager
-from dledger.client.workqueue.receiver import QueueReceiver
 from dledger.errors import ClientClosedError, DLedgerError
 from dledger.model import GroupConfig
 from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
 
+POP_MAX: Final = 256  # messages per request
 WAIT_S: Final = 20.0
 DELIVERY_LIMIT: Final = GroupConfig(name="").retry_max + 1  # the brokers' default
 DEFER_S: Final = 1.0
@@ -97,7 +98,7 @@ class Fetcher:
 
     def __init__(
         self,
-        receiver: QueueReceiver,
+        receiver: Receiver,
         scheduler: FetchScheduler,
         leases: LeaseManager,
         *,
@@ -105,6 +106,7 @@ class Fetcher:
         delivery_limit: int = DELIVERY_LIMIT,
     ) -> None:
         self._receiver = receiver
+        self._popper = receiver.popper
         self._scheduler = scheduler
         self._leases = leases
         self._deliver = deliver
@@ -117,7 +119,7 @@ class Fetcher:
         """Start fetching."""
         if self._discovery is None:
             self._scheduler.queue_count += 1
-            self._discovery = start_task(self._discover(), f"fetch {self._receiver.group}")
+            self._discovery = start_task(self._discover(), f"fetch {self._popper.group}")
 
     async def stop(self) -> None:
         """Stop fetching. Messages that were already delivered can still be acknowledged."""
@@ -138,7 +140,7 @@ class Fetcher:
             try:
                 sources = await self._receiver.sources()
             except DLedgerError as error:
-                logger.debug("cannot find a queue: queue=%s error=%s", self._receiver.group, error)
+                logger.debug("cannot find a queue: queue=%s error=%s", self._popper.group, error)
                 sources = list(self._sources)
             for source in self._sources.keys() - sources:
                 self._sources.pop(source).cancel()
@@ -191,8 +193,8 @@ class Fetcher:
     async def _pop(self, source: PopSource, share: int, outcome: asyncio.Future[bool]) -> None:
         """Pop and deliver messages. If `outcome` is cancelled meanwhile, release them instead."""
         try:
-            messages = await self._receiver.pop(source, share, self._leases.lease_s)
-            added = (self._leases.add(self._receiver, message) for message in messages)
+            messages = await self._receiver.pop(source, min(share, POP_MAX), self._leases.lease_s)
+            added = (self._leases.add(self._popper, message) for message in messages)
             leases = [lease for lease in added if lease is not None]
             if waiting := [lease for lease in leases if self._must_wait(lease)]:
                 await asyncio.gather(*(self._defer(lease) for lease in waiting))
@@ -227,7 +229,7 @@ class Fetcher:
     async def _defer(self, lease: Lease) -> None:
         """Release a message for `DEFER_S`, or keep it if that would use up its last delivery."""
         try:
-            if await self._receiver.release(lease.message, DEFER_S):
+            if await self._popper.release(lease.message, round(DEFER_S * 1000)):
                 self._leases.forget(lease)
         except DLedgerError as error:
             logger.debug("cannot defer a task: id=%s error=%s", lease.message.message_id, error)

@@ -1,4 +1,8 @@
-"""The client through which a process declares, fills, measures and purges work queues."""
+"""The client through which a process declares, fills, measures and purges work queues.
+
+A work queue is a topic and a consumer group of the same name. The Celery transport and the Taskiq
+broker are built on work queues, and receive through `dledger.client.leasing`.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,11 @@ from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
 from dledger.client.consumer.filters import subscribe
-from dledger.client.consumer.subscription_check import to_subscription_data
+from dledger.client.leasing.fetcher import DELIVERY_LIMIT, POP_MAX
+from dledger.client.leasing.pop_requests import Popper, consumer_data
+from dledger.client.leasing.receiver import HookFilter, Receiver
 from dledger.client.producer.outputs import OutputProducer
 from dledger.client.results import QueueProgress
-from dledger.client.workqueue.fetcher import DELIVERY_LIMIT
-from dledger.client.workqueue.receiver import POP_MAX, QueueReceiver
 from dledger.codes import (
     BINDINGS_UNKNOWN,
     EXT_HAS_BINDINGS,
@@ -37,8 +41,8 @@ from dledger.errors import (
     PartlyDoneError,
     RouteNotFoundError,
 )
+from dledger.message import validate_group
 from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
-from dledger.remoting.bodies import ConsumerData
 from dledger.remoting.bodies.bindings import BindingChange
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import GetConsumeStatsHeader, GetTopicConfigHeader
@@ -272,16 +276,27 @@ class WorkQueueClient:
 
     # --- consuming ------------------------------------------------------------------------------
 
+    def receiver(
+        self, queue: str, other_topics: Mapping[str, str] | None = None, *, may_block: bool = False
+    ) -> Receiver:
+        """Return a receiver of a queue's messages.
+
+        Args:
+            other_topics: Further topics to receive from, each with a tag expression.
+            may_block: Ask brokers to extend the leases while this process is connected but blocked.
+        """
+        validate_group(queue)
+        expressions = {queue: "*", **(other_topics or {})}
+        subscriptions = {topic: subscribe(topic, each, 0) for topic, each in expressions.items()}
+        popper = Popper(self.session, queue, may_block=may_block)
+        return Receiver(popper, subscriptions, HookFilter(popper).passing)
+
     def join(self, queue: str) -> None:
         """Show this process as a member of a queue's consumer group, until `leave`."""
         self._consumers[queue] += 1
         if queue not in self._members:
-            data = ConsumerData(
-                group=queue,
-                consume_type="CONSUME_POP",
-                consume_from=ConsumeFrom.EARLIEST.value,
-                subscriptions=[to_subscription_data(subscribe(queue, "*", self.session.wall_ms()))],
-            )
+            subscription = subscribe(queue, "*", self.session.wall_ms())
+            data = consumer_data(queue, [subscription], ConsumeFrom.EARLIEST)
             self._members[queue] = self.session.join(data, [queue], lambda: None)
 
     async def leave(self, queue: str) -> None:
@@ -330,7 +345,7 @@ class WorkQueueClient:
                 return True
         return False
 
-    async def purge(self, receiver: QueueReceiver) -> int:
+    async def purge(self, receiver: Receiver) -> int:
         """Discard the messages that `length` counts, and return their number.
 
         They are popped and acknowledged. Moving the offsets instead would also discard the messages
@@ -338,13 +353,13 @@ class WorkQueueClient:
         """
         count = 0
         for source in await receiver.sources():
-            progress = await self.admin.consumer_progress(receiver.group, source.topic)
+            progress = await self.admin.consumer_progress(receiver.popper.group, source.topic)
             # Stop at the present end, even if messages keep arriving.
             left = sum(
                 each.lag for each in progress if each.queue.broker_name == source.broker_name
             )
             while left > 0 and (found := await receiver.pop(source, POP_MAX, _PURGE_LEASE_S)):
-                for error in await receiver.ack_all(found):
+                for error in await receiver.popper.ack_all(found):
                     if error is not None:
                         raise error
                 left -= len(found)

@@ -151,9 +151,9 @@ class AckBatcher:
             _succeed(ack)
 
     async def _ack_batch(self, name: str, batch: list[_Ack], linger_ms: int) -> bool:
-        """Send BATCH_ACK_MESSAGE; return `False` if the broker rejects any part of it.
+        """Send BATCH_ACK_MESSAGE; return `False` if the broker refuses any part of it.
 
-        The response does not identify the rejected entries.
+        The response does not identify the refused entries.
         """
         try:
             await self._session.call_leader(

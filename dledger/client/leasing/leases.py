@@ -10,11 +10,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from enum import Enum
-from typing import Final, Protocol, TypeAlias
+from typing import Final, TypeAlias
 
-from dledger.client.consumer.pop_requests import is_permanent
+from dledger.client.leasing.pop_requests import Popper, is_permanent
 from dledger.client.tasks import TaskSet
 from dledger.errors import DLedgerError, ReceiptHandleError
 from dledger.message import ReceivedMessage
@@ -28,37 +28,6 @@ _RETRY_TIMEOUT_S: Final = 60.0
 _PAUSE_S: Final = 0.5
 _LATE_MAX: Final = 4096
 _BACKOFF_MAX_S: Final = 60
-
-
-class Receiver(Protocol):
-    """The consumer that received a message, such as a `QueueReceiver`."""
-
-    @property
-    def group(self) -> str:
-        """The consumer group. Other groups may receive the same message."""
-        ...
-
-    async def ack(self, message: ReceivedMessage) -> None:
-        """Acknowledge a message."""
-        ...
-
-    async def ack_all(
-        self, messages: Sequence[ReceivedMessage], *, patience_s: float
-    ) -> list[DLedgerError | None]:
-        """Acknowledge several messages; return the error, or `None`, for each."""
-        ...
-
-    async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
-        """Move a message to the dead-letter queue."""
-        ...
-
-    async def change_invisible_duration(self, message: ReceivedMessage, seconds: float) -> None:
-        """Set the remaining duration of a message's lease."""
-        ...
-
-    async def release(self, message: ReceivedMessage, delay_s: float = 0.0) -> bool:
-        """Return a message without counting its delivery; return False if the broker cannot."""
-        ...
 
 
 class Disposition(Enum):
@@ -90,14 +59,14 @@ class Lease:
         "key",
         "lock",
         "message",
-        "receiver",
+        "popper",
         "requeue_delay_s",
     )
 
-    def __init__(self, receiver: Receiver, message: ReceivedMessage, due_s: float) -> None:
-        self.receiver = receiver
+    def __init__(self, popper: Popper, message: ReceivedMessage, due_s: float) -> None:
+        self.popper = popper
         self.message = message
-        self.key = message_key(receiver.group, message)
+        self.key = message_key(popper.group, message)
         self.due_s = due_s  # time of the next renewal
         self.is_started = False
         self.requeue_delay_s = 0.0
@@ -146,14 +115,14 @@ class LeaseManager:
     def __len__(self) -> int:
         return len(self._leases)
 
-    def add(self, receiver: Receiver, message: ReceivedMessage) -> Lease | None:
+    def add(self, popper: Popper, message: ReceivedMessage) -> Lease | None:
         """Start renewing the lease on a message that was just received.
 
         Returns:
             The lease, or `None` if the message's task is already running or has finished.
         """
         loop = asyncio.get_running_loop()
-        lease = Lease(receiver, message, loop.time() + self.lease_s / _RENEWALS)
+        lease = Lease(popper, message, loop.time() + self.lease_s / _RENEWALS)
         known = self._leases.get(lease.key)
         if known is not None and known.disposition in (None, Disposition.ACK):
             known.message, known.due_s = message, lease.due_s
@@ -173,21 +142,21 @@ class LeaseManager:
             self._tasks.spawn(self._end(lease, disposition), f"message {disposition.value}")
 
     def end_processed(self, found: Iterable[Lease]) -> None:
-        """Acknowledge several messages in the background, with one call per receiver.
+        """Acknowledge several messages in the background, with one call per consumer group.
 
         An asyncio task per message would dominate the cost of short Celery tasks. For a large batch
         the broker may wait briefly to commit it with other acknowledgements, since a fast worker
         does not wait for the result.
         """
-        together: dict[Receiver, list[Lease]] = {}
+        together: dict[Popper, list[Lease]] = {}
         for lease in found:
             if lease.lock.locked():  # a renewal is in flight
                 self.end(lease, Disposition.ACK)
             elif lease.disposition is None:
                 lease.disposition = Disposition.ACK
-                together.setdefault(lease.receiver, []).append(lease)
-        for receiver, batch in together.items():
-            self._tasks.spawn(self._end_together(receiver, batch), "messages acknowledged")
+                together.setdefault(lease.popper, []).append(lease)
+        for popper, batch in together.items():
+            self._tasks.spawn(self._end_together(popper, batch), "messages acknowledged")
 
     async def acknowledge(self, lease: Lease, disposition: Disposition = Disposition.ACK) -> None:
         """End a lease as `end` does, and wait until the broker has been notified."""
@@ -242,12 +211,12 @@ class LeaseManager:
         finally:
             self._drop(lease)
 
-    async def _end_together(self, receiver: Receiver, batch: list[Lease]) -> None:
+    async def _end_together(self, popper: Popper, batch: list[Lease]) -> None:
         left = set(batch)
         try:
             patience_s = ACK_LINGER_S if len(batch) >= _LINGER_BATCH_MIN else 0.0
             messages = [lease.message for lease in batch]
-            errors = await receiver.ack_all(messages, patience_s=patience_s)
+            errors = await popper.ack_all(messages, patience_s)
             for lease, error in zip(batch, errors, strict=True):
                 if error is not None:  # retry it individually
                     left.discard(lease)
@@ -263,14 +232,14 @@ class LeaseManager:
         loop = asyncio.get_running_loop()
         retry_deadline = loop.time() + _RETRY_TIMEOUT_S
         while True:
-            message, delay_s = lease.message, lease.requeue_delay_s
+            message, delay_ms = lease.message, round(lease.requeue_delay_s * 1000)
             try:
                 if disposition is Disposition.ACK:
-                    await lease.receiver.ack(message)
+                    await lease.popper.ack(message)
                 elif disposition is Disposition.DEAD_LETTER:
-                    await lease.receiver.reject(message, "rejected by a worker")
-                elif lease.is_started or not await lease.receiver.release(message, delay_s):
-                    await lease.receiver.change_invisible_duration(message, delay_s)
+                    await lease.popper.dead_letter(message, "rejected by a worker")
+                elif lease.is_started or not await lease.popper.release(message, delay_ms):
+                    await lease.popper.change(message, delay_ms)
                 return
             except ReceiptHandleError:
                 if message is lease.message:
@@ -303,7 +272,7 @@ class LeaseManager:
             if lease.disposition is not None:
                 return
             try:
-                await lease.receiver.change_invisible_duration(message, self.lease_s)
+                await lease.popper.change(message, round(self.lease_s * 1000))
             except ReceiptHandleError:
                 if message is not lease.message:
                     return  # a redelivery brought a new handle

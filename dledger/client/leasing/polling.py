@@ -1,0 +1,134 @@
+"""Receiving when a caller asks: the choice among the topics and broker groups."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from typing import Final
+
+from dledger.client.config import SimpleConsumerConfig
+from dledger.client.leasing.pop_requests import PopSource
+from dledger.client.leasing.receiver import Receiver
+from dledger.errors import DLedgerError, PermissionDeniedError
+from dledger.message import ReceivedMessage
+from dledger.runtime.lifecycle import start_task
+
+logger = logging.getLogger(__name__)
+
+_RETRY_TOPIC_CHECK_S: Final = 2.0
+
+
+class Poller:
+    """Pops from a receiver's sources in turn, and long-polls all of them. Calls may overlap."""
+
+    def __init__(self, receiver: Receiver, config: SimpleConsumerConfig) -> None:
+        self._receiver = receiver
+        self._session = receiver.popper.session
+        self._config = config
+        self._leaderless: set[str] = set()  # broker groups that have had their `leader_wait_s`
+        self._retry_checked_s = -math.inf
+        # Long polls in flight, at most one per source. They outlive the call that started them.
+        self._long_polls: dict[PopSource, asyncio.Task[bool]] = {}
+        self._round_robin = 0
+
+    async def close(self) -> None:
+        """End the long polls."""
+        long_polls = list(self._long_polls.values())
+        for long_poll in long_polls:
+            long_poll.cancel()
+        await asyncio.gather(*long_polls, return_exceptions=True)
+
+    async def pop(
+        self, count: int, lease_s: float, first: PopSource | None, deadline: float
+    ) -> list[ReceivedMessage]:
+        """Pop from each source in turn, starting with `first`, until one returns messages.
+
+        Raises:
+            DLedgerError: There are no messages, and a broker denied permission or none responded.
+        """
+        now = asyncio.get_running_loop().time
+        sources = self._available(await self._sources())
+        sources.sort(key=lambda source: source != first)
+        errors: list[DLedgerError] = []
+        for source in sources:
+            timeout_s = min(self._config.leader_wait_s, deadline - now())
+            try:
+                found = await self._receiver.pop(source, count, lease_s, timeout_s)
+            except DLedgerError as error:
+                logger.debug(
+                    "cannot receive messages from a broker group: source=%s error=%s", source, error
+                )
+                self._session.denials.record(error)
+                if not self._session.has_leader(source.broker_name):
+                    self._leaderless.add(source.broker_name)
+                errors.append(error)
+                continue
+            self._leaderless.discard(source.broker_name)
+            if found:
+                return found
+        denials = [each for each in errors if isinstance(each, PermissionDeniedError)]
+        if denials or (errors and len(errors) == len(sources)):
+            raise (denials or errors)[-1]
+        return []
+
+    async def wait(self, left_s: float) -> PopSource | None:
+        """Long-poll every source; return one that has messages, or `None`."""
+        wait_s = min(left_s, self._config.poll_s)
+        for source in await self._sources():
+            if source not in self._long_polls:
+                waiting = self._receiver.wait(source, wait_s)
+                self._long_polls[source] = start_task(waiting, f"wait {source}")
+        long_polls = dict(self._long_polls)
+        if not long_polls:  # no subscriptions
+            await asyncio.sleep(wait_s)
+            return None
+        done, _ = await asyncio.wait(
+            long_polls.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
+        )
+        ready: PopSource | None = None
+        has_failed = False
+        for source, long_poll in long_polls.items():
+            if long_poll not in done:
+                continue
+            self._long_polls.pop(source, None)
+            if long_poll.cancelled() or long_poll.exception() is not None:
+                has_failed = True
+            elif long_poll.result():
+                ready = source
+        if has_failed and ready is None:
+            await asyncio.sleep(min(left_s, 0.05))  # the next pop finds the leader
+        return ready
+
+    async def _sources(self) -> list[PopSource]:
+        """Return the sources, rotated round robin, and then those of the retry topic."""
+        sources = await self._receiver.sources(self._receiver.subscriptions, must_exist=True)
+        self._round_robin += 1
+        at = self._round_robin % max(1, len(sources))
+        return sources[at:] + sources[:at] + await self._retry_sources()
+
+    async def _retry_sources(self) -> list[PopSource]:
+        """Return the sources of the retry topic. While it is missing, ask for it only rarely."""
+        topic, now_s = self._receiver.retry_topic, asyncio.get_running_loop().time()
+        if self._session.routes.route(topic) is None:
+            if now_s - self._retry_checked_s < _RETRY_TOPIC_CHECK_S:
+                return []
+            self._retry_checked_s = now_s
+        try:
+            return await self._receiver.sources([topic])
+        except DLedgerError:
+            return []
+
+    def _available(self, sources: list[PopSource]) -> list[PopSource]:
+        """Drop the sources whose broker group is still without a leader, unless all are.
+
+        The search for these leaders continues in the background.
+        """
+        down = {
+            name
+            for name in self._leaderless.intersection(source.broker_name for source in sources)
+            if not self._session.has_leader(name)
+        }
+        for name in down:
+            self._session.seek_leader(name)
+        return [source for source in sources if source.broker_name not in down] or sources

@@ -1,0 +1,132 @@
+"""Where a consumer group's messages are, and the way from a pop to the application."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, TypeAlias
+
+from dledger.client.consumer.filters import MATCH_ALL, Subscription
+from dledger.client.handler_validation import FailureLog
+from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
+from dledger.client.leasing.pop_requests import Popper, PopSource, is_permanent
+from dledger.codes import RETRY_PREFIX
+from dledger.errors import DLedgerError, RouteNotFoundError
+from dledger.message import ReceivedMessage
+
+_LEADER_WAIT_S: Final = 1.0
+
+# Returns those of the messages of a pop that the application gets.
+Accept: TypeAlias = Callable[[list[ReceivedMessage]], list[ReceivedMessage]]
+
+
+class HookFilter:
+    """Runs hooks on leased messages. Without `hooks`, it runs the global ones of the moment."""
+
+    def __init__(self, popper: Popper, hooks: Sequence[HandleHook] | None = None) -> None:
+        self._popper = popper
+        self._hooks = hooks
+        self._failures = FailureLog(popper.group)
+
+    def passing(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
+        """Return the messages that pass the hooks. The others return when their leases expire."""
+        hooks = EVERYWHERE.handle if self._hooks is None else self._hooks
+        if not hooks or not messages:
+            return messages
+        passed = []
+        group, client_id = self._popper.group, self._popper.session.client_id
+        for message, error in run_receive_hooks(hooks, messages, group, client_id):
+            if error is None:
+                passed.append(message)
+            else:
+                self._failures.record(message, error)
+        return passed
+
+
+class Receiver:
+    """A consumer group's access to its topics and its retry topic. Use on the event loop only.
+
+    The retry topic has replayed dead letters, and messages that failed in push consumers.
+
+    Attributes:
+        popper: Acknowledges the received messages and changes their leases.
+        subscriptions: By topic, without the retry topic. The owner may change them.
+    """
+
+    def __init__(
+        self, popper: Popper, subscriptions: Mapping[str, Subscription], accept: Accept
+    ) -> None:
+        self.popper = popper
+        self.subscriptions = subscriptions
+        self.retry_topic = RETRY_PREFIX + popper.group
+        self._retry = Subscription(self.retry_topic, MATCH_ALL, (), 0)
+        self._accept = accept
+
+    def __repr__(self) -> str:
+        return f"<Receiver {self.popper.group}>"
+
+    @property
+    def topics(self) -> list[str]:
+        """The topics that hold the group's messages. Some may not exist."""
+        return [*self.subscriptions, self.retry_topic]
+
+    async def sources(
+        self, topics: Iterable[str] | None = None, *, must_exist: bool = False
+    ) -> list[PopSource]:
+        """Return each pair of a topic, by default of `topics`, and a broker group that has it.
+
+        Raises:
+            RouteNotFoundError: There is no pair, a topic is missing, and `must_exist` is set.
+        """
+        found: list[PopSource] = []
+        missing: RouteNotFoundError | None = None
+        for topic in self.topics if topics is None else list(topics):
+            try:
+                route = await self.popper.session.route(topic)
+            except RouteNotFoundError as error:
+                missing = error
+                continue
+            names = sorted({queue.broker_name for queue in route.subscribe_queues})
+            found += [PopSource(topic, name) for name in names]
+        if must_exist and missing is not None and not found:
+            raise missing
+        return found
+
+    async def check_access(self) -> None:
+        """Raise the error of a broker that permanently refuses this client; ignore other errors."""
+        deadline = asyncio.get_running_loop().time() + _LEADER_WAIT_S
+        try:
+            for source in (await self.sources())[:1]:
+                await self.popper.session.leader(source.broker_name, deadline)
+                await self.wait(source, 0)
+        except DLedgerError as error:
+            if is_permanent(error):
+                raise
+
+    async def wait(self, source: PopSource, wait_s: float) -> bool:
+        """Long-poll without taking a message; return whether one is available."""
+        subscription = self._subscription(source)
+        return subscription is not None and await self.popper.wait(source, subscription, wait_s)
+
+    async def pop(
+        self, source: PopSource, count: int, lease_s: float, timeout_s: float = _LEADER_WAIT_S
+    ) -> list[ReceivedMessage]:
+        """Lease up to `count` messages that are available now. Raises like `Popper.pop`."""
+        if (subscription := self._subscription(source)) is None:
+            return []
+        return self._accept(await self._pop(source, subscription, count, lease_s, timeout_s))
+
+    async def _pop(
+        self,
+        source: PopSource,
+        subscription: Subscription,
+        count: int,
+        lease_s: float,
+        timeout_s: float,
+    ) -> list[ReceivedMessage]:
+        """Make the request. A subclass can prepare it, and leave out messages."""
+        return await self.popper.pop(source, subscription, count, lease_s, timeout_s)
+
+    def _subscription(self, source: PopSource) -> Subscription | None:
+        is_retry = source.topic == self.retry_topic
+        return self._retry if is_retry else self.subscriptions.get(source.topic)
