@@ -234,7 +234,7 @@ class Retention:
         first_kept, store = unconsumed | self._held_queues(), self._stores.store
         sizes = await self._sizes(first_kept)
         counts = [store.queue_bounds(*q)[1] - at async for q, at in paced(first_kept.items())]
-        kept_count = store.timers.count() + sum(counts)
+        kept_count = store.timers.count() + sum(n for n in counts if n > 0)  # or it was deleted
         kept_bytes = self._unqueued_bytes() + sizes.total()
         await self._reserve(kept_bytes, policies)
         context.gate.observe_owed_rows(await owed_by_all_parents(context))

@@ -9,7 +9,7 @@ from broker.disk.compaction import Compactor
 from broker.replicated.commands import encode_delete_topic, encode_put_topic
 from dledger.attributes import KEEP_UNTIL_CONSUMED, RETENTION_MS
 from dledger.codes import RequestCode, ResponseCode
-from dledger.message import decode_stored_batch
+from dledger.message import Message, decode_stored_batch, encode_batch
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.retention import decode_retention_risks
 from store.state import index_buffer
@@ -282,6 +282,33 @@ async def test_the_entries_of_kept_messages_do_not_count_toward_the_size_limit(t
         await group.send("quiet", 10, 10_000)
         await group.send("work", 600, 1000)
         await group.leader._retention.run_once()
+        assert bodies(group.leader, "quiet") == group.sent["quiet"]
+
+
+async def test_a_kept_topic_that_is_deleted_during_a_pass_does_not_lower_the_size_limit(
+    tmp_path, monkeypatch
+):
+    async with running(tmp_path) as group:
+        await group.send("quiet", 20, 10_000)
+        batch = encode_batch([Message("work", b"x")] * 400)
+        for _ in range(10):
+            assert (await group.client.send("work", batch, batch=True)).code == 0
+        await group.commit(3999)
+        await group.skip(4 * DAY)
+        await until(lambda: group.leader.log.size_bytes < 8 * SEGMENT)
+        retention = group.leader._retention._retention
+        object.__setattr__(retention._context.config.store, "retention_bytes", 16 * SEGMENT)
+        sizes, passes = retention._sizes, []
+
+        async def deleting_first(first_kept):
+            if 3999 in first_kept.values() and not passes:
+                await group.leader.raft.submit(encode_delete_topic("work"))
+            if not group.leader.store.topic("work"):
+                passes.append(first_kept)
+            return await sizes(first_kept)
+
+        monkeypatch.setattr(retention, "_sizes", deleting_first)
+        await until(lambda: len(passes) > 4)
         assert bodies(group.leader, "quiet") == group.sent["quiet"]
 
 
