@@ -34,6 +34,7 @@ BACKLOG_BYTES_MAX: Final = "backlog.bytes.max"
 TTL_MS: Final = "message.ttl.ms"
 DEAD_LETTER_EXPIRED: Final = "message.ttl.dead.letter"
 DEDUP_WINDOW_MS: Final = "dedup.window.ms"
+MESSAGE_BYTES_MAX: Final = "message.bytes.max"
 MESSAGE_TYPE: Final = "message.type"
 QUOTA_MESSAGES: Final = "quota.messages_per_second"
 QUOTA_BYTES: Final = "quota.bytes_per_second"
@@ -103,6 +104,7 @@ class TopicOptions(TypedDict, total=False):
     ttl_s: float | None
     dead_letter_expired: bool | None
     dedup_window_s: float | None
+    message_bytes_max: int | None
     lite_expiration_s: float | None
 
 
@@ -185,6 +187,17 @@ _TABLE: Final = (
         argument="dedup_window_s",
         option="dedup-window",
         label="Deduplication window",
+    ),
+    Attribute(
+        MESSAGE_BYTES_MAX,
+        Size(),
+        "Refuse messages whose body is larger, after any compression: such as 256KiB, or off.",
+        default="4 MiB, which is also the most that a broker accepts",
+        level=4,
+        argument="message_bytes_max",
+        option="message-bytes",
+        label="Message size limit",
+        limits_sends=True,
     ),
     Attribute(
         lite.EXPIRATION,

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from broker.append.kept_share import DELAYED, TRANSACTIONS
 from broker.context import BrokerContext
 from broker.delays.admission import Delays
+from broker.messages.envelopes import find_reached_queue
 from broker.messages.retention_policy import policy_of
 from broker.replicated.transaction_table import HALF_TOPIC
 from broker.send.backlog_limits import Backlog, BacklogLimits
@@ -23,9 +24,16 @@ from broker.send.encoding import EncodedSend, Origin
 from broker.send.lite_admission import admit_lite
 from broker.send.message_ttl import TtlTopics
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
-from dledger.attributes import SEND_LIMITS
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
-from dledger.errors import DLedgerError, PermissionDeniedError
+from dledger.attributes import MESSAGE_BYTES_MAX, SEND_LIMITS, value_of
+from dledger.codes import (
+    DEAD_LETTER_PREFIX,
+    EXCHANGE_SUFFIX,
+    RETRY_PREFIX,
+    Permission,
+    ResponseCode,
+)
+from dledger.errors import DLedgerError, MessageRejectedError, PermissionDeniedError
+from dledger.message import iter_batch
 from dledger.model import TopicConfig
 
 _WRITE: Final = int(Permission.WRITE)
@@ -153,12 +161,34 @@ class SendAdmission:
         admit_lite(context, topic, header.properties, batch, is_limited=is_limited)
         if not is_limited:
             return
+        self._check_size(send)
         if send.parking is not None:
             self._delays.check_capacity()
             if not topic.name.startswith(RETRY_PREFIX):  # a consumer needs its retry to continue
                 context.gate.check_kept_data(DELAYED, topic.name, is_output=send.origin.is_output)
         elif send.target.name == HALF_TOPIC:
             context.gate.check_kept_data(TRANSACTIONS)
+
+    def _check_size(self, send: EncodedSend) -> None:
+        """Refuse a body that is too large for its topic, or for a queue that it is routed to."""
+        topic = send.topic
+        may_have_limit = topic.attributes or topic.name.endswith(EXCHANGE_SUFFIX)
+        if not may_have_limit or topic.name.startswith(_CONSUMER_GROUP_PREFIXES):
+            return
+
+        def is_too_small(each: TopicConfig) -> bool:
+            limit = value_of(each.attributes, MESSAGE_BYTES_MAX)
+            return limit is not None and len(send.body) > limit and _largest_body(send) > limit
+
+        store, stored = self._context.store, send.encoded.stored()
+        refusing = (
+            topic if is_too_small(topic) else find_reached_queue(store, topic, stored, is_too_small)
+        )
+        if refusing is not None:
+            raise MessageRejectedError(
+                f"message body of {_largest_body(send)} bytes exceeds {MESSAGE_BYTES_MAX} = "
+                f"{refusing.attributes[MESSAGE_BYTES_MAX]} of topic {refusing.name}"
+            )
 
     def _check_totals(self, sends: list[EncodedSend]) -> _Cost:
         """Apply the rules that depend on the amount that a request sends to one topic."""
@@ -176,3 +206,9 @@ class SendAdmission:
         backlog = self.backlogs.check(topic, origin, count, stored_bytes, stored)
         self._context.quotas.check_send(topic, count, body_bytes, self._context.clock.monotonic())
         return _Cost(topic, count, body_bytes, backlog, backlog_count, backlog_bytes)
+
+
+def _largest_body(send: EncodedSend) -> int:
+    if not send.header.batch:
+        return len(send.body)
+    return max(len(body) for _, body, _ in iter_batch(send.body))

@@ -8,11 +8,13 @@ import pytest
 from broker.append.kept_share import KeptShare
 from broker.messages import expiry
 from broker.topics.consumption import Consumption
+from dledger import AsyncAdmin, AsyncProducer
 from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.grpc.codes import Code as GrpcCode
 from dledger.message import Message, encode_batch, iter_stored
 from dledger.remoting.headers import CreateTopicHeader
+from dledger.testing import AsyncLocalCluster
 from tests.support.brokers import TestClient as Client
 from tests.support.brokers import single_broker
 from tests.support.clocks import FreezableClock
@@ -308,3 +310,26 @@ async def test_a_pull_at_a_follower_dead_letters_through_the_leader(tmp_path):
             assert await pulled(client) == []
             letters = leader.store.topic("%DLQ%g")
             assert leader.store.queue_bounds(letters.topic_id, 0) == (0, 1)
+
+
+# --- size limits and quotas ---------------------------------------------------------------------
+
+
+async def test_an_oversized_message_does_not_fail_those_that_share_its_request():
+    async with AsyncLocalCluster(replicas=1) as cluster:
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            await admin.create_topic("t", queue_count=1, message_bytes_max=100)
+        async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+            sends = [producer.send(Message("t", bytes(size))) for size in (100, 1, 101, 100)]
+            results = await asyncio.gather(*sends, return_exceptions=True)
+    assert "of 101 bytes exceeds" in str(results.pop(2))
+    assert [each.queue_offset for each in results] == [0, 1, 2]
+
+
+async def test_a_retry_of_a_stored_send_is_neither_charged_nor_refused_by_a_quota(tmp_path):
+    async with broker_with(tmp_path, "+quota.messages_per_second=0.001") as (_, client, _):
+        responses = [
+            await client.send("t", b"x", producer_id="01" * 8, sequence=number)
+            for number in (0, 0, 1)
+        ]
+        assert [each.code for each in responses] == [0, 0, ResponseCode.SYSTEM_BUSY]

@@ -110,3 +110,12 @@ def test_the_router_logs_nothing_while_the_disk_has_no_room_for_copies(site):
         wait_until(lambda: check.call_count >= 2)
         assert not [call for call in submit.call_args_list if b"full" in bytes(call.args[0])]
     wait_until(lambda: site.stored("full") == 1)
+
+
+def test_an_exchange_refuses_a_task_that_is_too_large_for_its_queue(site):
+    site.admin.create_topic("full", message_bytes_max=10)
+    with pytest.raises(Exception, match=r"exceeds message\.bytes\.max = 10 of topic full"):
+        site.publish("full")
+    site.publish("empty")
+    wait_until(lambda: site.stored("empty") == 1)
+    assert (site.stored(TOPIC), site.stored("full")) == (1, 0)

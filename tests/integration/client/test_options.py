@@ -1,5 +1,6 @@
 """Tests of every cell in the tables of docs/options.md, on a cluster with users and TLS."""
 
+import contextlib
 import itertools
 import runpy
 import time
@@ -423,3 +424,26 @@ def test_an_option_works_or_is_reported(cluster, caplog, option, way, effect):
     ]
     assert bool(threads) == (effect == WARNS), caplog.messages
     assert len(threads) == len(set(threads)), "the client and each broker warn at most once"
+
+
+@pytest.mark.parametrize(
+    ("way", "has_ids"),
+    [
+        *((way, False) for way in OPTIONS["SEND_WAYS"]),
+        *((way, True) for way in ("Producer", "batch", "delayed", "remoting batch", "gRPC")),
+    ],
+)
+def test_the_message_size_limit_holds_in_every_way_to_send(cluster, way, has_ids):
+    cell = Cell(cluster, way, WORKS, f"cell-{next(NUMBERS)}")
+    cell.create({"message.bytes.max": str(len(BODIES[0]) - 1)})
+    # These ways have nobody to report to: the outbox records the error in its row.
+    silent = {"one-way": contextlib.nullcontext(), "outbox": pytest.raises(AssertionError)}
+    refused = pytest.raises((DLedgerError, RejectedError), match=r"exceeds message\.bytes\.max = 2")
+    with cluster.whole():
+        with silent.get(way, refused):
+            sending_ways.WAYS[way](cluster, cell.topic, has_ids=has_ids)
+        assert not cell.timers() and not bodies_in(cluster, cell.topic)
+        cluster.manage(
+            lambda admin: admin.create_topic(cell.topic, message_bytes_max=len(BODIES[0]))
+        )
+        cell.send(has_ids=has_ids)

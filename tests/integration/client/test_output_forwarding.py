@@ -491,3 +491,20 @@ def test_the_limit_of_lite_topics_applies_only_before_an_output_is_accepted(stag
         consumer.ack_and_send(consumer.receive()[0], Message(stage.far, b"output"))
     calls = [call for call in admit.call_args_list if call.args[1].name == stage.far]
     assert [call.kwargs["is_limited"] for call in calls] == [True, False]
+
+
+def test_a_size_limit_does_not_refuse_an_output_that_was_accepted_before(stage):
+    check = OutputForwarder.check
+
+    async def check_then_limit(self, remote):
+        await check(self, remote)
+        await asyncio.to_thread(
+            admin.create_topic, stage.far, message_bytes_max=1, broker_names=list(holders)
+        )
+
+    stage.put(b"input")
+    with Admin(nameserver=stage.cluster.nameserver) as admin, stage.simple() as consumer:
+        holders = admin.topic(stage.far)
+        with mock.patch.object(OutputForwarder, "check", check_then_limit):
+            consumer.ack_and_send(consumer.receive()[0], Message(stage.far, b"output"))
+    assert stage.outputs(stage.far) == [b"output"]
