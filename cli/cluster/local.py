@@ -10,16 +10,15 @@ starting or stopping them at the same time.
 
 from __future__ import annotations
 
-import fcntl
 import os
-import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
+from cli.cluster.host import STOP_GRACE_S, HostServers
 from cli.cluster.layout import (
     ClusterSpec,
     LocalLayout,
@@ -31,27 +30,25 @@ from cli.cluster.layout import (
     without_replica,
 )
 from cli.cluster.local_files import (
+    LOCK_NAME,
     add_grpc_ports,
+    configured_data,
     decided_variables,
     follow_move,
-    layout_path,
     load_layout,
+    locked,
     save_layout,
 )
 from cli.cluster.ports import check_ports, is_port_free
 from cli.cluster.processes import (
     ProcessPlan,
     StopResult,
-    Supervisor,
     broker_process,
     log_tail,
     nameserver_process,
-    servers_in,
-    stray_plan,
 )
 from cli.cluster.status import (
     ClusterStatus,
-    GroupStatus,
     check_majorities,
     is_routed,
     query_cluster,
@@ -59,55 +56,18 @@ from cli.cluster.status import (
     why_not_ready,
 )
 from cli.errors import CommandError, StartError, UsageError
-from dledger.clock import Clock, SystemClock
-from dledger.runtime.private_files import PRIVATE, make_folder, make_private
+from dledger.clock import Clock
 from dledger.runtime.start_progress import Progress, parse_progress
 
-LOCK_NAME = "lock"
-_POLL_S = 0.03
-
-
-@contextmanager
-def locked(directory: Path, clock: Clock, wait_s: float = 0.0) -> Iterator[None]:
-    """Lock a data directory against other commands.
-
-    Raises:
-        CommandError: The lock was not acquired within `wait_s`, or the directory is not writable.
-    """
-    try:
-        make_folder(directory)
-        lock_path = directory / LOCK_NAME
-        handle = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
-        make_private([lock_path, layout_path(directory)])
-    except OSError as error:
-        raise CommandError(f"cannot write {directory}: {error.strerror}") from error
-    try:
-        deadline = clock.monotonic() + wait_s
-        while not _lock(handle):
-            if clock.monotonic() >= deadline:
-                text = "another `dledger` command is starting or stopping the cluster in"
-                raise CommandError(f"{text} {directory}")
-            time.sleep(_POLL_S)
-        yield
-    finally:
-        os.close(handle)
-
-
-def _lock(handle: int) -> bool:
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
-
-
 START_TIMEOUT_S = 30.0
-STOP_GRACE_S = 10.0
+_POLL_S = 0.03
 _PROBE_TIMEOUT_S = 0.5
 
 
-class LocalCluster:
-    """The processes of one data directory. Not thread-safe."""
+class LocalCluster(HostServers):
+    """A cluster on one host, whose layout and settings are files in its data directory."""
+
+    layout: LocalLayout
 
     def __init__(
         self, directory: str | Path, spec: ClusterSpec | None = None, *, clock: Clock | None = None
@@ -123,14 +83,12 @@ class LocalCluster:
             UsageError: The directory contains no cluster and `spec` is None.
             CommandError: The directory cannot be read.
         """
-        self.directory = Path(directory).resolve()
-        self._clock = clock or SystemClock()
-        self._supervisor = Supervisor(self._clock)
-        existing = load_layout(self.directory)
+        directory = Path(directory).resolve()
+        existing = load_layout(directory)
         if existing is None and spec is None:
-            raise UsageError(f"{self.directory} holds no cluster; start one with `dledger up`")
+            raise UsageError(f"{directory} holds no cluster; start one with `dledger up`")
+        super().__init__(directory, existing or plan(spec or ClusterSpec()), clock)
         self.is_new = existing is None
-        self.layout: LocalLayout = existing or plan(spec or ClusterSpec())
         # Settings in the new or the stored spec override environment variables.
         self._fixed = decided_variables([spec or self.layout.spec, self.layout.spec])
 
@@ -149,133 +107,35 @@ class LocalCluster:
         self.stop()
 
     @property
-    def nameserver(self) -> str:
-        """The nameserver addresses, as `host:port;host:port`."""
-        return self.layout.nameserver_addresses
-
-    @property
     def grpc(self) -> str:
         """The gRPC endpoints, as `host:port;host:port`."""
         return self.layout.grpc_endpoints
 
     # --- processes ------------------------------------------------------------------------------
 
+    def plans(self) -> list[ProcessPlan]:
+        """Return the launch specification of each process, nameservers first."""
+        plans = [
+            nameserver_process(self.directory / entry.id, entry.address)
+            for entry in self.layout.nameservers
+        ]
+        for _, replica in self.layout.replicas():
+            home = self.directory / replica.id
+            source = ("--config", str(home / "broker.toml"))
+            plans.append(broker_process(home, source, fixed=self._fixed))
+        return plans
+
     def start(self) -> list[str]:
         """Start the processes that are not running and return their names.
-
-        On error, the processes that this call started are stopped again.
 
         Raises:
             PortTakenError: A port is in use.
             CommandError: The directory is locked or not writable, or a process failed to start.
         """
-        with locked(self.directory, self._clock):
-            self._follow()
+        with self._locked():
             if not self.is_new:
                 self.layout = add_grpc_ports(self.directory, self.layout, is_port_free)
-            self._adopt()
-            missing = self._supervisor.missing(self.plans())
-            self._check_ports(missing)
-            # Never rewrite an existing layout: the user may have edited a broker.toml.
-            if self.is_new:
-                save_layout(self.directory, self.layout)
-                self.is_new = False
-            try:
-                for process in missing:
-                    self._supervisor.start(process)
-            except BaseException:
-                self.stop_started()
-                raise
-        return [process.name for process in missing]
-
-    def add_group(self, replicas: int) -> str:
-        """Add a broker group and start it, along with any other stopped process.
-
-        Returns:
-            The name of the broker group. It may not be serving yet: see `wait_serving`.
-
-        Raises:
-            UsageError: The replica count is invalid, or no name or port is left.
-            PortTakenError: A port is in use. Nothing was changed.
-            CommandError: The directory is not writable.
-        """
-        with locked(self.directory, self._clock):
-            self._follow()
-            before = self.layout
-            self.layout = with_group(before, replicas)
-            try:
-                self._check_ports(self._supervisor.missing(self.plans()))
-                new = [replica.id for replica in self.layout.groups[-1].replicas]
-                save_layout(self.directory, self.layout, new_replicas=new)
-            except BaseException:
-                self.layout = before
-                raise
-        self.start()
-        return self.layout.groups[-1].name
-
-    def mark_joined(self, name: str) -> None:
-        """Record that a broker group from `add_group` has received the cluster's state."""
-        with locked(self.directory, self._clock):
-            self._follow()
-            if self.layout.joining == name:
-                self.layout = replace(self.layout, joining=None)
-                save_layout(self.directory, self.layout, new_replicas=[])
-
-    def drop_group(self, name: str) -> None:
-        """Remove a stopped broker group from the layout. Its directories are kept."""
-        with locked(self.directory, self._clock):
-            self._follow()
-            self.layout = without_group(self.layout, name)
-            save_layout(self.directory, self.layout, new_replicas=[])
-
-    def plan_replica(self, group: str) -> ReplicaLayout:
-        """Add a replica to the layout and write its configuration, without starting it.
-
-        The replica joins its broker group only after the leader adds it; see
-        `cli.cluster.membership`.
-
-        Raises:
-            UsageError: The broker group does not exist, or no port is left.
-            CommandError: The directory is not writable.
-        """
-        with locked(self.directory, self._clock):
-            self._follow()
-            layout, entry = with_replica(self.layout, group)
-            save_layout(self.directory, layout, new_replicas=[entry.id])
-            self.layout = layout
-        return entry
-
-    def drop_replica(self, name: str) -> None:
-        """Remove a stopped replica from the layout. Its directory is kept."""
-        with locked(self.directory, self._clock):
-            self._follow()
-            layout = without_replica(self.layout, self.group_of(name), name)
-            save_layout(self.directory, layout, new_replicas=[])
-            self.layout = layout
-
-    def group_of(self, name: str) -> str:
-        """Return the name of a replica's broker group.
-
-        Raises:
-            UsageError: The replica does not exist.
-        """
-        for group, replica in self.layout.replicas():
-            if replica.id == name:
-                return group.name
-        names = ", ".join(replica.id for _, replica in self.layout.replicas())
-        raise UsageError(f"{self.directory} has no replica {name}; it has {names}")
-
-    def refresh(self) -> None:
-        """Reload the layout, which another command may have changed."""
-        existing = load_layout(self.directory)
-        if existing is not None:
-            self.layout, self.is_new = existing, False
-
-    def start_one(self, name: str) -> int:
-        """Start a process unless it is running, and return its pid."""
-        process = self._plan(name)
-        running = self._supervisor.running_pid(process)
-        return running if running is not None else self._supervisor.start(process)
+            return super().start()
 
     def stop(self, grace_s: float = STOP_GRACE_S) -> list[StopResult]:
         """Stop all servers that run in the data directory, even if they are not in the layout.
@@ -290,42 +150,80 @@ class LocalCluster:
             strays = self._adopt(orphans_too=True)
             return self._supervisor.stop_servers([*self.plans(), *strays], grace_s)
 
-    def stop_started(self, grace_s: float = STOP_GRACE_S) -> list[StopResult]:
-        """Stop only the processes that this object started."""
-        plans = [process for process in self.plans() if self._supervisor.has_started(process)]
-        return self._supervisor.stop_servers(plans, grace_s)
+    def prepare_data(self, name: str) -> Path:
+        """Return the data directory in a replica's `broker.toml`, which the user may have set."""
+        with self._locked():
+            return configured_data(self.directory / name)
 
-    def stop_one(self, name: str, grace_s: float = STOP_GRACE_S) -> list[StopResult]:
-        """Stop one process."""
-        return self._supervisor.stop_all([self._plan(name)], grace_s)
+    # --- layout ---------------------------------------------------------------------------------
 
-    def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> int:
-        """Send a signal (SIGKILL, SIGSTOP, SIGCONT) to a process and return its pid.
+    def refresh(self) -> None:
+        """Reload the layout, which another command may have changed."""
+        existing = load_layout(self.directory)
+        if existing is not None:
+            self.layout, self.is_new = existing, False
 
-        For SIGKILL, wait until the process has exited.
+    def add_group(self, replicas: int) -> str:
+        """Add a broker group and start it, along with any other stopped process.
+
+        Returns:
+            The name of the broker group. It may not be serving yet: see `wait_serving`.
 
         Raises:
-            CommandError: The process is not running.
+            UsageError: The replica count is invalid, or no name or port is left.
+            PortTakenError: A port is in use. Nothing was changed.
+            CommandError: The directory is not writable.
         """
-        process = self._plan(name)
-        pid = self._supervisor.signal(process, number)
-        if pid is None:
-            raise CommandError(f"{name} is not running")
-        if number == signal.SIGKILL:
-            self._supervisor.wait_gone(process, pid, 10.0)
-        return pid
+        with self._locked():
+            layout = with_group(self.layout, replicas)
+            new = [replica.id for replica in layout.groups[-1].replicas]
+            stopped = [process.name for process in self._supervisor.missing(self.plans())]
+            check_ports(layout, [*stopped, *new], is_planned=not self.is_new)
+            self._save(layout, new)
+        self.start()
+        return self.layout.groups[-1].name
 
-    def pid(self, name: str) -> int | None:
-        """Return the pid of a process, or None if it is not running."""
-        return self._supervisor.running_pid(self._plan(name))
+    def mark_joined(self, name: str) -> None:
+        """Record that a broker group from `add_group` has received the cluster's state."""
+        with self._locked():
+            if self.layout.joining == name:
+                self._save(replace(self.layout, joining=None))
 
-    def log_path(self, name: str) -> Path:
-        """Return the path of a process's log."""
-        return self._plan(name).log_path
+    def drop_group(self, name: str) -> None:
+        """Remove a stopped broker group from the layout. Its directories are kept."""
+        with self._locked():
+            self._save(without_group(self.layout, name))
 
-    def failures(self) -> dict[str, str]:
-        """Return the exit status and last log lines of each process that is not running."""
-        return self._supervisor.failures(self.plans())
+    def plan_replica(self, group: str) -> ReplicaLayout:
+        """Add a replica to the layout and write its configuration, without starting it.
+
+        The replica joins its broker group only after the leader adds it; see
+        `cli.cluster.membership`.
+
+        Raises:
+            UsageError: The broker group does not exist, or no port is left.
+            CommandError: The directory is not writable.
+        """
+        with self._locked():
+            layout, entry = with_replica(self.layout, group)
+            self._save(layout, [entry.id])
+        return entry
+
+    def drop_replica(self, name: str) -> None:
+        """Remove a stopped replica from the layout. Its directory is kept."""
+        with self._locked():
+            self._save(without_replica(self.layout, self.group_of(name), name))
+
+    # --- state ----------------------------------------------------------------------------------
+
+    def status(self, timeout_s: float = 1.0) -> ClusterStatus:
+        """Query the status of all processes."""
+        addresses = [entry.address for entry in self.layout.nameservers]
+        return query_cluster(addresses, replica_targets(self.layout, self.pid), timeout_s=timeout_s)
+
+    def leader(self, group: str | None = None) -> str | None:
+        """Return the ID of the leader that accepts writes in `group` (default: the first)."""
+        return next(each.leader for each in self.status().groups if group in (None, each.name))
 
     def start_progress(self) -> dict[str, Progress]:
         """Return the progress of each running server that is in a long step of its start."""
@@ -343,33 +241,6 @@ class LocalCluster:
             return all(replica.answers or replica.pid is None for replica in replicas)
 
         return self._poll_until(is_settled, timeout_s)[0]
-
-    def plans(self) -> list[ProcessPlan]:
-        """Return the launch specification of each process, nameservers first."""
-        plans = [
-            nameserver_process(self.directory / entry.id, entry.address)
-            for entry in self.layout.nameservers
-        ]
-        for _, replica in self.layout.replicas():
-            home = self.directory / replica.id
-            source = ("--config", str(home / "broker.toml"))
-            plans.append(broker_process(home, source, fixed=self._fixed))
-        return plans
-
-    # --- state ----------------------------------------------------------------------------------
-
-    def status(self, timeout_s: float = 1.0) -> ClusterStatus:
-        """Query the status of all processes."""
-        plans = {process.name: process for process in self.plans()}
-        targets = replica_targets(
-            self.layout, lambda name: self._supervisor.running_pid(plans[name])
-        )
-        addresses = [entry.address for entry in self.layout.nameservers]
-        return query_cluster(addresses, targets, timeout_s=timeout_s)
-
-    def leader(self, group: str | None = None) -> str | None:
-        """Return the ID of the leader that accepts writes in `group` (default: the first)."""
-        return self._group(self.status(), group).leader
 
     def wait_serving(
         self,
@@ -439,52 +310,21 @@ class LocalCluster:
                 return status, False
             time.sleep(_POLL_S)
 
-    def _follow(self) -> None:
-        """Reread the cluster's layout from disk and adapt to a moved data directory.
-
-        After a move, each replica's `broker.toml` is rewritten with the new paths.
-        """
-        self.refresh()
-        if not self.is_new:
-            follow_move(self.directory, self.layout)
-
-    def _adopt(self, *, orphans_too: bool = False) -> list[ProcessPlan]:
-        """Find and track the servers that run in the data directory without a pid file.
-
-        Args:
-            orphans_too: Also track servers whose directory was deleted, in order to stop them.
-
-        Returns:
-            The running servers that are not in the layout.
-
-        Raises:
-            CommandError: A server's directory was deleted and `orphans_too` is false.
-        """
-        planned = {process.directory: process for process in self.plans()}
-        others: list[ProcessPlan] = []
-        for found in servers_in(self.directory):
-            process = planned.get(found.folder) or stray_plan(found)
-            if found.is_orphaned and not orphans_too:
-                raise CommandError(
-                    f"{process.name} (pid {found.pid}) still runs on data that was deleted; "
-                    f"stop it first: dledger down --data {self.directory}"
-                )
-            if self._supervisor.running_pid(process) is None:
-                self._supervisor.adopt(process, found.pid)
-            if process.directory not in planned:
-                others.append(process)
-        return others
-
-    def _plan(self, name: str) -> ProcessPlan:
-        for process in self.plans():
-            if process.name == name:
-                return process
-        raise UsageError(f"{self.directory} has no process {name}")
-
-    @staticmethod
-    def _group(status: ClusterStatus, name: str | None) -> GroupStatus:
-        return next(group for group in status.groups if name in (None, group.name))
-
-    def _check_ports(self, missing: list[ProcessPlan]) -> None:
-        names = {process.name for process in missing}
+    def _prepare_start(self, names: Collection[str]) -> None:
         check_ports(self.layout, names, is_planned=not self.is_new)
+        if self.is_new:  # never rewrite an existing layout: the user may have edited a broker.toml
+            save_layout(self.directory, self.layout)
+            self.is_new = False
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Lock the data directory, reread the layout, and adapt the files if they were moved."""
+        with locked(self.directory, self._clock):
+            self.refresh()
+            if not self.is_new:
+                follow_move(self.directory, self.layout)
+            yield
+
+    def _save(self, layout: LocalLayout, new_replicas: Collection[str] = ()) -> None:
+        save_layout(self.directory, layout, new_replicas=new_replicas)
+        self.layout = layout

@@ -1,6 +1,7 @@
 """The files of a local cluster: its layout and each broker's configuration.
 
 DIR/cluster.json    the layout, and the path of DIR when it was last written
+DIR/lock            held by a command while it starts, stops or changes the cluster
 DIR/restoring       exists until `dledger restore` has ended
 DIR/nameserver-0/{pid,nameserver.log,key-values.json}
 DIR/broker-a-0/{broker.toml,pid,broker.log,log/,state/}
@@ -8,8 +9,10 @@ DIR/broker-a-0/{broker.toml,pid,broker.log,log/,state/}
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
+import time
 import tomllib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -30,13 +33,16 @@ from cli.cluster.layout import (
     without_nones,
 )
 from cli.errors import CommandError, UsageError
-from dledger.config import read_config_text, read_toml, render_toml
+from dledger.clock import Clock
+from dledger.config import expand_path, read_config_text, read_toml, render_toml
 from dledger.errors import ConfigError
-from dledger.runtime.private_files import make_folder, write_atomic
+from dledger.runtime.private_files import PRIVATE, make_folder, make_private, write_atomic
 from store.durable_io import sync_directory
 
 FORMAT_VERSION = 1
+LOCK_NAME = "lock"
 _RESTORING = "restoring"
+_POLL_S = 0.03
 # The keys of broker.toml that a new replica does not take from an existing one.
 _OWN_SETTINGS = frozenset(
     {
@@ -58,6 +64,47 @@ def layout_path(directory: Path) -> Path:
     return directory / "cluster.json"
 
 
+@contextmanager
+def locked(directory: Path, clock: Clock, wait_s: float = 0.0) -> Iterator[None]:
+    """Lock a data directory against other commands.
+
+    Raises:
+        CommandError: The lock was not acquired within `wait_s`, or the directory is not writable.
+    """
+    with _writing(directory):
+        lock_path = directory / LOCK_NAME
+        handle = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+        make_private([lock_path, layout_path(directory)])
+    try:
+        deadline = clock.monotonic() + wait_s
+        while not _lock(handle):
+            if clock.monotonic() >= deadline:
+                text = "another `dledger` command is starting or stopping the cluster in"
+                raise CommandError(f"{text} {directory}")
+            time.sleep(_POLL_S)
+        yield
+    finally:
+        os.close(handle)
+
+
+def _lock(handle: int) -> bool:
+    try:
+        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+@contextmanager
+def _writing(directory: Path) -> Iterator[None]:
+    """Create a data directory, and report a failure of the block to write to it."""
+    try:
+        make_folder(directory)
+        yield
+    except OSError as error:
+        raise CommandError(f"cannot write {directory}: {error.strerror or error}") from error
+
+
 def save_layout(
     directory: Path, layout: LocalLayout, *, new_replicas: Collection[str] | None = None
 ) -> None:
@@ -77,8 +124,7 @@ def save_layout(
     except UnicodeEncodeError:
         text = "must have a name in UTF-8, because the path is stored in broker.toml"
         raise UsageError(f"{directory} {text}") from None
-    try:
-        make_folder(directory)
+    with _writing(directory):
         for entry in layout.nameservers:
             make_folder(directory / entry.id)
         if new_replicas is None:
@@ -98,8 +144,6 @@ def save_layout(
             **asdict(layout, dict_factory=without_nones),  # for older versions
         }
         write_atomic(layout_path(directory), json.dumps(content, indent=2).encode() + b"\n")
-    except OSError as error:
-        raise CommandError(f"cannot write {directory}: {error.strerror or error}") from error
 
 
 @contextmanager
@@ -112,11 +156,8 @@ def restoring(directory: Path, layout: LocalLayout) -> Iterator[None]:
         CommandError: The directory is not writable.
     """
     marker = directory / _RESTORING
-    try:
-        make_folder(directory)
+    with _writing(directory):
         write_atomic(marker, b"")
-    except OSError as error:
-        raise CommandError(f"cannot write {directory}: {error.strerror or error}") from error
     try:
         save_layout(directory, layout)
         yield
@@ -282,6 +323,16 @@ def broker_settings(
         ],
     }
     return {**settings, **layout.spec.settings}
+
+
+def configured_data(home: Path) -> Path:
+    """Return the data directory that the `broker.toml` in a replica's directory names.
+
+    Raises:
+        CommandError: The file cannot be read.
+    """
+    named = _read_settings(home / "broker.toml").get("data_directory", home)
+    return home / expand_path(str(named))  # the replica runs in `home`
 
 
 def decided_variables(specs: Iterable[ClusterSpec]) -> frozenset[str]:

@@ -11,11 +11,13 @@ Every step is idempotent, so an interrupted command can be run again.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from broker.disk.join_marker import Joining, move_aside, read_joining, write_joining
+from cli.cluster.host import HostServers
 from cli.cluster.layout import find_group
 from cli.cluster.local import LocalCluster
 from cli.errors import CommandError, ExitCode, UsageError
@@ -78,7 +80,7 @@ class GroupMembers:
         If the replica is the leader, it transfers leadership first.
 
         Raises:
-            BrokerResponseError: The leader rejected the change, for example to keep a majority.
+            BrokerResponseError: The leader refused the change, for example to keep a majority.
             CommandError: The outcome is unknown.
         """
         before = self.settled()
@@ -99,7 +101,7 @@ class GroupMembers:
         """Add a replica to the broker group as a learner.
 
         Raises:
-            BrokerResponseError: The leader rejected the change.
+            BrokerResponseError: The leader refused the change.
             CommandError: The outcome is unknown.
         """
         before = self.settled()
@@ -131,7 +133,7 @@ class GroupMembers:
             directory: The replica's data directory. Existing data is moved aside, not deleted.
 
         Raises:
-            BrokerResponseError: The leader rejected the change.
+            BrokerResponseError: The leader refused the change.
             CommandError: The outcome of the change is unknown.
             DataDirectoryLockedError: A process is using the directory. Nothing was changed.
         """
@@ -252,37 +254,76 @@ def _require(configuration: GroupConfiguration, replica_id: str) -> GroupMember:
     return member
 
 
-class LocalMembers:
-    """Membership operations on a local cluster, including its layout and processes."""
+class HostMembers:
+    """Membership operations on the replicas of this host, including their processes."""
 
-    def __init__(self, cluster: LocalCluster, report: Reporter = lambda _text: None) -> None:
-        """Manage the replicas of a local cluster.
+    def __init__(self, cluster: HostServers, report: Reporter = lambda _text: None) -> None:
+        """Manage the replicas of this host.
 
         Args:
-            cluster: A running cluster. The broker group to change must have a majority.
+            cluster: This host's part of a running cluster. The broker group to change must have
+                a majority.
             report: Called with a progress line for each step.
         """
         self._cluster = cluster
         self._report = report
+
+    def rebuild(self, name: str, timeout_s: float = CATCH_UP_S) -> None:
+        """Restart a replica as a new Raft member without data, and wait until it is a voter.
+
+        Its previous data is moved to `old-<time>`. It need not have been a member before.
+
+        Raises:
+            BrokerResponseError: The leader refused the change. The replica's data is untouched.
+            CommandError: The other replicas are not a majority (nothing was changed), or the
+                replica did not catch up in time or is not running.
+        """
+        with self._members(self._cluster.group_of(name)) as members:
+            members.check_majority_without(name)
+            directory = self._cluster.prepare_data(name)
+            if self._cluster.stop_one(name):
+                self._report(f"{name} stopped")
+            self._join(members, name, directory, timeout_s)
+
+    @contextmanager
+    def _members(self, group: str) -> Iterator[GroupMembers]:
+        with Admin(nameserver=self._cluster.nameserver) as admin:
+            yield GroupMembers(admin, group, self._report)
+
+    def _join(self, members: GroupMembers, name: str, directory: Path, timeout_s: float) -> None:
+        cluster = self._cluster
+        entry = next(found for _, found in cluster.layout.replicas() if found.id == name)
+        member = members.join(name, entry.address, entry.raft_address, directory)
+        cluster.start_one(name)
+        self._report(f"{name} started")
+        members.wait_voter(member, timeout_s, lambda: cluster.why_down(name))
+
+
+class LocalMembers(HostMembers):
+    """Membership operations on a local cluster, which also change its layout."""
+
+    _cluster: LocalCluster
 
     def add(self, group: str, timeout_s: float = CATCH_UP_S) -> str:
         """Add a replica, start it, wait until it is a voter, and return its ID.
 
         Raises:
             UsageError: The broker group does not exist.
-            DLedgerError: There is no leader, the change was rejected, or its outcome is unknown.
+            DLedgerError: There is no leader, the change was refused, or its outcome is unknown.
                 The replica is removed from the layout again.
             CommandError: The replica did not catch up in time or is not running.
         """
         find_group(self._cluster.layout, group)
-        self._configuration(group)  # fail before changing the layout if there is no leader
-        entry = self._cluster.plan_replica(group)
-        try:
-            self._join(group, entry.id, timeout_s)
-        except DLedgerError:
-            if read_joining(self._cluster.directory / entry.id) is None:
-                self._cluster.drop_replica(entry.id)
-            raise
+        with self._members(group) as members:
+            members.configuration()  # fail before changing the layout if there is no leader
+            entry = self._cluster.plan_replica(group)
+            directory = self._cluster.directory / entry.id
+            try:
+                self._join(members, entry.id, directory, timeout_s)
+            except DLedgerError:
+                if read_joining(directory) is None:
+                    self._cluster.drop_replica(entry.id)
+                raise
         return entry.id
 
     def remove(self, name: str) -> None:
@@ -291,43 +332,10 @@ class LocalMembers:
         Its directory is kept.
 
         Raises:
-            BrokerResponseError: The leader rejected the change. Nothing was changed.
+            BrokerResponseError: The leader refused the change. Nothing was changed.
         """
-        group = self._cluster.group_of(name)
-        with Admin(nameserver=self._cluster.nameserver) as admin:
-            GroupMembers(admin, group, self._report).remove(name)
+        with self._members(self._cluster.group_of(name)) as members:
+            members.remove(name)
         self._cluster.stop_one(name)
         self._cluster.drop_replica(name)
         self._report(f"its data remains in {self._cluster.directory / name}")
-
-    def rebuild(self, name: str, timeout_s: float = CATCH_UP_S) -> None:
-        """Restart a replica as a new Raft member without data, and wait until it is a voter.
-
-        Its previous data is moved to `old-<time>`.
-
-        Raises:
-            BrokerResponseError: The leader rejected the change. The replica's data is untouched.
-            CommandError: The other replicas are not a majority (nothing was changed), or the
-                replica did not catch up in time or is not running.
-        """
-        group = self._cluster.group_of(name)
-        with Admin(nameserver=self._cluster.nameserver) as admin:
-            GroupMembers(admin, group, self._report).check_majority_without(name)
-        if self._cluster.stop_one(name):
-            self._report(f"{name} stopped")
-        self._join(group, name, timeout_s)
-
-    def _configuration(self, group: str) -> GroupConfiguration:
-        with Admin(nameserver=self._cluster.nameserver) as admin:
-            return admin.replicas(group)
-
-    def _join(self, group: str, name: str, timeout_s: float) -> None:
-        cluster = self._cluster
-        entry = next(found for _, found in cluster.layout.replicas() if found.id == name)
-        with Admin(nameserver=cluster.nameserver) as admin:
-            members = GroupMembers(admin, group, self._report)
-            directory = cluster.directory / name
-            member = members.join(name, entry.address, entry.raft_address, directory)
-            cluster.start_one(name)
-            self._report(f"{name} started")
-            members.wait_voter(member, timeout_s, lambda: cluster.failures().get(name))

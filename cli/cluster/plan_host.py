@@ -1,9 +1,11 @@
-"""Running this host's processes of a cluster plan, and adding replicas to broker groups."""
+"""Running this host's processes of a cluster plan."""
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
+import time
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import TypeVar
@@ -11,19 +13,18 @@ from typing import TypeVar
 from broker.cluster.local_addresses import listen_host, own_hosts
 from broker.cluster.plan import ClusterPlan, NameserverEntry, ReplicaEntry
 from cli.cluster import systemd
+from cli.cluster.host import HostServers
 from cli.cluster.layout import GroupLayout, Layout, NameserverLayout, ReplicaLayout
-from cli.cluster.membership import GroupMembers
 from cli.cluster.processes import (
     ProcessPlan,
     StopResult,
-    Supervisor,
     broker_process,
     nameserver_process,
+    read_pid,
 )
 from cli.cluster.status import GroupStatus, query_cluster, replica_targets
 from cli.errors import CommandError, UsageError
-from dledger.client.sync.admin import Admin
-from dledger.clock import Clock, SystemClock
+from dledger.clock import Clock
 from dledger.net.addresses import join_address, split_address
 from dledger.runtime.private_files import make_folder
 
@@ -33,6 +34,7 @@ Entry = TypeVar("Entry", NameserverEntry, ReplicaEntry)
 
 RESTART_MIN_S, RESTART_MAX_S = 0.5, 30.0
 POLL_S = 1.0
+_REPLICA_GRACE_S = 60.0  # as in the systemd unit
 
 
 def hosts_here(plan: ClusterPlan, named: str | None) -> list[str]:
@@ -103,30 +105,6 @@ def tls_options(plan: ClusterPlan) -> list[str]:
     return [part for name, value in found.items() if value for part in (name, str(value))]
 
 
-def planned_processes(
-    plan: ClusterPlan, path: Path, hosts: Collection[str], data: Path
-) -> list[ProcessPlan]:
-    """Return the launch specifications of the processes on `hosts`, nameservers first.
-
-    Args:
-        plan: The cluster plan.
-        path: The cluster plan's file, which the brokers read themselves.
-        hosts: The hosts to include.
-        data: The directory that has a subdirectory for each process.
-    """
-    processes = [
-        nameserver_process(data / entry.id, listen_address(entry), tls_options(plan))
-        for entry in plan.nameservers
-        if entry.host in hosts
-    ]
-    for replica in plan.replicas():
-        if replica.host in hosts:
-            home = data / replica.id
-            source = ("--cluster", str(path), "--replica", replica.id, "--data", str(home))
-            processes.append(broker_process(home, source))
-    return processes
-
-
 def plan_layout(plan: ClusterPlan) -> Layout:
     """Return the layout that a cluster plan describes."""
     return Layout(
@@ -151,101 +129,147 @@ def plan_layout(plan: ClusterPlan) -> Layout:
     )
 
 
-class HostSupervisor:
-    """A supervisor of this host's processes that restarts them when they exit."""
+class PlannedHost(HostServers):
+    """The processes that a cluster plan puts on this host.
 
-    def __init__(self, processes: Sequence[ProcessPlan], clock: Clock | None = None) -> None:
-        self._processes = processes
-        self._clock = clock or SystemClock()
-        self._supervisor = Supervisor(self._clock)
-        self._pauses = dict.fromkeys((process.name for process in processes), RESTART_MIN_S)
-        self._began: dict[str, float] = {}
+    A single replica that has a systemd unit is started and stopped through systemd.
+
+    Attributes:
+        replica_ids: The replicas on this host.
+    """
+
+    def __init__(
+        self,
+        plan: ClusterPlan,
+        path: Path,
+        hosts: Collection[str],
+        data: Path | None = None,
+        *,
+        clock: Clock | None = None,
+    ) -> None:
+        """Select the processes.
+
+        Args:
+            plan: The cluster plan.
+            path: The cluster plan's file, which the brokers read themselves.
+            hosts: The hosts that refer to this machine.
+            data: The data directory. Default: the cluster plan's.
+            clock: The clock for timeouts and restarts.
+        """
+        super().__init__((data or plan.data_directory).absolute(), plan_layout(plan), clock)
+        self.replica_ids = [entry.id for entry in plan.replicas() if entry.host in hosts]
+        self._cluster_plan = plan
+        self._processes = [
+            nameserver_process(self.directory / entry.id, listen_address(entry), tls_options(plan))
+            for entry in plan.nameservers
+            if entry.host in hosts
+        ]
+        for name in self.replica_ids:
+            home = self.directory / name
+            source = ("--cluster", str(path), "--replica", name, "--data", str(home))
+            self._processes.append(broker_process(home, source))
+        self._pauses: dict[str, float] = {}
+        self._began: dict[str, float] = {}  # times of the last restarts
         self._due: dict[str, float] = {}  # restart times of exited processes
         self._given_up: set[str] = set()
 
-    def start(self) -> list[str]:
-        """Start the processes that are not running and return their names.
+    def plans(self) -> list[ProcessPlan]:
+        """Return the launch specification of each process on this host, nameservers first."""
+        return self._processes
+
+    def start_one(self, name: str) -> int | None:
+        """Start a process unless it is running, and return its pid unless systemd runs it."""
+        if (unit := _unit(name)) is None:
+            return super().start_one(name)
+        systemd.systemctl("reset-failed", unit)
+        systemd.systemctl("start", unit)
+        return None
+
+    def stop_one(self, name: str, grace_s: float = _REPLICA_GRACE_S) -> list[StopResult]:
+        """Stop one process. The result omits a process that systemd runs."""
+        if (unit := _unit(name)) is None:
+            return super().stop_one(name, grace_s)
+        systemd.systemctl("stop", unit)
+        return []
+
+    def why_down(self, name: str) -> str | None:
+        """Return how a process ended, or None if it is running or systemd runs it."""
+        return None if _unit(name) else super().why_down(name)
+
+    def prepare_data(self, name: str) -> Path:
+        """Return a replica's data directory. Create the host's, e.g. after a disk replacement.
 
         Raises:
-            CommandError: A process could not be started.
+            UsageError: The superuser would start the replica, but another user owns the host's
+                directory. That user runs the servers and could not read the new files.
+            CommandError: The directory cannot be created.
         """
-        missing = self._supervisor.missing(self._processes)
-        for process in missing:
-            self._start(process)
-        return [process.name for process in missing]
+        root, is_superuser = self.directory, os.geteuid() == 0
+        if is_superuser and _unit(name) is None and root.exists() and root.stat().st_uid != 0:
+            raise UsageError(f"run this as the user who owns {root} and runs the servers")
+        try:
+            make_folder(root)
+            user = systemd.unit_user("broker")
+            if user is not None and is_superuser:
+                shutil.chown(root, user, user)
+        except (OSError, LookupError) as error:
+            raise CommandError(f"{root}: {error}") from error
+        return self._cluster_plan.config(self._cluster_plan.replica(name)).data_directory
 
-    def poll(self, report: Callable[[str], None]) -> bool:
+    def restart_exited(self, report: Callable[[str], None]) -> bool:
         """Restart exited processes with exponential backoff, and report each change to `report`.
 
         Returns:
             Whether any process is running or will be restarted.
         """
         now = self._clock.monotonic()
-        for process in self._processes:
+        for process in self._supervisor.missing(self._processes):
             name = process.name
-            if name in self._given_up or self._supervisor.running_pid(process) is not None:
+            if name in self._given_up:
                 continue
             if name not in self._due:
                 self._handle_exit(process, now, report)
             elif now >= self._due[name]:
                 del self._due[name]
-                self._start(process)
+                self._supervisor.start(process)
+                self._began[name] = now
                 report(f"{name} was started again")
         return len(self._given_up) < len(self._processes)
 
-    def stop(self, grace_s: float) -> list[StopResult]:
-        """Stop the brokers first, so that they can unregister, and then the nameservers."""
-        return self._supervisor.stop_servers(self._processes, grace_s)
-
-    def failures(self) -> dict[str, str]:
-        """Return the exit status and last log lines of each process that is not running."""
-        return self._supervisor.failures(self._processes)
-
-    def _start(self, process: ProcessPlan) -> None:
-        self._supervisor.start(process)
-        self._began[process.name] = self._clock.monotonic()
+    def _prepare_start(self, names: Collection[str]) -> None:
+        try:
+            make_folder(self.directory)
+        except OSError as error:
+            text = f"{error.strerror}; choose another directory with --data"
+            raise CommandError(f"cannot write {self.directory}: {text}") from error
 
     def _handle_exit(self, process: ProcessPlan, now: float, report: Callable[[str], None]) -> None:
-        pid = self._supervisor.last_pid(process)
+        pid = read_pid(process)
         code = None if pid is None else self._supervisor.exit_code(pid)
         report(self._supervisor.describe_end(process))
         if code in FATAL_EXIT_CODES:
             self._given_up.add(process.name)
             return
-        if now - self._began.get(process.name, now) > RESTART_MAX_S:
-            self._pauses[process.name] = RESTART_MIN_S  # it was stable: reset the backoff
-        pause_s = self._pauses[process.name]
+        was_stable = now - self._began.get(process.name, -math.inf) > RESTART_MAX_S
+        pause_s = RESTART_MIN_S if was_stable else self._pauses[process.name]
         self._due[process.name] = now + pause_s
         self._pauses[process.name] = min(2 * pause_s, RESTART_MAX_S)
+
+
+def _unit(name: str) -> str | None:
+    return systemd.unit_of("broker", name)
 
 
 class LeaderWatch:
     """A reporter of leader changes in the broker groups with a replica on this host."""
 
-    def __init__(
-        self,
-        plan: ClusterPlan,
-        hosts: Collection[str],
-        grace_s: float,
-        clock: Clock | None = None,
-    ) -> None:
-        """Create the watcher.
-
-        Args:
-            plan: The cluster plan.
-            hosts: The hosts that refer to this machine.
-            grace_s: The grace period before a missing leader is reported.
-            clock: The clock for the grace period and the poll interval.
-        """
-        here = [replica for replica in plan.replicas() if replica.host in hosts]
-        groups = {replica.broker_name for replica in here}
-        self._here = {replica.id for replica in here}
-        self._targets = [
-            each for each in replica_targets(plan_layout(plan)) if each.group in groups
-        ]
-        self._clock = clock or SystemClock()
+    def __init__(self, host: PlannedHost, grace_s: float) -> None:
+        """Watch the broker groups of `host`. A missing leader is reported only after `grace_s`."""
+        self._here = host.replica_ids
+        groups = {host.group_of(name) for name in self._here}
+        self._targets = [each for each in replica_targets(host.layout) if each.group in groups]
         self._reported: dict[str, str] = {}
-        self._due = self._clock.monotonic() + grace_s
+        self._due = time.monotonic() + grace_s
         self._next = 0.0
 
     def poll(self, report: Callable[[str], None]) -> bool:
@@ -254,7 +278,7 @@ class LeaderWatch:
         Returns:
             Whether every broker group has been reported at least once.
         """
-        now = self._clock.monotonic()
+        now = time.monotonic()
         if now >= self._next:
             self._next = now + POLL_S
             for group in query_cluster([], self._targets, timeout_s=POLL_S).groups:
@@ -289,110 +313,3 @@ def describe_leader(group: GroupStatus, here: Collection[str] = ()) -> str:
         f"{group.name} has no leader although enough of its replicas answer: see in their logs "
         f"whether they reach each other at {entries}"
     )
-
-
-_GRACE_S = 60.0
-
-
-def join_planned(
-    path: Path,
-    plan: ClusterPlan,
-    name: str | None,
-    *,
-    group: str | None = None,
-    timeout_s: float,
-    report: Callable[[str], None],
-) -> str:
-    """Add a replica on this host to its broker group as a new Raft member, and start it.
-
-    The replica starts without data. An existing member with the same ID is removed first.
-
-    Args:
-        path: The cluster plan's file.
-        plan: The cluster plan.
-        name: The replica's ID. Default: the only replica on this host.
-        group: If given, the broker group that the replica must belong to.
-        timeout_s: The maximum time to catch up.
-        report: Called with a progress line for each step.
-
-    Returns:
-        The replica's ID, once it is a voter.
-
-    Raises:
-        UsageError: The replica is not on this host.
-        DLedgerError: The other replicas are not a majority, or the leader rejected the change.
-            The replica's data is untouched.
-        CommandError: The replica did not catch up in time or cannot be started.
-    """
-    entries = [each for each in plan.replicas() if group in (None, each.broker_name)]
-    if not entries:
-        raise UsageError(f"{path} has no broker group {group}")
-    entry = select_entry(entries, name, "REPLICA")
-    settings = plan.config(entry)
-    runner = _Runner(path, plan, entry.id, entry.host)
-    runner.check_user(plan.data_directory)
-    with Admin(nameserver=plan.nameserver_addresses) as admin:
-        members = GroupMembers(admin, entry.broker_name, report)
-        members.check_majority_without(entry.id)
-        runner.stop()
-        _create_data_root(plan.data_directory)
-        own = settings.replica
-        member = members.join(own.id, own.address, own.raft_address, settings.data_directory)
-        runner.start()
-        report(f"{entry.id} started")
-        members.wait_voter(member, timeout_s, runner.why_down)
-    return entry.id
-
-
-class _Runner:
-    """Control of one replica's process, through systemd if it has a unit."""
-
-    def __init__(self, path: Path, plan: ClusterPlan, name: str, host: str) -> None:
-        self._unit = systemd.unit_of("broker", name)
-        found = planned_processes(plan, path, [host], plan.data_directory)
-        [self._process] = [process for process in found if process.name == name]
-        self._supervisor = Supervisor(SystemClock())
-
-    def check_user(self, root: Path) -> None:
-        """Refuse to run as the superuser if another user owns the data directory `root`.
-
-        That user runs the servers and could not read files created by the superuser.
-
-        Raises:
-            UsageError: Another user owns the directory and systemd does not run the replica.
-        """
-        if self._unit is None and os.geteuid() == 0 and root.exists() and root.stat().st_uid != 0:
-            raise UsageError(f"run this as the user who owns {root} and runs the servers")
-
-    def stop(self) -> None:
-        if self._unit is not None:
-            systemd.systemctl("stop", self._unit)
-        else:
-            self._supervisor.stop_all([self._process], _GRACE_S)
-
-    def start(self) -> None:
-        if self._unit is not None:
-            systemd.systemctl("reset-failed", self._unit)
-            systemd.systemctl("start", self._unit)
-        else:
-            self._supervisor.start(self._process)
-
-    def why_down(self) -> str | None:
-        if self._unit is not None or self._supervisor.running_pid(self._process) is not None:
-            return None
-        return f"{self._process.name} ended; see {self._process.log_path}"
-
-
-def _create_data_root(root: Path) -> None:
-    """Create the host's data directory for the service user, e.g. after a disk replacement.
-
-    Raises:
-        CommandError: The directory cannot be created.
-    """
-    try:
-        make_folder(root)
-        user = systemd.unit_user("broker")
-        if user is not None and os.geteuid() == 0:
-            shutil.chown(root, user, user)
-    except (OSError, LookupError) as error:
-        raise CommandError(f"{root}: {error}") from error

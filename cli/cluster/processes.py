@@ -303,10 +303,6 @@ class Supervisor:
             return f"{plan.name} {how}; {plan.log_path}:\n{tail}"
         return f"{plan.name} {how}; its log is {plan.log_path}"
 
-    def last_pid(self, plan: ProcessPlan) -> int | None:
-        """Return the recorded pid, whether or not the process is still running."""
-        return read_pid(plan)
-
     def exit_code(self, pid: int) -> int | None:
         """Return a child's exit code (negative for a signal), or None if running or unknown."""
         child = self._children.get(pid)

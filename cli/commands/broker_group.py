@@ -18,8 +18,8 @@ from cli.cluster.layout import find_group
 from cli.cluster.local_files import load_layout
 from cli.cluster.retire import GRACE_S, Moved, Retirement
 from cli.cluster.status import discover, query_cluster
-from cli.commands.cluster import PlanOption, load
-from cli.commands.replica import CatchUp, rejoin
+from cli.commands.cluster import PlanOption
+from cli.commands.replica import CatchUp, join_planned, rejoin
 from cli.errors import CommandError, UsageError
 from cli.options import (
     DEFAULT_DATA,
@@ -450,12 +450,7 @@ def add_replica(
         rejoin(config, nameserver, json_output=json_output, group=group)
         return
     if cluster is not None or load_layout(data) is None:
-        from cli.cluster.plan_host import join_planned
-
-        path, plan = load(cluster)
-        name = join_planned(
-            path, plan, replica, group=group, timeout_s=timeout, report=print_notice
-        )
+        name = join_planned(cluster, replica, timeout, group)
     else:
         from cli.cluster.membership import LocalMembers
 

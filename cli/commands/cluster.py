@@ -9,9 +9,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cli.cluster import STOP_GRACE_S, LocalCluster
 from cli.cluster.layout import ClusterSpec
-from cli.cluster.local import STOP_GRACE_S, LocalCluster
-from cli.commands.up import print_stop_result, report_stopped, stop_or_kill, stop_signals
+from cli.commands.up import (
+    Detach,
+    Grace,
+    print_stop_result,
+    report_stopped,
+    stop_or_kill,
+    stop_signals,
+)
 from cli.errors import CommandError, UsageError
 from cli.options import (
     PLAN_NAME,
@@ -25,7 +32,7 @@ from cli.options import (
 )
 from cli.output import print_json, print_line, print_notice, print_table
 from dledger.config import build_config, expand_path, read_config_text, read_toml
-from dledger.runtime.private_files import PUBLIC, make_folder, write_file
+from dledger.runtime.private_files import PUBLIC, write_file
 
 if TYPE_CHECKING:
     from broker.cluster.plan import ClusterPlan
@@ -226,7 +233,6 @@ def show(
         print_line(plan_text(found).rstrip())
 
 
-Detach = Annotated[bool, typer.Option("--detach", help="Leave the processes running and return.")]
 Timeout = Annotated[float, typer.Option("--timeout", help="Seconds to wait for leaders.")]
 
 
@@ -244,49 +250,41 @@ def start(
 
     They run in the foreground until Ctrl-C and are restarted if they exit.
     """
-    from cli.cluster.plan_host import HostSupervisor, LeaderWatch, hosts_here, planned_processes
+    from cli.cluster.plan_host import LeaderWatch, PlannedHost, hosts_here
 
     path, plan = load(cluster, hosts)
     for text in plan.advice():
         print_notice(f"warning: {text}")
-    root = (data or plan.data_directory).absolute()
     here = hosts_here(plan, host)
-    processes = planned_processes(plan, path, here, root)
-    try:
-        make_folder(root)
-    except OSError as error:
-        text = f"cannot write {root}: {error.strerror}; choose another directory with --data"
-        raise CommandError(text) from error
-    part, leaders = HostSupervisor(processes), LeaderWatch(plan, here, timeout)
+    servers = PlannedHost(plan, path, here, data)
+    leaders = LeaderWatch(servers, timeout)
     with stop_signals(detach) as stopping:
-        started = part.start()
+        started = servers.start()
         try:
             report = print_notice if json_output else print_line
             report(f"{', '.join(here)}: started {', '.join(started) or 'nothing, all of it runs'}")
             if detach:
                 while not leaders.poll(report):
-                    if failures := part.failures():
+                    if failures := servers.failures():
                         raise CommandError("\n".join(failures.values()))
                     time.sleep(_CHECK_S)
-                report(f"stop them with: dledger cluster stop --data {root}")
+                report(f"stop them with: dledger cluster stop --data {servers.directory}")
                 if json_output:
                     print_json({"hosts": here, "started": started})
                 return
             print_notice("Ctrl-C stops them.")
-            while part.poll(print_notice) and not stopping.wait(_CHECK_S):
+            while servers.restart_exited(print_notice) and not stopping.wait(_CHECK_S):
                 leaders.poll(report)
         finally:
             if not detach:
-                report_stopped(stop_or_kill(part.stop), STOP_GRACE_S)
+                report_stopped(stop_or_kill(servers.stop), STOP_GRACE_S)
 
 
 @app.command("stop")
 def stop(
     cluster: PlanOption = None,
     data: RootOption = None,
-    grace: Annotated[
-        float, typer.Option("--grace", help="Seconds to wait before a process is killed.")
-    ] = STOP_GRACE_S,
+    grace: Grace = STOP_GRACE_S,
     json_output: JsonOption = False,
 ) -> None:
     """Stop the processes that `dledger cluster start --detach` started on this host."""

@@ -96,10 +96,7 @@ def rebuild(
     if config is not None:
         raise UsageError("name a replica, or a file with --config")
     if cluster is not None or load_layout(data) is None:
-        from cli.cluster.plan_host import join_planned
-
-        path, plan = load(cluster)
-        replica = join_planned(path, plan, replica, timeout_s=timeout, report=print_notice)
+        replica = join_planned(cluster, replica, timeout)
     elif replica is None:
         raise UsageError("name a replica of `dledger up`, or a file with --config")
     else:
@@ -148,12 +145,34 @@ def _local_replicas(cluster: Path | None, data: Path) -> list[ReplicaTarget]:
     layout = None if cluster is not None else load_layout(data)
     if layout is not None:
         return replica_targets(layout)
-    from cli.cluster.plan_host import hosts_here, plan_layout
+    from cli.cluster.plan_host import PlannedHost, hosts_here
 
-    _, plan = load(cluster)
-    here = hosts_here(plan, None)
-    own = {entry.id for entry in plan.replicas() if entry.host in here}
-    return [replica for replica in replica_targets(plan_layout(plan)) if replica.id in own]
+    path, plan = load(cluster)
+    host = PlannedHost(plan, path, hosts_here(plan, None))
+    return [each for each in replica_targets(host.layout) if each.id in host.replica_ids]
+
+
+def join_planned(
+    cluster: Path | None, replica: str | None, timeout_s: float, group: str | None = None
+) -> str:
+    """Start a replica of a cluster plan as a new Raft member, and return its ID once it votes.
+
+    Args:
+        cluster: The value of `--cluster`.
+        replica: The replica's ID. Default: the only replica on this host.
+        timeout_s: The maximum time to catch up.
+        group: If given, the broker group that the replica must belong to.
+    """
+    from cli.cluster.membership import HostMembers
+    from cli.cluster.plan_host import PlannedHost, select_entry
+
+    path, plan = load(cluster)
+    entries = [each for each in plan.replicas() if group in (None, each.broker_name)]
+    if not entries:
+        raise UsageError(f"{path} has no broker group {group}")
+    entry = select_entry(entries, replica, "REPLICA")
+    HostMembers(PlannedHost(plan, path, [entry.host]), print_notice).rebuild(entry.id, timeout_s)
+    return entry.id
 
 
 def rejoin(

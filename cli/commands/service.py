@@ -87,11 +87,11 @@ def install(
     dledger: changed files are rewritten, and nothing is restarted. If the plan in /etc/dledger has
     been edited, the command shows the difference and stops.
     """
-    from cli.cluster.plan_host import hosts_here, planned_processes
+    from cli.cluster.plan_host import PlannedHost, hosts_here
 
     path, plan = load(cluster, hosts)
     user = user or unit_user("broker", _below(root, UNIT_FOLDER)) or USER
-    processes = planned_processes(plan, path, hosts_here(plan, host), plan.data_directory)
+    processes = PlannedHost(plan, path, hosts_here(plan, host)).plans()
     if not processes:
         raise UsageError(f"the cluster plan has no process on {host}")
     program = _program()

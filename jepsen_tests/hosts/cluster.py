@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from cli.cluster import probe
-from cli.cluster.processes import ProcessPlan, Supervisor, log_tail, nameserver_process
+from cli.cluster.processes import ProcessPlan, Supervisor, log_tail, nameserver_process, read_pid
 from cli.cluster.status import ClusterStatus, ReplicaStatus, ReplicaTarget, query_cluster
 from dledger.clock import Clock, SystemClock
 from dledger.config import render_toml
@@ -172,7 +172,7 @@ class ClusterUnderTest:
 
     def wait_gone(self, name: str, timeout_s: float) -> int | None:
         """Wait for a process to exit and return its exit code, or None on timeout."""
-        pid = self._supervisor.last_pid(self._plans[name])
+        pid = read_pid(self._plans[name])
         if pid is None or not self._supervisor.wait_gone(self._plans[name], pid, timeout_s):
             return None
         return self._supervisor.exit_code(pid)

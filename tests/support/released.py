@@ -17,6 +17,8 @@ from cli.cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 COMMIT, VERSION = "67fe892", "0.1.0"
+NEWEST = "46f6c5da"
+COMMAND = "from cli.main import main; main()"
 CREATE = """
 import json, sys
 from cli.cluster import LocalCluster
@@ -34,15 +36,15 @@ LocalCluster(sys.argv[1]).start_one(sys.argv[2])
 class Released:
     """Runner for the released version. Both versions find processes via the data directory."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, commit: str = COMMIT) -> None:
         """Extract the release, or skip the test if its commit is not available."""
-        command = ["git", "-C", str(ROOT), "archive", COMMIT]
+        command = ["git", "-C", str(ROOT), "archive", commit]
         try:
             done = subprocess.run(command, capture_output=True, check=False)
         except OSError as error:
             pytest.skip(f"no git: {error}")
         if done.returncode:
-            pytest.skip(f"the history has no {COMMIT}: {done.stderr.decode().strip()}")
+            pytest.skip(f"the history has no {commit}: {done.stderr.decode().strip()}")
         with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
             archive.extractall(directory, filter="data")
         installed = directory / f"dledger_mq-{VERSION}.dist-info"  # for the version lookup
@@ -59,6 +61,10 @@ class Released:
             check=True,
             timeout=60,
         )
+
+    def dledger(self, *arguments: object) -> None:
+        """Run the released `dledger` command."""
+        self.run(COMMAND, *arguments)
 
     def create(self, directory: Path, port_base: int, settings: dict[str, Any]) -> LocalCluster:
         """Create a cluster as `dledger up` does and return it once it is serving."""

@@ -11,14 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from broker.cluster.plan import ClusterPlan
+from broker.cluster.plan import ClusterPlan, load_plan
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
-from cli.cluster.plan_host import HostSupervisor, describe_leader
-from cli.cluster.processes import ProcessPlan
+from cli.cluster.plan_host import PlannedHost, describe_leader
+from cli.cluster.processes import servers_in
 from cli.cluster.status import GroupStatus, ReplicaStatus
+from cli.errors import CommandError
 from cli.main import run
-from dledger.config import build_config
+from dledger.config import build_config, render_toml
 from tests.support.clocks import ManualClock
 from tests.support.ports import free_port_base
 from tests.support.process_cluster import registered, wait_leader
@@ -138,26 +139,57 @@ def test_a_removed_replica_exits_with_a_permanent_failure(
     assert len(shown()) == 2
 
 
+def write_plan(directory: Path) -> Path:
+    """Write a plan with a nameserver on 127.0.0.1 and a replica on 127.0.0.2."""
+    port = free_port_base(3)
+    addresses = {"address": f"127.0.0.2:{port + 1}", "raft_address": f"127.0.0.2:{port + 2}"}
+    content = {
+        "data_directory": str(directory),
+        "nameservers": [{"id": "nameserver-0", "address": f"127.0.0.1:{port}"}],
+        "groups": [{"broker_name": "broker-a", "replicas": [{"id": "broker-a-0", **addresses}]}],
+    }
+    (directory / "plan.toml").write_text(render_toml(content))
+    return directory / "plan.toml"
+
+
+def test_a_partially_failed_start_of_a_plan_leaves_no_processes(tmp_path: Path) -> None:
+    (tmp_path / "broker-a-0" / "broker.log").mkdir(parents=True)
+    path = write_plan(tmp_path)
+    host = PlannedHost(load_plan(path), path, ["127.0.0.1", "127.0.0.2"])
+    try:
+        with pytest.raises(CommandError, match="cannot start broker-a-0"):
+            host.start()
+        assert not list(servers_in(tmp_path))
+    finally:
+        host.stop()
+
+
+def test_a_process_of_a_plan_is_found_without_its_pid_file(tmp_path: Path) -> None:
+    path = write_plan(tmp_path)
+    first, second = (PlannedHost(load_plan(path), path, ["127.0.0.1"]) for _ in range(2))
+    first.start()
+    try:
+        pid = first.pid("nameserver-0")
+        (tmp_path / "nameserver-0" / "pid").unlink()
+        assert second.start() == []
+        assert second.pid("nameserver-0") == pid
+    finally:
+        first.stop()
+
+
 def test_a_crashed_process_is_restarted_after_a_delay(tmp_path: Path) -> None:
-    home = tmp_path / "nameserver-0"
-    process = ProcessPlan(
-        name="nameserver-0",
-        module="nameserver",
-        arguments=("--listen", "127.0.0.1:0", "--data", str(home)),
-        marker=str(home),
-        directory=home,
-    )
+    home, path = tmp_path / "nameserver-0", write_plan(tmp_path)
     clock, said = ManualClock(), list[str]()
-    part = HostSupervisor([process], clock)
+    part = PlannedHost(load_plan(path), path, ["127.0.0.1"], clock=clock)
     assert part.start() == ["nameserver-0"]
     assert part.start() == []
     try:
         os.kill(int((home / "pid").read_text()), signal.SIGKILL)
         wait_until(lambda: bool(part.failures()))
-        assert part.poll(said.append)
+        assert part.restart_exited(said.append)
         assert part.failures()
         clock.advance(1.0)
-        assert part.poll(said.append)
+        assert part.restart_exited(said.append)
         assert not part.failures()
         assert [line.partition(";")[0] for line in said] == [
             "nameserver-0 was killed by SIGKILL",

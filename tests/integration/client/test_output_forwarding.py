@@ -350,8 +350,7 @@ with PushConsumer(topic, **place) as consumer:
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    with mock.patch.object(releases, "COMMIT", "46f6c5da"):
-        return releases.Released(tmp_path_factory.mktemp("released"))
+    return releases.Released(tmp_path_factory.mktemp("released"), releases.NEWEST)
 
 
 def test_released_and_current_clients_share_a_consumer_group(released, stage):

@@ -164,6 +164,21 @@ def test_a_wiped_replica_fails_to_start_and_names_the_rebuild_command(tmp_path: 
         assert cluster.pid(victim)
 
 
+def test_a_replica_is_rebuilt_in_the_directory_that_its_settings_name(tmp_path: Path) -> None:
+    with running(tmp_path / "cluster") as cluster:
+        victim = a_follower(cluster)
+        cluster.stop_one(victim)
+        home, disk = cluster.directory / victim, tmp_path / "disk"
+        home.rename(disk)
+        home.mkdir()
+        settings = (disk / "broker.toml").read_text()
+        (home / "broker.toml").write_text(settings.replace(str(home), str(disk)))
+        LocalMembers(cluster).rebuild(victim, 60.0)
+        [aside] = disk.glob("old-*")
+        assert (aside / "log").is_dir()
+        assert cluster.status().groups[0].replica(victim).incarnation == 1
+
+
 def test_a_group_is_replaced_replica_by_replica_under_load(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         create_topic(cluster)

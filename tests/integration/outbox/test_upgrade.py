@@ -1,7 +1,5 @@
 """Tests of tables, applications and relays of the release that introduced the outbox."""
 
-from unittest import mock
-
 import msgspec
 import pytest
 import sqlalchemy as sa
@@ -34,8 +32,7 @@ if action == "relay":
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    with mock.patch.object(releases, "COMMIT", "46f6c5da"):
-        return releases.Released(tmp_path_factory.mktemp("released"))
+    return releases.Released(tmp_path_factory.mktemp("released"), releases.NEWEST)
 
 
 def test_old_and_new_programs_share_a_table_before_and_after_its_migration(shop, released, caplog):

@@ -20,8 +20,7 @@ from typer.testing import CliRunner
 from cli.__main__ import app, run
 from cli.cluster import LocalCluster, check_port_free
 from cli.cluster.layout import ClusterSpec, plan
-from cli.cluster.local import locked
-from cli.cluster.local_files import save_layout
+from cli.cluster.local_files import locked, save_layout
 from cli.errors import CommandError, PortTakenError, UsageError
 from cli.options import nameservers
 from dledger.clock import SystemClock
