@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cli.cluster.layout import DEFAULT_PORT_BASE, HOST, LocalLayout
+from cli.cluster.layout import DEFAULT_PORT_BASE, HOST, PLAN_NAME, PLAN_PATHS, LocalLayout
 from cli.cluster.local_files import load_layout
 from cli.errors import UsageError
 from dledger.client.config import nameserver_addresses
@@ -22,9 +22,6 @@ if TYPE_CHECKING:
 DEFAULT_DATA = Path("dledger-data")
 NAMESERVER_VARIABLE = "DLEDGER_NAMESERVER"
 TLS_VARIABLE, CREDENTIALS_VARIABLE = "DLEDGER_TLS", "DLEDGER_CREDENTIALS"
-# A cluster plan is searched for in the working directory first, then in /etc/dledger.
-PLAN_NAME = "dledger.toml"
-PLAN_PATHS = (Path(PLAN_NAME), Path("/etc/dledger") / PLAN_NAME)
 
 NameserverOption = Annotated[
     str | None,

@@ -10,6 +10,7 @@ import string
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from cli.errors import UsageError
@@ -21,6 +22,9 @@ NAMESERVERS_MAX = 9
 REPLICA_COUNTS = (1, 3, 5)
 DEFAULT_PORT_BASE = 9876
 DEFAULT_CLUSTER_NAME = "DefaultCluster"
+# A cluster plan is searched for in the working directory first, then in /etc/dledger.
+PLAN_NAME = "dledger.toml"
+PLAN_PATHS = (Path(PLAN_NAME), Path("/etc/dledger") / PLAN_NAME)
 
 
 def check_counts(*, groups: int, replicas: int) -> None:

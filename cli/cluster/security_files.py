@@ -1,6 +1,6 @@
-"""The certificates and credentials that `dledger cluster init --secure` creates.
+"""The certificates and credentials that `dledger cert create` and `cluster init --secure` write.
 
-They are written to a directory next to the cluster plan:
+The latter writes them to a directory next to the cluster plan:
 
     dledger-hosts/ca.key          the CA's private key: keep it off the servers
     dledger-hosts/cluster.toml    the credentials of the cluster's internal superuser
@@ -10,18 +10,23 @@ They are written to a directory next to the cluster plan:
 
 from __future__ import annotations
 
+import datetime
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cli.commands.cert import CA_FILE, issue_certificates
-from cli.options import PLAN_NAME, PLAN_PATHS
+from cli.cluster.layout import PLAN_NAME, PLAN_PATHS
+from cli.errors import CommandError, UsageError
+from cli.output import print_notice
 from dledger.access.credentials import make_credentials, make_secret, write_credentials
-from dledger.runtime.private_files import PUBLIC, make_folder, write_atomic
+from dledger.runtime.private_files import PRIVATE, PUBLIC, make_folder, write_atomic
 
 if TYPE_CHECKING:
     from broker.cluster.plan import ClusterPlan
+    from dledger.tls.certificates import Issued
 
+CA_FILE, CA_KEY_FILE = "ca.pem", "ca.key"
+DAYS = 825
 HOST_FOLDERS = Path("dledger-hosts")
 CERTIFICATE = "host.pem"
 CREDENTIALS = "cluster.toml"
@@ -67,3 +72,66 @@ def write_host_folders(folder: Path, hosts: Sequence[str], plan: str) -> None:
         for name in (CREDENTIALS, METRICS_TOKEN):
             write_atomic(host_folder / name, (folder / name).read_bytes())
         write_atomic(host_folder / PLAN_NAME, plan.encode(), PUBLIC)
+
+
+def issue_certificates(
+    directory: Path, hosts: Sequence[str], clients: Sequence[str] = (), days: int = DAYS
+) -> list[Path]:
+    """Write a certificate for each host and client, and the CA if it is new. Return the files."""
+    servers = [_names(text) for text in hosts]
+    if not servers and not clients:
+        raise UsageError("name at least one HOST, or a client with --client")
+    files = [names[0] for names in servers] + list(clients)
+    for name in files:
+        if name in (".", "..") or "/" in name or f"{name}.pem" == CA_FILE:
+            raise UsageError(f"{name!r} cannot be used as the certificate's file name")
+        if files.count(name) > 1:
+            raise UsageError(f"{name} is named twice")
+    from dledger.tls.certificates import make_certificate
+
+    authority, is_new = _load_or_create_ca(directory)
+    issued = {
+        names[0]: make_certificate(authority, names[0], names, days=days) for names in servers
+    }
+    issued |= {name: make_certificate(authority, name, days=days) for name in clients}
+    if is_new:  # save the CA last, so that a failure leaves no files behind
+        _save_ca(directory, authority)
+    return [_write(directory / f"{name}.pem", each.pem) for name, each in issued.items()]
+
+
+def _names(text: str) -> list[str]:
+    names = [name.strip() for name in text.split(",") if name.strip()]
+    if not names:
+        raise UsageError(f"{text!r} names no host: expected HOST[,HOST...]")
+    return names
+
+
+def _load_or_create_ca(directory: Path) -> tuple[Issued, bool]:
+    """Load the CA in a directory or create one. Also return whether it is new."""
+    from dledger.tls.certificates import Issued, make_ca
+
+    certificate, key = directory / CA_FILE, directory / CA_KEY_FILE
+    if not certificate.exists() and not key.exists():
+        return make_ca(f"dledger {datetime.datetime.now(datetime.UTC):%Y-%m-%d}"), True
+    try:
+        return Issued(certificate=certificate.read_bytes(), key=key.read_bytes()), False
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}") from error
+
+
+def _save_ca(directory: Path, authority: Issued) -> None:
+    try:
+        make_folder(directory)
+    except OSError as error:
+        raise CommandError(f"{error.filename}: {error.strerror}") from error
+    key = _write(directory / CA_KEY_FILE, authority.key)
+    certificate = _write(directory / CA_FILE, authority.certificate, mode=PUBLIC)
+    print_notice(f"new CA: {certificate}; keep its key, {key}, away from servers")
+
+
+def _write(path: Path, content: bytes, mode: int = PRIVATE) -> Path:
+    try:
+        write_atomic(path, content, mode)
+    except OSError as error:
+        raise CommandError(f"cannot write {path}: {error.strerror or error}") from error
+    return path

@@ -98,7 +98,7 @@ def backup(
         _back_up_survivor(survivor, target, list(_configs(data, config, cluster, survivor)))
         return
     from broker.backup.files import moment_text
-    from cli.cluster.backup_run import back_up_groups
+    from cli.operations.backup_run import back_up_groups
 
     groups = _by_group(_configs(data, config, cluster, None))
     manifests = back_up_groups(

@@ -13,14 +13,14 @@ import msgspec
 import typer
 
 from cli.cluster import START_TIMEOUT_S, LocalCluster
-from cli.cluster.extend import copy_users, join
 from cli.cluster.layout import find_group
 from cli.cluster.local_files import load_layout
-from cli.cluster.retire import GRACE_S, Moved, Retirement
 from cli.cluster.status import discover, query_cluster
 from cli.commands.cluster import PlanOption
 from cli.commands.replica import CatchUp, join_planned, rejoin
 from cli.errors import CommandError, UsageError
+from cli.operations.extend import copy_users, join
+from cli.operations.retire import GRACE_S, Moved, Retirement
 from cli.options import (
     DEFAULT_DATA,
     DataOption,

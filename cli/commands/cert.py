@@ -3,26 +3,22 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from cli.errors import CommandError, UsageError
+from cli.cluster.security_files import CA_FILE, DAYS, issue_certificates
+from cli.errors import CommandError
 from cli.options import JsonOption
 from cli.output import print_json, print_line, print_notice, print_table
 from dledger.config import expand_path
-from dledger.runtime.private_files import PRIVATE, PUBLIC, make_folder, write_atomic
 
 if TYPE_CHECKING:
-    from dledger.tls.certificates import Issued
     from dledger.tls.pem import Certificate
 
 app = typer.Typer(help="Create and show certificates for TLS.", no_args_is_help=True)
 
-CA_FILE, CA_KEY_FILE = "ca.pem", "ca.key"
-DAYS = 825
 _SOON = datetime.timedelta(days=30)
 
 
@@ -79,31 +75,6 @@ def create(
     )
 
 
-def issue_certificates(
-    directory: Path, hosts: Sequence[str], clients: Sequence[str] = (), days: int = DAYS
-) -> list[Path]:
-    """Write a certificate for each host and client, and the CA if it is new. Return the files."""
-    servers = [_names(text) for text in hosts]
-    if not servers and not clients:
-        raise UsageError("name at least one HOST, or a client with --client")
-    files = [names[0] for names in servers] + list(clients)
-    for name in files:
-        if name in (".", "..") or "/" in name or f"{name}.pem" == CA_FILE:
-            raise UsageError(f"{name!r} cannot be used as the certificate's file name")
-        if files.count(name) > 1:
-            raise UsageError(f"{name} is named twice")
-    from dledger.tls.certificates import make_certificate
-
-    authority, is_new = _load_or_create_ca(directory)
-    issued = {
-        names[0]: make_certificate(authority, names[0], names, days=days) for names in servers
-    }
-    issued |= {name: make_certificate(authority, name, days=days) for name in clients}
-    if is_new:  # save the CA last, so that a failure leaves no files behind
-        _save_ca(directory, authority)
-    return [_write(directory / f"{name}.pem", each.pem) for name, each in issued.items()]
-
-
 @app.command("show")
 def show(
     files: Annotated[
@@ -138,44 +109,6 @@ def show(
     expired = [str(path) for path, each in found if each.ends <= now]
     if expired:
         raise CommandError(f"expired: {', '.join(dict.fromkeys(expired))}")
-
-
-def _names(text: str) -> list[str]:
-    names = [name.strip() for name in text.split(",") if name.strip()]
-    if not names:
-        raise UsageError(f"{text!r} names no host: expected HOST[,HOST...]")
-    return names
-
-
-def _load_or_create_ca(directory: Path) -> tuple[Issued, bool]:
-    """Load the CA in a directory or create one. Also return whether it is new."""
-    from dledger.tls.certificates import Issued, make_ca
-
-    certificate, key = directory / CA_FILE, directory / CA_KEY_FILE
-    if not certificate.exists() and not key.exists():
-        return make_ca(f"dledger {datetime.datetime.now(datetime.UTC):%Y-%m-%d}"), True
-    try:
-        return Issued(certificate=certificate.read_bytes(), key=key.read_bytes()), False
-    except OSError as error:
-        raise CommandError(f"{error.filename}: {error.strerror}") from error
-
-
-def _save_ca(directory: Path, authority: Issued) -> None:
-    try:
-        make_folder(directory)
-    except OSError as error:
-        raise CommandError(f"{error.filename}: {error.strerror}") from error
-    key = _write(directory / CA_KEY_FILE, authority.key)
-    certificate = _write(directory / CA_FILE, authority.certificate, mode=PUBLIC)
-    print_notice(f"new CA: {certificate}; keep its key, {key}, away from servers")
-
-
-def _write(path: Path, content: bytes, mode: int = PRIVATE) -> Path:
-    try:
-        write_atomic(path, content, mode)
-    except OSError as error:
-        raise CommandError(f"cannot write {path}: {error.strerror or error}") from error
-    return path
 
 
 def _until(certificate: Certificate, now: datetime.datetime) -> str:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cli.cluster import STOP_GRACE_S, LocalCluster
-from cli.cluster.layout import ClusterSpec
+from cli.cluster.layout import PLAN_NAME, PLAN_PATHS, ClusterSpec
+from cli.cluster.security_files import HOST_FOLDERS, secure_settings, write_host_folders
 from cli.commands.up import (
     Detach,
     Grace,
@@ -21,8 +22,6 @@ from cli.commands.up import (
 )
 from cli.errors import CommandError, UsageError
 from cli.options import (
-    PLAN_NAME,
-    PLAN_PATHS,
     JsonOption,
     NameserverOption,
     find_plan,
@@ -163,7 +162,6 @@ def init(
     """
     from broker.cluster.plan import ClusterPlan
     from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text, split_hosts
-    from cli.cluster.security_files import HOST_FOLDERS, secure_settings, write_host_folders
 
     wanted = PlanSpec(
         hosts=split_hosts(hosts),

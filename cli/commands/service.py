@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cli.cluster.layout import PLAN_PATHS
 from cli.cluster.systemd import UNIT_FOLDER, is_running, run_tool, systemctl, unit_user
 from cli.cluster.systemd_units import UnitSettings, has_state_directory, instance, unit_files
 from cli.commands.cluster import HostOption, HostsOption, PlanOption, load
 from cli.errors import CommandError, UsageError
-from cli.options import PLAN_PATHS, JsonOption
+from cli.options import JsonOption
 from cli.output import print_json, print_line, print_notice
 from dledger.config import expand_path, read_config_text
 from dledger.runtime.private_files import PUBLIC, make_folder, write_atomic

@@ -12,9 +12,9 @@ import typer
 from broker.messages.lite_rules import expiration_ms
 from broker.messages.retention_policy import policy_of
 from broker.system_topics import is_system_topic
-from cli.cluster.extend import extend_topics
-from cli.cluster.retire import move_delayed
 from cli.errors import CommandError, UsageError
+from cli.operations.extend import extend_topics
+from cli.operations.retire import move_delayed
 from cli.options import JsonOption, NameserverOption, YesOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin

@@ -6,8 +6,8 @@ import asyncio
 import json
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cli.commands.dlq import ReplayJob, replay_letters
 from cli.diagnosis.causes import plural
+from cli.operations.replay import ReplayJob, replay_letters
 from cli.runner import check_retry_topic, unseen_consumers_notice
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, to_group

@@ -12,9 +12,9 @@ from random import Random
 from typing import Any, Final, TypeVar
 
 from broker.backup.point_in_time import OutOfReachError
-from cli.cluster.extend import join
-from cli.cluster.retire import Retirement
 from cli.errors import CommandError
+from cli.operations.extend import join
+from cli.operations.retire import Retirement
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.dead_letters import ReplayTarget
 from dledger.client.admin.partial_cluster import PartialAdmin

@@ -93,7 +93,7 @@ def use_own_user(path: Path, monkeypatch: pytest.MonkeyPatch) -> dict:
 @pytest.fixture
 def one(tmp_path, monkeypatch, capfd) -> Iterator[Operator]:
     """Provide a cluster of one broker group, with the user `shop` and the topic `t`."""
-    monkeypatch.setattr("cli.cluster.retire.POLL_S", 0.02)
+    monkeypatch.setattr("cli.operations.retire.POLL_S", 0.02)
     settings = use_own_user(tmp_path / "own.toml", monkeypatch)
     with LocalCluster(replicas=1, settings=settings) as cluster:
         cluster.create_topic("t", queue_count=1)

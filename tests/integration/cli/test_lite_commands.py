@@ -182,7 +182,7 @@ def test_a_group_that_reads_the_whole_parent_gets_its_replayed_dead_letters(shel
 
 
 def test_a_parent_stays_in_its_broker_group_until_it_is_moved_by_hand(capfd, tmp_path, monkeypatch):
-    monkeypatch.setattr("cli.cluster.retire.POLL_S", 0.02)
+    monkeypatch.setattr("cli.operations.retire.POLL_S", 0.02)
     retire = "broker-group retire broker-a --grace 0 --timeout 0"
     with LocalCluster(replicas=1) as cluster, Admin(nameserver=cluster.nameserver) as admin:
         shell = Shell(cluster, capfd, tmp_path)

@@ -21,7 +21,7 @@ IMPATIENT = ProducerConfig(send_timeout_s=1.0, attempt_timeout_s=1.0)
 
 @pytest.fixture
 def cluster(monkeypatch):
-    monkeypatch.setattr("cli.cluster.retire.POLL_S", 0.02)
+    monkeypatch.setattr("cli.operations.retire.POLL_S", 0.02)
     with LocalCluster(replicas=1, groups=2) as cluster:
         cluster.create_topic("t", queue_count=1)
         yield cluster

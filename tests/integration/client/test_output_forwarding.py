@@ -284,7 +284,7 @@ def command(cluster, *words):
 
 
 def retire(cluster, group):
-    with mock.patch("cli.cluster.retire.POLL_S", 0.02):
+    with mock.patch("cli.operations.retire.POLL_S", 0.02):
         return command(cluster, "retire", group, "--grace", "0", "--timeout", "0")
 
 

@@ -129,7 +129,7 @@ def test_a_retry_that_a_retirement_moves_gets_no_second_set():
         stage.rewind()
         with stage.push() as consumer:
             consumer.poll(30).nack(600)
-        with mock.patch("cli.cluster.retire.Retirement._pass_on_ids"):  # as if it took long
+        with mock.patch("cli.operations.retire.Retirement._pass_on_ids"):  # as if it took long
             assert retire(cluster, "broker-a") == 0
         cluster.advance(seconds=601)
         with stage.push() as consumer:

@@ -16,8 +16,8 @@ from kombu import Connection, Exchange, Queue, serialization
 from msgspec.structs import replace
 
 from broker.admin import deletion_guard
-from cli.cluster.extend import copy_topics, is_writable
 from cli.main import run
+from cli.operations.extend import copy_topics, is_writable
 from dledger import (
     Admin,
     AsyncAdmin,

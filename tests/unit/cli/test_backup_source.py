@@ -7,9 +7,9 @@ import pytest
 
 from broker.backup import create, generations, restore, survivor
 from broker.backup.files import BackupError
-from cli.cluster import backup_run
 from cli.commands import backup
 from cli.errors import CommandError
+from cli.operations import backup_run
 from dledger.client.sync import admin
 from dledger.errors import NotPermittedError
 

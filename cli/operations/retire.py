@@ -20,7 +20,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from cli.cluster.extend import (
+from cli.diagnosis.agreement import split_parents
+from cli.diagnosis.causes import plural
+from cli.errors import CommandError, ExitCode, UsageError
+from cli.operations.extend import (
     MADE_BY_BROKERS,
     Report,
     consumers_of,
@@ -28,9 +31,6 @@ from cli.cluster.extend import (
     copy_topics,
     is_writable,
 )
-from cli.diagnosis.agreement import split_parents
-from cli.diagnosis.causes import plural
-from cli.errors import CommandError, ExitCode, UsageError
 from cli.shell_quoting import command_line
 from dledger.codes import Permission, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError
