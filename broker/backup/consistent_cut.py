@@ -10,11 +10,11 @@ leaders hold back commits meanwhile, which only makes that outcome likely.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final
 
 from broker.backup.files import BackupError
-from broker.backup.manifest import Cut
+from broker.backup.manifest import Cut, Manifest
 
 HOLD_MS: Final = 500
 ATTEMPTS_MAX: Final = 10
@@ -45,3 +45,18 @@ async def take_cut(
         f"the leaders of {', '.join(names)} did not all respond within {HOLD_MS} ms, so their "
         "copies cannot end at the same instant; try again when there is less load"
     )
+
+
+def update_to_cut(
+    manifests: dict[str, Manifest], cuts: Mapping[str, Cut], copy: Callable[[str], Manifest]
+) -> bool:
+    """Copy the broker groups again after a cut, and return whether all copies can restore it.
+
+    Args:
+        manifests: The copies from before the cut, by broker group. They are replaced.
+        cuts: The result of `take_cut`.
+        copy: Updates the copy of one broker group.
+    """
+    before = dict(manifests)
+    manifests.update({name: copy(name) for name in cuts})
+    return all(manifests[name].reaches(cut.index, before[name]) for name, cut in cuts.items())

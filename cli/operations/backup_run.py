@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from broker.backup.consistent_cut import take_cut
+from broker.backup.consistent_cut import take_cut, update_to_cut
 from broker.backup.create import amend_manifest, locked_for_run
 from broker.backup.manifest import Cut, Manifest, read_manifest
 from broker.backup.retirements import records_removal
@@ -51,7 +51,7 @@ def _run(
     if others := sorted(known.difference(names)):
         print_notice(f"this backup does not cover {', '.join(others)}")
     else:
-        cuts = _update_to_cut(manifests, nameserver, copy)
+        cuts = _end_at_cut(manifests, nameserver, copy)
     for name, manifest in manifests.items():
         manifests[name] = amend_manifest(target / name, manifest, cut=cuts.get(name))
     _mark_retired(target, known, manifests)
@@ -62,16 +62,14 @@ async def _known_groups(admin: PartialAdmin) -> set[str]:
     return {*(await admin.cluster()).brokers, *await admin.migration().broker_groups()}
 
 
-def _update_to_cut(
+def _end_at_cut(
     manifests: dict[str, Manifest], nameserver: str, copy: Callable[[str], Manifest]
 ) -> dict[str, Cut]:
     """Take a cut and update `manifests` to reach it. Return no cuts if a leader cannot give one."""
     names = sorted(manifests)
     for _ in range(ROUNDS_MAX):
         cuts = run_admin(nameserver, lambda admin: _take_cuts(admin, names), needs=())
-        before = dict(manifests)
-        manifests.update({name: copy(name) for name in cuts})
-        if all(manifests[name].reaches(cut.index, before[name]) for name, cut in cuts.items()):
+        if update_to_cut(manifests, cuts, copy):
             return cuts
     raise CommandError(
         "a broker group's log turned over during each update, so the copies cannot end at the "

@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 from random import Random
 
-from broker.backup.consistent_cut import take_cut
+from broker.backup.consistent_cut import take_cut, update_to_cut
 from broker.backup.create import amend_manifest, take_backup
 from broker.backup.files import BackupError
 from broker.backup.manifest import Manifest
@@ -47,15 +47,14 @@ class Backup:
         """
         cluster, names = self._cluster, sorted(self._cluster.running)
         members = {name: await self._admin.replicas(name) for name in names}
-        before = {name: self._copy(name, members[name]) for name in names}
+        manifests = {name: self._copy(name, members[name]) for name in names}
         earliest_s = await cluster.take_census()
         cuts = await take_cut(names, self._admin.migration().hold_commits, cluster.clock.wall_ms)
         latest_s = cluster.journal.now()
+        if not update_to_cut(manifests, cuts, lambda name: self._copy(name, members[name])):
+            raise BackupError("a copy does not reach the cut")
         for name, cut in cuts.items():
-            manifest = self._copy(name, members[name])
-            if not manifest.reaches(cut.index, before[name]):
-                raise BackupError(f"the copy of {name} does not reach the cut")
-            amend_manifest(self._directory / name, manifest, cut=cut)
+            amend_manifest(self._directory / name, manifests[name], cut=cut)
         return earliest_s, latest_s
 
     def _copy(self, name: str, members: GroupConfiguration) -> Manifest:
