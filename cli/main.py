@@ -42,9 +42,9 @@ from cli.commands.produce import produce
 from cli.commands.servers import broker_app, nameserver_app
 from cli.commands.stuck_consumers import give_up, retry, skip, why
 from cli.errors import CommandError, ExitCode
+from cli.options import file_option
 from cli.output import open_outputs, print_line, print_notice
 from cli.runner import finish
-from dledger.config import expand_path
 from dledger.errors import ConfigError, DLedgerError, InvariantError, NotPermittedError
 from dledger.runtime.logs import TextFormatter
 from dledger.tls.config import VARIABLE
@@ -260,28 +260,21 @@ def _root(
     ] = None,
     ca: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE",
-            parser=expand_path,
-            help=f"Use TLS and trust the CAs in this PEM file. Default: ${VARIABLE}_CA.",
+        file_option(
+            "--ca", f"Use TLS and trust the CAs in this PEM file. Default: ${VARIABLE}_CA."
         ),
     ] = None,
     certificate: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE",
-            parser=expand_path,
-            help=(
-                f"PEM file with your client certificate and key. Default: ${VARIABLE}_CERTIFICATE."
-            ),
+        file_option(
+            "--certificate",
+            f"PEM file with your client certificate and key. Default: ${VARIABLE}_CERTIFICATE.",
         ),
     ] = None,
     credentials: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE",
-            parser=expand_path,
-            help="File with your user name and secret. Default: $DLEDGER_CREDENTIALS.",
+        file_option(
+            "--credentials", "File with your user name and secret. Default: $DLEDGER_CREDENTIALS."
         ),
     ] = None,
 ) -> None:

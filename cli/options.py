@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -23,6 +23,17 @@ DEFAULT_DATA = Path("dledger-data")
 NAMESERVER_VARIABLE = "DLEDGER_NAMESERVER"
 TLS_VARIABLE, CREDENTIALS_VARIABLE = "DLEDGER_TLS", "DLEDGER_CREDENTIALS"
 
+
+def file_option(flag: str, text: str) -> Any:
+    """Declare an option whose value is a file, with `text` as its help. `~` is expanded."""
+    return typer.Option(flag, metavar="FILE", parser=expand_path, help=text)
+
+
+def directory_option(flag: str, text: str) -> Any:
+    """Declare an option whose value is a directory, with `text` as its help. `~` is expanded."""
+    return typer.Option(flag, metavar="DIR", parser=expand_path, help=text)
+
+
 NameserverOption = Annotated[
     str | None,
     typer.Option(
@@ -35,12 +46,7 @@ NameserverOption = Annotated[
         ),
     ),
 ]
-DataOption = Annotated[
-    Path,
-    typer.Option(
-        "--data", metavar="DIR", parser=expand_path, help=("Data directory of a local cluster.")
-    ),
-]
+DataOption = Annotated[Path, directory_option("--data", "Data directory of a local cluster.")]
 YesOption = Annotated[
     bool,
     typer.Option(
@@ -151,6 +157,12 @@ def selected_layout(option: str | None, data: Path = DEFAULT_DATA) -> LocalLayou
         return layout
     own = {entry.address for entry in layout.nameservers}
     return layout if own & set(nameserver_addresses(variable)) else None
+
+
+def local_replica_groups(option: str | None, data: Path) -> dict[str, str]:
+    """Return the broker group of each replica address in the `selected_layout`, if any."""
+    layout = selected_layout(option, data)
+    return {} if layout is None else {r.address: group.name for group, r in layout.replicas()}
 
 
 def check_data(data: Path) -> Path:

@@ -19,6 +19,8 @@ from cli.errors import CommandError, UsageError
 from cli.options import (
     DEFAULT_DATA,
     JsonOption,
+    directory_option,
+    file_option,
     read_plan,
     use_plan_credentials,
     use_replica_credentials,
@@ -37,31 +39,14 @@ _PROGRESS_S = 2.0
 
 DataDirectory = Annotated[
     Path | None,
-    typer.Option(
-        "--data",
-        metavar="DIR",
-        parser=expand_path,
-        help=(f"Data directory of a cluster started with `dledger up`. Default: {DEFAULT_DATA}."),
+    directory_option(
+        "--data", f"Data directory of a cluster started with `dledger up`. Default: {DEFAULT_DATA}."
     ),
 ]
 ConfigFile = Annotated[
-    Path | None,
-    typer.Option(
-        "--config",
-        metavar="FILE",
-        parser=expand_path,
-        help=("The broker.toml of a single replica, instead of --data."),
-    ),
+    Path | None, file_option("--config", "The broker.toml of a single replica, instead of --data.")
 ]
-PlanFile = Annotated[
-    Path | None,
-    typer.Option(
-        "--cluster",
-        metavar="FILE",
-        parser=expand_path,
-        help=("Cluster plan file, instead of --data."),
-    ),
-]
+PlanFile = Annotated[Path | None, file_option("--cluster", "Cluster plan file, instead of --data.")]
 
 
 Survivor = Annotated[

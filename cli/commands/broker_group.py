@@ -28,6 +28,7 @@ from cli.options import (
     JsonOption,
     NameserverOption,
     check_data,
+    file_option,
     nameserver_list,
     nameservers,
     selected_layout,
@@ -35,7 +36,6 @@ from cli.options import (
 from cli.output import confirm, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from cli.shell_quoting import command_line
-from dledger.config import expand_path
 from dledger.errors import DLedgerError
 
 if TYPE_CHECKING:
@@ -52,11 +52,6 @@ app = typer.Typer(
 Group = Annotated[
     str, typer.Argument(metavar="BROKER_GROUP", help="The broker group, e.g. broker-a.")
 ]
-
-
-@app.callback()
-def _group() -> None:
-    """Manage broker groups and their replicas."""
 
 
 @app.command("add")
@@ -414,14 +409,10 @@ def add_replica(
     group: Group,
     config: Annotated[
         Path | None,
-        typer.Option(
+        file_option(
             "--config",
-            metavar="FILE",
-            parser=expand_path,
-            help=(
-                "The broker.toml of a new replica on this machine that `dledger up` does not run. "
-                "Its \\[\\[replicas]] must list the new replica and the existing ones."
-            ),
+            "The broker.toml of a new replica on this machine that `dledger up` does not run. "
+            "Its \\[\\[replicas]] must list the new replica and the existing ones.",
         ),
     ] = None,
     cluster: PlanOption = None,

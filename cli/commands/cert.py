@@ -10,7 +10,7 @@ import typer
 
 from cli.cluster.security_files import CA_FILE, DAYS, issue_certificates
 from cli.errors import CommandError
-from cli.options import JsonOption
+from cli.options import JsonOption, directory_option
 from cli.output import print_json, print_line, print_notice, print_table
 from dledger.config import expand_path
 
@@ -20,11 +20,6 @@ if TYPE_CHECKING:
 app = typer.Typer(help="Create and show certificates for TLS.", no_args_is_help=True)
 
 _SOON = datetime.timedelta(days=30)
-
-
-@app.callback()
-def _cert() -> None:
-    """Create and show certificates for TLS."""
 
 
 Hosts = Annotated[
@@ -40,10 +35,7 @@ Clients = Annotated[
         "--client", metavar="NAME", help=("Also create a certificate for this client. Repeatable.")
     ),
 ]
-Directory = Annotated[
-    Path,
-    typer.Option("--dir", metavar="DIR", parser=expand_path, help="Output directory."),
-]
+Directory = Annotated[Path, directory_option("--dir", "Output directory.")]
 Days = Annotated[
     int,
     typer.Option("--days", min=1, max=3650, help="Validity of the certificates in days."),

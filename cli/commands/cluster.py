@@ -24,13 +24,15 @@ from cli.errors import CommandError, UsageError
 from cli.options import (
     JsonOption,
     NameserverOption,
+    directory_option,
+    file_option,
     find_plan,
     nameserver_list,
     read_plan,
     use_plan_credentials,
 )
 from cli.output import print_json, print_line, print_notice, print_table
-from dledger.config import build_config, expand_path, read_config_text, read_toml
+from dledger.config import build_config, read_config_text, read_toml
 from dledger.runtime.private_files import PUBLIC, write_file
 
 if TYPE_CHECKING:
@@ -42,12 +44,7 @@ _CHECK_S = 0.25
 
 PlanOption = Annotated[
     Path | None,
-    typer.Option(
-        "--cluster",
-        metavar="FILE",
-        parser=expand_path,
-        help=f"Cluster plan file. Default: ./{PLAN_NAME}, else {PLAN_PATHS[1]}.",
-    ),
+    file_option("--cluster", f"Cluster plan file. Default: ./{PLAN_NAME}, else {PLAN_PATHS[1]}."),
 ]
 HostsOption = Annotated[
     str | None,
@@ -67,19 +64,8 @@ HostOption = Annotated[
     ),
 ]
 RootOption = Annotated[
-    Path | None,
-    typer.Option(
-        "--data",
-        metavar="DIR",
-        parser=expand_path,
-        help=("Data directory. Default: the cluster plan's."),
-    ),
+    Path | None, directory_option("--data", "Data directory. Default: the cluster plan's.")
 ]
-
-
-@app.callback()
-def _cluster() -> None:
-    """Plan and run a cluster on several hosts."""
 
 
 InitHosts = Annotated[
@@ -124,13 +110,7 @@ InitData = Annotated[
     str, typer.Option("--data", metavar="DIR", help="Data directory on each host.")
 ]
 Output = Annotated[
-    Path,
-    typer.Option(
-        "--output",
-        metavar="FILE",
-        parser=expand_path,
-        help=("File to write the cluster plan to, or - for standard output."),
-    ),
+    Path, file_option("--output", "File to write the cluster plan to, or - for standard output.")
 ]
 Secure = Annotated[
     bool,

@@ -11,11 +11,10 @@ import typer
 from cli.cluster import probe
 from cli.commands.cluster import PlanOption, load
 from cli.errors import CommandError, ExitCode, UsageError
-from cli.options import JsonOption, NameserverOption
+from cli.options import JsonOption, NameserverOption, file_option
 from cli.output import print_json, print_line, print_table
 from cli.runner import run_admin
 from dledger.codes import RequestCode, ResponseCode
-from dledger.config import expand_path
 
 app = typer.Typer(help="Show and change brokers' settings.", no_args_is_help=True)
 
@@ -26,19 +25,8 @@ _IDENTITY = frozenset(
 )
 
 
-@app.callback()
-def _config() -> None:
-    """Show and change brokers' settings."""
-
-
 Config = Annotated[
-    Path | None,
-    typer.Option(
-        "--config",
-        metavar="FILE",
-        parser=expand_path,
-        help="Read a broker.toml instead of querying brokers.",
-    ),
+    Path | None, file_option("--config", "Read a broker.toml instead of querying brokers.")
 ]
 Address = Annotated[
     str | None,

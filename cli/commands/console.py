@@ -13,11 +13,11 @@ from cli.options import (
     DataOption,
     JsonOption,
     NameserverOption,
+    file_option,
+    local_replica_groups,
     nameserver_list,
-    selected_layout,
 )
 from cli.output import print_json, print_line
-from dledger.config import expand_path
 from dledger.net.addresses import join_address, numeric_address, split_address
 
 DEFAULT_LISTEN: Final = "127.0.0.1:9870"
@@ -33,14 +33,10 @@ def console(
     ] = DEFAULT_LISTEN,
     tls: Annotated[
         Path | None,
-        typer.Option(
+        file_option(
             "--tls",
-            metavar="FILE",
-            parser=expand_path,
-            help=(
-                "PEM file with the console's certificate and key. Required unless "
-                "listening on loopback."
-            ),
+            "PEM file with the console's certificate and key. Required unless "
+            "listening on loopback.",
         ),
     ] = None,
     names: Annotated[
@@ -69,8 +65,7 @@ def console(
             "give a certificate with --tls"
         )
     addresses = nameserver_list(nameserver, data)
-    layout = selected_layout(nameserver, data)
-    planned = {} if layout is None else {r.address: group.name for group, r in layout.replicas()}
+    planned = local_replica_groups(nameserver, data)
     hosts = {"localhost", "127.0.0.1", "::1", host_port[0], *(names or ()), *_certified(tls)}
     scheme = "http" if tls is None else "https"
     try:

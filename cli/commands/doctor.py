@@ -16,8 +16,8 @@ from cli.options import (
     DataOption,
     JsonOption,
     NameserverOption,
+    local_replica_groups,
     nameserver_list,
-    selected_layout,
 )
 from cli.output import print_json, print_line, print_table
 
@@ -38,8 +38,7 @@ def doctor(
     inspect any replica.
     """
     addresses = nameserver_list(nameserver, data)
-    layout = selected_layout(nameserver, data)
-    planned = {} if layout is None else {r.address: group.name for group, r in layout.replicas()}
+    planned = local_replica_groups(nameserver, data)
     found = asyncio.run(_run_checks(addresses, planned))
     if not found.has_routes:
         raise CommandError(found.denial or f"no nameserver answers at {';'.join(addresses)}")

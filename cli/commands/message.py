@@ -20,19 +20,10 @@ from dledger.escaping import escape_line
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
-    from dledger.remoting.bodies.backlogs import HalfInfo, TimerInfo
-
-if TYPE_CHECKING:
-    from dledger.client.admin.client import AsyncAdmin
-    from dledger.message.trace import Delivered, Delivering, Published, Record
-
-if TYPE_CHECKING:
-    from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.inspector import Explanation, GroupView, ReplicaCopy
-
-if TYPE_CHECKING:
-    from dledger.client.admin.client import AsyncAdmin
     from dledger.message import ReceivedMessage
+    from dledger.message.trace import Delivered, Delivering, Published, Record
+    from dledger.remoting.bodies.backlogs import HalfInfo, TimerInfo
 
 app = typer.Typer(help="Find messages and explain their delivery.", no_args_is_help=True)
 

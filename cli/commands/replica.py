@@ -9,7 +9,7 @@ import typer
 
 from cli.cluster import LocalCluster, probe
 from cli.cluster.local_files import load_layout
-from cli.cluster.status import ReplicaTarget, replica_targets
+from cli.cluster.status import ReplicaTarget, replica_targets, wait_ready
 from cli.commands.cluster import PlanOption, load
 from cli.errors import CommandError, UsageError
 from cli.options import (
@@ -18,11 +18,11 @@ from cli.options import (
     JsonOption,
     NameserverOption,
     check_data,
+    file_option,
     nameservers,
     use_replica_credentials,
 )
 from cli.output import print_json, print_line, print_notice
-from dledger.config import expand_path
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -32,11 +32,6 @@ app = typer.Typer(help="Rebuild a replica, or wait until it is up to date.", no_
 CatchUp = Annotated[
     float, typer.Option("--timeout", help="Seconds to wait for the replica to catch up.")
 ]
-
-
-@app.callback()
-def _replica() -> None:
-    """Rebuild a replica, or wait until it is up to date."""
 
 
 @app.command("rebuild")
@@ -53,12 +48,7 @@ def rebuild(
     ] = None,
     config: Annotated[
         Path | None,
-        typer.Option(
-            "--config",
-            metavar="FILE",
-            parser=expand_path,
-            help="The broker.toml of the replica to rebuild, instead of REPLICA.",
-        ),
+        file_option("--config", "The broker.toml of the replica to rebuild, instead of REPLICA."),
     ] = None,
     cluster: PlanOption = None,
     data: DataOption = DEFAULT_DATA,
@@ -127,8 +117,6 @@ def wait(
     A replica is up to date when it is a voter and has applied everything committed before this
     command started.
     """
-    from cli.cluster.readiness import wait_ready
-
     targets = [each for each in _local_replicas(cluster, data) if replica in (None, each.id)]
     if not targets:
         raise UsageError(f"no replica {replica or ''} is on this host".replace("  ", " "))

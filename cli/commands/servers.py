@@ -14,8 +14,7 @@ import typer
 
 from cli.cluster.processes import server_environment
 from cli.errors import CommandError, UsageError
-from cli.options import read_plan
-from dledger.config import expand_path
+from cli.options import directory_option, file_option, read_plan
 from dledger.runtime.logs import FORMAT_VARIABLE, LOG_FILE_VARIABLE
 from dledger.runtime.private_files import make_folder, open_private
 
@@ -25,33 +24,11 @@ nameserver_app = typer.Typer(help="Run a nameserver.", no_args_is_help=True)
 broker_app = typer.Typer(help="Run a broker replica.", no_args_is_help=True)
 
 
-@nameserver_app.callback()
-def _nameserver() -> None:
-    """Run a nameserver."""
-
-
-@broker_app.callback()
-def _broker() -> None:
-    """Run a broker replica."""
-
-
 PlanFile = Annotated[
-    Path | None,
-    typer.Option(
-        "--cluster",
-        metavar="FILE",
-        parser=expand_path,
-        help="Read the settings from this cluster plan.",
-    ),
+    Path | None, file_option("--cluster", "Read the settings from this cluster plan.")
 ]
 LogFile = Annotated[
-    Path | None,
-    typer.Option(
-        "--log-file",
-        metavar="FILE",
-        parser=expand_path,
-        help="Log to this file. At 16 MiB it is rotated to .log.1.",
-    ),
+    Path | None, file_option("--log-file", "Log to this file. At 16 MiB it is rotated to .log.1.")
 ]
 JsonLogOption = Annotated[bool, typer.Option("--json", help="Log one JSON object per line.")]
 
@@ -73,14 +50,9 @@ ExpirySeconds = Annotated[
 ]
 NameserverStartData = Annotated[
     Path | None,
-    typer.Option(
+    directory_option(
         "--data",
-        metavar="DIR",
-        parser=expand_path,
-        help=(
-            "Directory for the key-value configuration. Default: the cluster plan's, or "
-            "memory only."
-        ),
+        "Directory for the key-value configuration. Default: the cluster plan's, or memory only.",
     ),
 ]
 Name = Annotated[
@@ -95,43 +67,22 @@ Tls = Annotated[
     ),
 ]
 Certificate = Annotated[
-    Path | None,
-    typer.Option(
-        "--tls-certificate",
-        metavar="FILE",
-        parser=expand_path,
-        help="PEM file with the server's certificate and key.",
-    ),
+    Path | None, file_option("--tls-certificate", "PEM file with the server's certificate and key.")
 ]
 Key = Annotated[
     Path | None,
-    typer.Option(
-        "--tls-key",
-        metavar="FILE",
-        parser=expand_path,
-        help="PEM file with the server's key, if it is not in --tls-certificate.",
-    ),
+    file_option("--tls-key", "PEM file with the server's key, if it is not in --tls-certificate."),
 ]
 Ca = Annotated[
-    Path | None,
-    typer.Option(
-        "--tls-ca",
-        metavar="FILE",
-        parser=expand_path,
-        help="PEM file with the CAs of brokers and clients.",
-    ),
+    Path | None, file_option("--tls-ca", "PEM file with the CAs of brokers and clients.")
 ]
 Credentials = Annotated[
     Path | None,
-    typer.Option(
+    file_option(
         "--credentials",
-        metavar="FILE",
-        parser=expand_path,
-        help=(
-            "Credentials file of the cluster's internal user. If given, only that "
-            "user may make changes. With --access reads or report, other users with "
-            "the required permission may make changes too."
-        ),
+        "Credentials file of the cluster's internal user. If given, only that "
+        "user may make changes. With --access reads or report, other users with "
+        "the required permission may make changes too.",
     ),
 ]
 ClientCertificates = Annotated[
@@ -217,12 +168,7 @@ def nameserver_start(
 
 @broker_app.command("start")
 def broker_start(
-    config: Annotated[
-        Path | None,
-        typer.Option(
-            "--config", metavar="FILE", parser=expand_path, help="The replica's broker.toml."
-        ),
-    ] = None,
+    config: Annotated[Path | None, file_option("--config", "The replica's broker.toml.")] = None,
     cluster: PlanFile = None,
     replica: Annotated[
         str | None,
@@ -230,11 +176,9 @@ def broker_start(
     ] = None,
     data: Annotated[
         Path | None,
-        typer.Option(
+        directory_option(
             "--data",
-            metavar="DIR",
-            parser=expand_path,
-            help="With --cluster: the replica's data directory. Default: as in the cluster plan.",
+            "With --cluster: the replica's data directory. Default: as in the cluster plan.",
         ),
     ] = None,
     log_file: LogFile = None,

@@ -19,9 +19,9 @@ from cli.cluster.systemd import UNIT_FOLDER, is_running, run_tool, systemctl, un
 from cli.cluster.systemd_units import UnitSettings, has_state_directory, instance, unit_files
 from cli.commands.cluster import HostOption, HostsOption, PlanOption, load
 from cli.errors import CommandError, UsageError
-from cli.options import JsonOption
+from cli.options import JsonOption, directory_option
 from cli.output import print_json, print_line, print_notice
-from dledger.config import expand_path, read_config_text
+from dledger.config import read_config_text
 from dledger.runtime.private_files import PUBLIC, make_folder, write_atomic
 
 if TYPE_CHECKING:
@@ -34,21 +34,12 @@ USER = "dledger"
 
 Root = Annotated[
     Path | None,
-    typer.Option(
+    directory_option(
         "--root",
-        metavar="DIR",
-        parser=expand_path,
-        help=(
-            "Operate on the file system under this directory, such as an image. No "
-            "service is started or stopped."
-        ),
+        "Operate on the file system under this directory, such as an image. No "
+        "service is started or stopped.",
     ),
 ]
-
-
-@app.callback()
-def _service() -> None:
-    """Run this host's servers under systemd."""
 
 
 InstallUser = Annotated[

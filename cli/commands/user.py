@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from cli.errors import CommandError, UsageError
-from cli.options import JsonOption, NameserverOption
+from cli.options import JsonOption, NameserverOption, file_option
 from cli.output import print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from dledger.access.credentials import (
@@ -19,7 +19,7 @@ from dledger.access.credentials import (
     make_secret,
     write_credentials,
 )
-from dledger.config import expand_path, read_toml
+from dledger.config import read_toml
 from dledger.errors import DLedgerError
 
 if TYPE_CHECKING:
@@ -30,23 +30,16 @@ app = typer.Typer(help="Manage users.", no_args_is_help=True)
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The user.")]
 OutOption = Annotated[
     Path | None,
-    typer.Option(
+    file_option(
         "--out",
-        metavar="FILE",
-        parser=expand_path,
-        help=(
-            "Write the user name and secret to this file (mode 600) for "
-            "DLEDGER_CREDENTIALS, instead of printing the secret."
-        ),
+        "Write the user name and secret to this file (mode 600) for "
+        "DLEDGER_CREDENTIALS, instead of printing the secret.",
     ),
 ]
 SecretFileOption = Annotated[
     Path | None,
-    typer.Option(
-        "--secret-from",
-        metavar="FILE",
-        parser=expand_path,
-        help="Read the secret from this credentials file. Default: generate one.",
+    file_option(
+        "--secret-from", "Read the secret from this credentials file. Default: generate one."
     ),
 ]
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}

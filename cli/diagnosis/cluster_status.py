@@ -14,8 +14,15 @@ from typing import Final
 from broker.config import GROUP_SETTINGS
 from cli.cluster.probe import member_addresses, read_settings
 from cli.diagnosis.agreement import CHECK, compare_groups, compare_nameservers, compare_unrouted
-from cli.diagnosis.checks import Finding, Level, Members, Observation, Routes, diagnose
-from cli.diagnosis.retention import retention_findings
+from cli.diagnosis.checks import (
+    Finding,
+    Level,
+    Members,
+    Observation,
+    Routes,
+    diagnose,
+    retention_findings,
+)
 from cli.shell_quoting import command_line
 from dledger.clock import Clock, SystemClock
 from dledger.codes import (

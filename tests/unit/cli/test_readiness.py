@@ -6,7 +6,7 @@ import pytest
 
 from broker.cluster.peer_status import PeerStatusClient
 from broker.monitoring.readiness import Health
-from cli.cluster import probe, readiness
+from cli.cluster import probe, status
 from cli.errors import CommandError
 from dledger.codes import ResponseCode
 
@@ -34,9 +34,9 @@ def test_a_replica_that_loses_its_leader_while_it_catches_up_is_not_ready(monkey
     monkeypatch.setattr(probe, "try_broker_runtime", lambda _: (next(tables), ""))
     monkeypatch.setattr(probe, "broker_runtime", lambda _: leader)
     clock = SimpleNamespace(monotonic=iter(range(9)).__next__, sleep=lambda _: None)
-    monkeypatch.setattr(readiness, "time", clock)
+    monkeypatch.setattr(status, "time", clock)
     with pytest.raises(CommandError, match="no leader"):
-        readiness.wait_ready([SimpleNamespace(id="b", address="b")], 2, lambda _: None)
+        status.wait_ready([SimpleNamespace(id="b", address="b")], 2, lambda _: None)
 
 
 @pytest.mark.parametrize(
