@@ -105,7 +105,9 @@ class CoroutineSendFuture(SendFuture):
     """A `SendFuture` that also acts as a coroutine, until it is first hashed.
 
     `asyncio.wait` and similar functions reject coroutines, but put their arguments into a set
-    first. Hashing therefore turns this object into a plain future.
+    first. Hashing therefore turns this object into a plain future. No fixed class can do: both
+    `asyncio.wait` and `asyncio.create_task` ask `asyncio.iscoroutine`, which decides by the class,
+    and they need opposite answers.
     """
 
     __slots__ = ()
