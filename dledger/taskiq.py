@@ -30,8 +30,7 @@ from taskiq import AckableMessage, AsyncBroker, BrokerMessage
 from dledger.client.leasing.fetcher import Fetcher, FetchScheduler
 from dledger.client.leasing.leases import Disposition, Lease, LeaseManager
 from dledger.client.leasing.receiver import Receiver
-from dledger.client.producer.outputs import is_invalid
-from dledger.client.workqueue import PRIORITY_MAX, WorkQueueClient
+from dledger.client.workqueue import PRIORITY_MAX, WorkQueueClient, is_invalid
 from dledger.codes import TASK_PROPERTY
 from dledger.errors import ConfigError, DLedgerError, InvalidParameterError, PermissionDeniedError
 from dledger.message import Message

@@ -31,7 +31,7 @@ from typing import Any, Final, NamedTuple
 from dledger.celery import chords
 from dledger.client.leasing.leases import Disposition
 from dledger.client.leasing.pop_requests import is_permanent
-from dledger.client.producer.outputs import is_invalid
+from dledger.client.workqueue import is_invalid
 from dledger.errors import ClientClosedError, DLedgerError
 from dledger.runtime.private_files import write_atomic
 

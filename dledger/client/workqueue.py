@@ -7,9 +7,10 @@ broker are built on work queues, and receive through `dledger.client.leasing`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -24,7 +25,7 @@ from dledger.client.consumer.filters import subscribe
 from dledger.client.leasing.fetcher import DELIVERY_LIMIT, POP_MAX
 from dledger.client.leasing.pop_requests import Popper, consumer_data
 from dledger.client.leasing.receiver import HookFilter, Receiver
-from dledger.client.producer.outputs import OutputProducer
+from dledger.client.producer.producer import AsyncProducer
 from dledger.client.results import QueueProgress
 from dledger.codes import (
     BINDINGS_UNKNOWN,
@@ -37,6 +38,8 @@ from dledger.codes import (
 from dledger.errors import (
     BrokerResponseError,
     ConnectFailedError,
+    InvalidParameterError,
+    MessageRejectedError,
     NotPermittedError,
     PartlyDoneError,
     RouteNotFoundError,
@@ -53,6 +56,33 @@ SEND_TIMEOUT_S: Final = 10.0
 PRIORITY_MAX: Final = 255  # as in RabbitMQ
 _HEARTBEAT_S: Final = 10.0
 _PURGE_LEASE_S: Final = 30.0
+
+
+def is_invalid(error: BaseException) -> bool:
+    """Return whether a send failed because of its message, so that repeating it is useless."""
+    if isinstance(error, BrokerResponseError):
+        return error.code == ResponseCode.MESSAGE_ILLEGAL
+    return isinstance(error, MessageRejectedError | InvalidParameterError)
+
+
+class OutputProducer(AsyncProducer):
+    """A producer that can mark sends as outputs, which brokers accept beyond the usual limits.
+
+    An output is a send that a task must make before its own message is acknowledged.
+    """
+
+    @contextlib.contextmanager
+    def sending_output(self, topic: str) -> Iterator[None]:
+        """Mark the requests to a topic as outputs until the block ends. Thread-safe.
+
+        Messages share requests, so concurrent sends to the topic are marked too.
+        """
+        outputs, token = self._sender.outputs, object()
+        outputs[token] = topic
+        try:
+            yield
+        finally:
+            del outputs[token]
 
 
 class WorkQueueClient:

@@ -23,10 +23,9 @@ from dataclasses import dataclass, field
 from itertools import chain, islice, takewhile, zip_longest
 from typing import Final, NamedTuple, TypeVar
 
-from dledger.outbox import send_marks
 from dledger.outbox.budget import Budget, Room
 from dledger.outbox.queries import Entry, Queries
-from dledger.outbox.rows import BLOCKED, READY, Claim, is_held
+from dledger.outbox.rows import BLOCKED, READY, Claim, is_held, split_mark
 
 T = TypeVar("T")
 
@@ -289,7 +288,7 @@ def _hold(
             elif each.key is None or (each.topic, each.key) not in ended:
                 ids.append(each.id)
         errors = queries.errors(ids).items()
-        marked = {row_id: mark + send_marks.split(text)[1] for row_id, text in errors}
+        marked = {row_id: mark + split_mark(text)[1] for row_id, text in errors}
         queries.set_errors(marked, until_ms)
     with queries.reading():  # without locks, since the server may wait to send large rows
         return Claim(queries.rows(ids))

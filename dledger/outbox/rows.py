@@ -8,10 +8,14 @@ the order of their ids. The column `held_until_ms` gives a row's state:
     -1           blocked: an earlier row of its key was held
 
 Blocked is only a hint, which keeps the row out of the way of polls. A store may treat it as ready.
+
+A hold alone does not tell a send from the wait for a retry, and may end before the send does. A
+*mark* in the column `error` names the last relay that claimed the row. Only that relay removes it.
 """
 
 from __future__ import annotations
 
+import re
 import uuid
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple, Protocol
@@ -25,6 +29,7 @@ READY: Final = 0
 BLOCKED: Final = -1
 # A row that is held for longer than this was held by a relay whose clock is ahead.
 HOLD_MAX_MS: Final = 600_000
+_MARK: Final = re.compile(r"\[sending [0-9a-f]{8}\] ")
 
 
 class Row(NamedTuple):
@@ -150,6 +155,17 @@ class AsyncOutboxStore(Protocol):
 def is_held(held_until_ms: int, now_ms: int) -> bool:
     """Return whether a row with this value in `held_until_ms` is held."""
     return now_ms < held_until_ms <= now_ms + HOLD_MAX_MS
+
+
+def new_mark() -> str:
+    """Return the mark of one relay."""
+    return f"[sending {uuid.uuid4().hex[:8]}] "
+
+
+def split_mark(column: str) -> tuple[str, str]:
+    """Return the mark, or an empty string, and the error of the last attempt."""
+    found = _MARK.match(column)
+    return (found[0], column[found.end() :]) if found else ("", column)
 
 
 def new_dedup_id() -> str:

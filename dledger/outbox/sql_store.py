@@ -11,11 +11,22 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final, TypeVar
 
 from dledger.errors import MessageRejectedError
-from dledger.outbox import envelope, send_marks
+from dledger.outbox import envelope
 from dledger.outbox.budget import Budget
 from dledger.outbox.claims import Claimer, settle
 from dledger.outbox.queries import Connection, Layout, Queries, inspect_table
-from dledger.outbox.rows import BLOCKED, READY, Backlog, Claim, Failure, Origin, StuckRow, is_held
+from dledger.outbox.rows import (
+    BLOCKED,
+    READY,
+    Backlog,
+    Claim,
+    Failure,
+    Origin,
+    StuckRow,
+    is_held,
+    new_mark,
+    split_mark,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +43,7 @@ class Table:
     """What a process remembers about one outbox table. Each call gets a connection."""
 
     def __init__(self) -> None:
-        self._mark = send_marks.new_mark()
+        self._mark = new_mark()
         self._claimer = Claimer(self._mark)
         self._layout: Layout | None = None
         self._inspect_at = self._check_writable_at = 0.0
@@ -99,7 +110,7 @@ class Table:
         """Return the oldest rows that have failed."""
         with self._queries(connection) as queries:
             rows = queries.stuck(topic, ids, limit)
-        return [row._replace(error=send_marks.split(row.error)[1]) for row in rows]
+        return [row._replace(error=split_mark(row.error)[1]) for row in rows]
 
     def retry(self, connection: Connection, ids: Collection[int]) -> int:
         """Make rows ready, and return how many there were."""
@@ -121,8 +132,7 @@ class Table:
                 busy = {
                     row_id
                     for row_id, text in queries.errors(states).items()
-                    if send_marks.split(text)[0]
-                    and (not is_last_try or is_held(states[row_id], now_ms))
+                    if split_mark(text)[0] and (not is_last_try or is_held(states[row_id], now_ms))
                 }
                 idle = states.keys() - busy
                 keys = queries.keys_of(idle)
@@ -137,7 +147,7 @@ class Table:
         """Record failures and free skipped rows. The mark of another relay stays."""
         marks, errors = {}, {}
         for row_id, text in queries.errors([*skipped, *(each.id for each in failures)]).items():
-            mark, errors[row_id] = send_marks.split(text)
+            mark, errors[row_id] = split_mark(text)
             marks[row_id] = "" if mark == self._mark else mark
         queries.record(
             each._replace(error=marks.get(each.id, "") + each.error) for each in failures

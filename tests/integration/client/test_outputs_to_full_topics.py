@@ -7,7 +7,7 @@ import pytest
 
 from broker.append.kept_share import DELAYED, KeptShare
 from dledger import Admin, Message, Producer, ProducerConfig, SessionConfig, SimpleConsumerConfig
-from dledger.client.producer.outputs import OutputProducer
+from dledger.client.workqueue import OutputProducer
 from dledger.errors import DLedgerError
 from dledger.testing import LocalCluster
 from tests.support.stages import Stage
