@@ -49,7 +49,7 @@ from dledger.client.producer.batch_retries import (
     final_error,
 )
 from dledger.client.results import SendResult
-from dledger.client.retry import backoff_s
+from dledger.client.retry import Step, backoff_s, classify_error
 from dledger.clock import Clock
 from dledger.codes import (
     AUTO_CREATE_TOPIC,
@@ -497,7 +497,8 @@ class BatchSender:
             return Outcome(again=batch, count_max=error.advised_count)
         now = asyncio.get_running_loop().time()
         self.hindrance = str(error)
-        self._last_failure = queue, now, self.hindrance
+        if classify_error(error).step is not Step.GIVE_UP:  # which holds up no other send
+            self._last_failure = queue, now, self.hindrance
         if remedy is Remedy.SEEK_LEADER:
             session.seek_leader(name)
         elif remedy is Remedy.AVOID_GROUP:
