@@ -79,4 +79,7 @@ class Draft:
         drawn["is_task"] = topic.has_tasks and random.random() < 0.5
         if any(group.tag != "*" for group in self.groups):
             drawn["tag"] = random.choice(("red", "blue"))
-        self.add(Send, topic=topic.name, **(drawn | values))
+        drawn |= values
+        if drawn.get("kind") == "outbox" and "message_bytes_max" in topic.policy:
+            drawn["size_bytes"] = 0  # a refused row waits for an operator
+        self.add(Send, topic=topic.name, **drawn)

@@ -262,6 +262,12 @@ def _backlog_limit(draft: Draft) -> None:
     draft.add(steps.Diagnose, at_s=draft.late_s())
 
 
+def _message_size_limit(draft: Draft) -> None:
+    for at in draft.some(len(draft.topics)):
+        policy = {**draft.topics[at].policy, "message_bytes_max": draft.random.choice((1000, 5000))}
+        draft.topics[at] = replace(draft.topics[at], policy=policy)
+
+
 def _policy_changes(draft: Draft) -> None:
     for _ in range(draft.random.choice((1, 2, 4))):
         topic = draft.random.choice(draft.topics)
@@ -428,6 +434,7 @@ FEATURES: Final = (
         3.0,
     ),
     Feature("backlog-limit", _backlog_limit, evidence.refused("BACKLOG"), 1.5),
+    Feature("message-size-limit", _message_size_limit, evidence.refused("message.bytes.max")),
     Feature("topic-ttl", _policy("ttl_s"), evidence.expired(lambda _, sent: not sent.ttl_s)),
     Feature(
         "expired-dead-letters",

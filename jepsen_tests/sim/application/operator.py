@@ -138,7 +138,7 @@ class Operator:
         )
         history.append(setting)
         retention: Any = self.admin.retention()
-        is_certain = await self._repeat(lambda: retention.set(topic, **arguments))
+        is_certain = await self._repeat(lambda: retention.set_options(topic, arguments))
         journal.end(history[:-1])
         setting.may_recur = not is_certain
 

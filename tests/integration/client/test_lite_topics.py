@@ -332,7 +332,7 @@ def test_mismatched_messages_topics_and_consumers_are_refused(cluster, parent):
         cluster.create_topic("plain", lite=True)
     with pytest.raises(DLedgerError, match="cannot change"):
         parent.set_topic({"message.type": "FIFO"})
-    with pytest.raises(DLedgerError, match="expected Shared or Exclusive"):
+    with pytest.raises(DLedgerError, match="must be Shared or Exclusive"):
         parent.set_group({"lite.sub.model": "both"})
     with pytest.raises(DLedgerError, match="unknown attribute"):
         parent.set_group({"lite.sub.modle": "Exclusive"})

@@ -12,6 +12,7 @@ from jepsen_tests.sim.application.ledger.journal import ALWAYS, Action, Copy, Fa
 from jepsen_tests.sim.application.ledger.outcomes import age_max, is_untouched
 from jepsen_tests.sim.application.scenario import BROKER_NAMES
 
+SIZE_REFUSAL: Final = "exceeds message.bytes.max"
 _BACKLOG: Final = re.compile(r"its backlog of (\d+) plus")
 _EXCESS: Final = re.compile(r"its backlog of (\d+) plus (\d+) would exceed backlog.messages")
 _BACKLOG_LAG_S: Final = 2.0  # how old the measurement behind a refusal may be
@@ -64,6 +65,17 @@ def backlog_reached(journal: Journal) -> Iterator[str]:
             limits = journal.values(sent.topic, "backlog_messages_max", sent.begin_s, sent.end_s)
             if int(claim[1]) + int(claim[2]) <= min(limits):
                 yield f"the limit was not reached: {sent.error}"
+
+
+def size_limit(journal: Journal) -> Iterator[str]:
+    """A topic stores no message above its size limit, and refuses no other for its size."""
+    for sent in journal.sent.values():
+        limits = [*journal.values(sent.topic, "message_bytes_max", sent.begin_s, sent.end_s)]
+        sizes = [len(body) for body in sent.bodies] or [0]
+        if min(sizes) > max(limits) and journal.originals(sent):
+            yield f"{sent.topic} has a limit of {max(limits):g}, but stored {min(sizes)} bytes"
+        if SIZE_REFUSAL in sent.error and max(sizes) <= min(limits):
+            yield f"{sent.id} has {max(sizes)} bytes, but: {sent.error}"
 
 
 def _backlog_max(journal: Journal, topic: str, at_s: float) -> int:

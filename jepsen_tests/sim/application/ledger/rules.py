@@ -67,6 +67,7 @@ def accepted(journal: Journal) -> Iterator[str]:
         return
     for sent in journal.sent.values():
         is_limited = min(journal.values(sent.topic, "backlog_messages_max", *always)) < math.inf
+        is_limited = is_limited or limits.SIZE_REFUSAL in sent.error
         if sent.error not in ("", ROLLED_BACK) and not is_limited and not sent.input_id:
             yield f"{sent.id} has failed: {sent.error}"
 
@@ -274,6 +275,7 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "backlog-limit": limits.backlog_limit,
     "backlog-refusals": limits.backlog_refusals,
     "backlog-reached": limits.backlog_reached,
+    "message-size": limits.size_limit,
     "id-limit": limits.id_limit,
     "id-refusals": limits.id_refusals,
     "timer-limit": limits.timer_limit,

@@ -505,6 +505,20 @@ def test_a_refusal_names_a_backlog_at_the_limit(limit, broken):
     assert story.broken == broken
 
 
+@pytest.mark.parametrize(("limit", "broken"), [(1, []), (0, ["message-size"])])
+def test_no_message_above_the_size_limit_is_stored(limit, broken):
+    story = Story(policy={"message_bytes_max": limit})
+    story.deliver(story.send("message", offset=0), 9.0)
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("limit", "broken"), [(0, []), (1, ["message-size"])])
+def test_only_a_message_above_the_size_limit_is_refused_for_it(limit, broken):
+    story = Story(policy={"message_bytes_max": limit})
+    story.send("message", status="refused", error="its body exceeds message.bytes.max")
+    assert story.broken == broken
+
+
 @pytest.mark.parametrize(("cause", "broken"), [("Queued", []), ("Paused", ["why-cause"])])
 def test_consumer_why_invents_no_cause(cause, broken):
     story = Story()
