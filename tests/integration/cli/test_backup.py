@@ -1,26 +1,20 @@
 """Tests of `dledger backup` of a running cluster and `restore` onto other ports."""
 
 import json
-import os
 import shutil
-import subprocess
-import sys
 import time
+from unittest import mock
 
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from dledger import Admin, LiteConsumer, Message, Producer
+from tests.support.commands import run_command
 from tests.support.ports import free_port_base
 from tests.support.programs import stored
 
 
-def dledger(*arguments, code=0, nameserver="", stdin=b""):
-    environment = {**os.environ, "DLEDGER_NAMESERVER": nameserver}
-    command = [sys.executable, "-P", "-m", "cli", *map(str, arguments)]
-    done = subprocess.run(
-        command, input=stdin, env=environment, capture_output=True, timeout=200, check=False
-    )
-    assert done.returncode == code, (done.stdout[-1000:], done.stderr[-1000:])
+def dledger(*arguments, code=0, **streams):
+    done = run_command(*arguments, code=code, **streams)
     return done.stderr if code else done.stdout
 
 
@@ -84,7 +78,8 @@ def test_a_cluster_is_restored_from_the_only_surviving_replica(tmp_path):
         dledger("produce", "t", "--queue", 0, nameserver=cluster.nameserver, stdin=numbers)
         whole = cluster.leader()
         survive = ("backup", folder, "--data", old, "--survivor", whole)
-        assert b"has a leader" in dledger(*survive, code=1)
+        with mock.patch("cli.commands.backup.SETTLE_S", 1.0):  # the wait for it to step down
+            assert b"has a leader" in dledger(*survive, code=1)
         for name in ("broker-a-0", "broker-a-1", "broker-a-2"):
             if name != whole:
                 cluster.kill(name)

@@ -15,8 +15,9 @@ import pytest
 
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
-from cli.cluster.status import ClusterStatus
+from tests.support.commands import run_command
 from tests.support.ports import free_port_base
+from tests.support.process_cluster import whole
 from tests.support.waiting import wait_until
 
 COMMAND = [sys.executable, "-P", "-m", "cli"]
@@ -31,7 +32,11 @@ def environment(nameserver: str | None = None) -> dict[str, str]:
     return found
 
 
-def dledger(
+def dledger(*arguments: str, **options: Any) -> bytes:
+    return run_command(*arguments, **options).stdout
+
+
+def in_own_process(
     *arguments: str, nameserver: str | None = None, code: int = 0, stdin: bytes = b""
 ) -> bytes:
     done = subprocess.run(
@@ -47,19 +52,29 @@ def dledger(
     return done.stdout
 
 
-def whole(status: ClusterStatus) -> bool:
-    """Return whether there is a leader and all replicas respond with one applied index."""
-    [group] = status.groups
-    return group.leader is not None and (
-        len({(replica.applied_index, replica.answers) for replica in group.replicas}) == 1
-    )
+def new_cluster(directory: Path) -> LocalCluster:
+    settings = {"store": {"segment_bytes": 4 * 1024 * 1024}}
+    return LocalCluster(directory, ClusterSpec(port_base=free_port_base(), settings=settings))
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with new_cluster(tmp_path_factory.mktemp("shared")) as made:
+        yield made
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    settings = {"store": {"segment_bytes": 4 * 1024 * 1024}}
-    spec = ClusterSpec(port_base=free_port_base(), settings=settings)
-    with LocalCluster(tmp_path / "data", spec) as made:
+def cluster(shared: LocalCluster) -> LocalCluster:
+    """Provide the shared cluster with all replicas running. Each test uses names of its own."""
+    shared.start()
+    shared.wait_serving()
+    shared.wait(whole)
+    return shared
+
+
+@pytest.fixture
+def empty_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    with new_cluster(tmp_path / "data") as made:
         yield made
 
 
@@ -74,7 +89,7 @@ def test_up_status_restart_and_down(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
     base = free_port_base()
     shape = ["--nameservers", "2", "--port-base", str(base), "--data", data]
-    first = json.loads(dledger("up", *shape, "--detach", "--json"))
+    first = json.loads(in_own_process("up", *shape, "--detach", "--json"))
     try:
         assert sorted(first["started"]) == [
             *("broker-a-0", "broker-a-1", "broker-a-2", "nameserver-0", "nameserver-1")
@@ -110,11 +125,11 @@ def test_up_status_restart_and_down(tmp_path: Path) -> None:
         leader = cluster.wait(lambda status: status.is_serving).groups[0].leader
         by_nameserver = json.loads(dledger("status", "--json", "--nameserver", cluster.nameserver))
         assert by_nameserver["groups"][0]["leader"] == leader
-        again = json.loads(dledger("up", "--data", data, "--detach", "--json"))
+        again = json.loads(in_own_process("up", "--data", data, "--detach", "--json"))
         assert again["started"] == [victim]
         assert b"leader" in dledger("status", "--data", data)
     finally:
-        dledger("down", "--data", data)
+        in_own_process("down", "--data", data)
     stopped = json.loads(dledger("status", "--data", data, "--json", code=4))
     assert not any(replica["alive"] for replica in stopped["groups"][0]["replicas"])
     assert not any(server["alive"] for server in stopped["nameservers"])
@@ -140,7 +155,7 @@ def test_foreground_up_reports_a_crash_and_stops_all_on_ctrl_c(tmp_path: Path) -
                     return (tmp_path / "err").read_bytes()
 
                 wait_until(lambda: b"broker-a-0 was killed by SIGKILL" in told())
-                assert json.loads(dledger("up", "--data", str(data), "--detach", "--json"))[
+                assert json.loads(in_own_process("up", "--data", str(data), "--detach", "--json"))[
                     "started"
                 ] == ["broker-a-0"]
                 wait_until(lambda: b"broker-a-0 runs again" in told())
@@ -189,40 +204,51 @@ def test_no_message_is_lost_across_repeated_leader_kills(cluster: LocalCluster) 
 def test_committed_offsets_survive_a_leader_kill(cluster: LocalCluster) -> None:
     lines = [b"%d" % number for number in range(5000)]
     nameserver = cluster.nameserver
-    dledger("topic", "create", "t", "--queues", "1", nameserver=nameserver)
-    dledger("produce", "t", nameserver=nameserver, stdin=b"\n".join(lines))
-    read = ["consume", "t", "--group", "g", "--from", "earliest", "--count", "2500"]
+    dledger("topic", "create", "offsets", "--queues", "1", nameserver=nameserver)
+    dledger("produce", "offsets", nameserver=nameserver, stdin=b"\n".join(lines))
+    read = ["consume", "offsets", "--group", "offsets", "--from", "earliest", "--count", "2500"]
     half = dledger(*read, nameserver=nameserver)
     assert half.splitlines() == lines[:2500]
     kill_leader(cluster)
     rest = dledger(*read, nameserver=nameserver)
     assert rest.splitlines() == lines[2500:]
     progress = json.loads(
-        dledger("consumer", "progress", "--group", "g", "--json", nameserver=nameserver)
+        dledger("consumer", "progress", "--group", "offsets", "--json", nameserver=nameserver)
     )
-    assert [q["consumer_offset"] for q in progress["queues"] if q["topic"] == "t"] == [5000]
+    assert [q["consumer_offset"] for q in progress["queues"] if q["topic"] == "offsets"] == [5000]
     groups = json.loads(dledger("consumer", "list", "--json", nameserver=nameserver))
-    assert "g" in [group["group"] for group in groups]
+    assert "offsets" in [group["group"] for group in groups]
 
 
 def test_messages_survive_killing_all_replicas(cluster: LocalCluster) -> None:
     lines = [b"%d" % number for number in range(3000)]
     nameserver = cluster.nameserver
-    dledger("produce", "t", "--queue", "1", nameserver=nameserver, stdin=b"\n".join(lines))
+    dledger("produce", "killed", "--queue", "1", nameserver=nameserver, stdin=b"\n".join(lines))
     for _, replica in cluster.layout.replicas():
         cluster.kill(replica.id)
     started = cluster.start()
     assert sorted(started) == ["broker-a-0", "broker-a-1", "broker-a-2"]
     cluster.wait_serving()
     out = dledger(
-        *("consume", "t", "--group", "g", "--from", "earliest", "--queue", "1", "--timeout", "2"),
+        *(
+            "consume",
+            "killed",
+            "--group",
+            "killed",
+            "--from",
+            "earliest",
+            "--queue",
+            "1",
+            "--timeout",
+            "2",
+        ),
         nameserver=nameserver,
     )
     assert out.splitlines() == lines
 
 
-def test_topic_and_message_commands(cluster: LocalCluster) -> None:
-    nameserver = cluster.nameserver
+def test_topic_and_message_commands(empty_cluster: LocalCluster) -> None:
+    nameserver = empty_cluster.nameserver
     dledger("topic", "create", "orders", "--queues", "2", nameserver=nameserver)
     listed = json.loads(dledger("topic", "list", "--json", nameserver=nameserver))
     assert listed == [
@@ -284,26 +310,26 @@ def test_second_process_on_a_data_directory_is_rejected(cluster: LocalCluster) -
 
 
 def test_producer_without_a_cluster_fails_definitely() -> None:
-    dledger(
+    in_own_process(
         *("produce", "t", "--timeout", "1", "--nameserver", "127.0.0.1:1"), stdin=b"x\n", code=1
     )
 
 
 def test_consume_distinguishes_an_empty_topic_from_a_failure(cluster: LocalCluster) -> None:
     nameserver = cluster.nameserver
-    read = ["consume", "t", "--group", "g", "--from", "earliest", "--timeout", "0.5"]
+    read = ["consume", "empty", "--group", "empty", "--from", "earliest", "--timeout", "0.5"]
     dledger(*read, nameserver="127.0.0.1:1", code=1)
     dledger(*read, nameserver=nameserver, code=1)  # no such topic
-    dledger("topic", "create", "t", nameserver=nameserver)
+    dledger("topic", "create", "empty", nameserver=nameserver)
     assert dledger(*read, nameserver=nameserver) == b""
-    dledger("produce", "t", nameserver=nameserver, stdin=b"x\n")
+    dledger("produce", "empty", nameserver=nameserver, stdin=b"x\n")
     kill_leader(cluster)
     # The command waits for the election in progress.
     assert dledger(*read[:-1], "20", "--count", "1", nameserver=nameserver) == b"x\n"
 
 
 def test_demo_fails_over_without_loss() -> None:
-    lines = dledger("demo", "--messages", "4000").splitlines()
+    lines = in_own_process("demo", "--messages", "4000").splitlines()
     result = json.loads(lines[-1])
     assert set(result) == {
         *("acknowledged", "consumed", "lost", "duplicates", "out_of_order"),
@@ -329,12 +355,14 @@ def test_transfer_leader_moves_leadership_to_the_target(cluster: LocalCluster) -
 def test_a_broker_group_is_added_to_a_running_cluster(tmp_path: Path) -> None:
     data = str(tmp_path / "data")
     base = free_port_base()
-    dledger("up", "--replicas", "1", "--data", data, "--port-base", str(base), "--detach")
+    in_own_process("up", "--replicas", "1", "--data", data, "--port-base", str(base), "--detach")
     cluster = LocalCluster(data)
     try:
         nameserver = cluster.nameserver
         dledger("topic", "create", "t", "--queues", "2", nameserver=nameserver)
-        added = json.loads(dledger("group", "add", "--replicas", "3", "--data", data, "--json"))
+        added = json.loads(
+            in_own_process("group", "add", "--replicas", "3", "--data", data, "--json")
+        )
         assert added == {"group": "broker-b", "topics": ["t"]}
         shown = json.loads(dledger("topic", "show", "t", "--json", nameserver=nameserver))
         assert sorted(shown["groups"]) == ["broker-a", "broker-b"]

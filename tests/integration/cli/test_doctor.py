@@ -16,6 +16,7 @@ from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from dledger import Admin, Message, Producer, PushConsumer
 from dledger.model import GroupConfig
+from tests.support.commands import run_command
 from tests.support.ports import free_port_base
 from tests.support.process_cluster import registered
 from tests.support.waiting import wait_until
@@ -32,17 +33,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def run(*arguments: str, code: int = 0) -> Any:
-    environment = {k: v for k, v in os.environ.items() if k != "DLEDGER_NAMESERVER"}
-    environment["PYTHONPATH"] = str(ROOT)
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "cli", *arguments, "--json"],
-        env=environment,
-        capture_output=True,
-        timeout=200,
-        check=False,
-    )
-    assert done.returncode == code, (done.returncode, done.stdout[-3000:], done.stderr[-2000:])
-    return json.loads(done.stdout)
+    return json.loads(run_command(*arguments, "--json", code=code).stdout)
 
 
 def levels(report: Any) -> dict[str, str]:
@@ -89,15 +80,8 @@ def test_doctor_reports_inconsistent_subscriptions(cluster: LocalCluster) -> Non
         assert "members of g" in text and "t a" in text and "t b" in text
 
 
-def test_doctor_fails_without_a_nameserver(tmp_path: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-P", "-m", "cli", "doctor", "--nameserver", "127.0.0.1:1"],
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        capture_output=True,
-        timeout=200,
-        check=False,
-    )
-    assert done.returncode == 1
+def test_doctor_fails_without_a_nameserver() -> None:
+    done = run_command("doctor", "--nameserver", "127.0.0.1:1", code=1)
     assert b"no nameserver answers" in done.stderr
 
 

@@ -14,11 +14,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from typer.main import get_command
 
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
-from cli.main import app, run
+from cli.main import run
 from cli.output import print_table
 from dledger import Admin, ConsumeFrom, Message, Producer, PushConsumer
 from tests.support.ports import free_port_base
@@ -117,7 +116,6 @@ def test_commands_report_an_unreachable_broker_group(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("DLEDGER_NAMESERVER", cluster.nameserver)
-    monkeypatch.setattr("cli.main.app", get_command(app))  # build once, not for each command
     known = {"data": cluster.directory, "nameserver": cluster.nameserver}
     known["id"] = fill(cluster.nameserver)
     rows: list[tuple[str, int, int, str]] = []

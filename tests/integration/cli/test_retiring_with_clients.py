@@ -1,5 +1,7 @@
 """Tests of what running clients see when a broker group is retired."""
 
+from unittest import mock
+
 import pytest
 
 from dledger import Admin, ConsumeFrom, Message, MessageQueue, Producer, PushConsumer
@@ -88,7 +90,10 @@ def test_ids_that_do_not_fit_into_the_successor_refuse_the_retirement(capfd):
             said = two.run("broker-group retire broker-b", *QUICKLY, code=1)
             assert "9 deduplication ids of broker-b do not fit" in " ".join(said.split())
             request = CopyIds(target="broker-a")
-            with pytest.raises(BrokerResponseError, match="dedup_ids_max"):
+            with (
+                mock.patch("dledger.client.admin.migration.TIMEOUT_S", 3.0),  # of its retries
+                pytest.raises(BrokerResponseError, match="dedup_ids_max"),
+            ):
                 two.call(lambda admin: admin.migration().copy_dedup_ids("broker-b", request))
             for queue in (LEAVING, STAYING):
                 producer.send(Message("t", b""), queue=queue, dedup_id=queue.broker_name)

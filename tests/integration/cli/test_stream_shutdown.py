@@ -13,6 +13,7 @@ import time
 import pytest
 
 from dledger.testing import LocalCluster
+from tests.support.commands import run_command
 from tests.support.programs import stored
 from tests.support.waiting import wait_until
 
@@ -36,10 +37,7 @@ def start(cluster, *arguments, **streams):
 
 
 def run(cluster, *arguments, data=b""):
-    child = start(cluster, *arguments, stdin=subprocess.PIPE)
-    said, complaints = child.communicate(data, timeout=200)
-    assert child.returncode == 0, complaints
-    return said
+    return run_command(*arguments, "--nameserver", cluster.nameserver, stdin=data).stdout
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, -15)])
