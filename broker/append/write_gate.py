@@ -41,6 +41,7 @@ class WriteGate:
         usable_bytes: The size to which the log can grow before the broker group is short of space.
         measure: Updates the three attributes above.
         kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
+        uncounted_bytes: What does not count toward `store.retention_bytes`. Set by retention.
         copied_bytes: The size of the copies that were admitted since `kept` was measured.
         opened_bytes: How much the space for open transactions has grown since then.
         owed_row_bytes: The space that the future rows of each parent of lite topics will take.
@@ -68,7 +69,7 @@ class WriteGate:
         self.usable_bytes = UNLIMITED
         self.measure: Callable[[], None] = lambda: None
         self.kept = KeptShare()
-        self.copied_bytes = self.opened_bytes = 0
+        self.uncounted_bytes = self.copied_bytes = self.opened_bytes = 0
         self.owed_row_bytes: Mapping[str, int] = {}
         self._all_owed_row_bytes = 0
         self.held_topics: Collection[str] = ()

@@ -239,6 +239,7 @@ class Retention:
         await self._reserve(kept_bytes, policies)
         context.gate.observe_owed_rows(await owed_by_all_parents(context))
         self._budget.limit_kept(kept_bytes, self._holders(policies, sizes))
+        context.gate.uncounted_bytes = kept_bytes + ENTRY_OVERHEAD_BYTES * kept_count
         now_s = context.clock.monotonic()
         self._facts = _Facts(policies, unconsumed, kept_bytes, kept_count, offset_end, now_s)
         return self._facts

@@ -101,7 +101,7 @@ class RetentionRiskProcessor:
         life_ms = retention_ms(context, topic)
         if bytes_max := context.config.store.retention_bytes:
             [unit] = context.store.read_units(topic.topic_id, queue_id, offset, 1)
-            counted_bytes = context.log.size_bytes - context.gate.kept.total_bytes
+            counted_bytes = context.log.size_bytes - context.gate.uncounted_bytes
             grown_bytes = max(1, min(counted_bytes, context.log.offset_end - unit.physical_offset))
             life_ms = min(life_ms, age_ms * bytes_max // grown_bytes)
         return max(0, life_ms - age_ms), age_ms
