@@ -21,7 +21,15 @@ from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.history_recorder import HistoryRecorder
-from dledger.codes import EXT_BY_HAND, EXT_KEPT, EXT_OFFSET_EPOCH, EXT_ONLY, EXT_WALL_MS, ONLY_FIRST
+from dledger.codes import (
+    EXT_BY_HAND,
+    EXT_KEPT,
+    EXT_OFFSET_EPOCH,
+    EXT_ONLY,
+    EXT_WALL_MS,
+    ONLY_FIRST,
+    RETRY_PREFIX,
+)
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -73,15 +81,16 @@ class OffsetProcessor:
     async def query_consumer_offset(self, connection: Connection, command: Command) -> None:
         """Respond with the next offset that a consumer group will consume.
 
-        If the consumer group has no stored offset, there are two fallbacks:
+        If the consumer group has no stored offset, there are three fallbacks:
 
+        * In the group's retry topic, respond with the offset of the oldest message.
         * If the queue's first message is recent (see `BrokerConfig.young_queue_bytes`), respond
           with its offset, as RocketMQ's clients expect.
         * If the consumer group starts at the latest message, respond with the queue's end offset at
           the time it subscribed. Its clients would query the end later and miss messages.
 
         Raises:
-            NotFoundError: No offset is stored and neither fallback applies.
+            NotFoundError: No offset is stored and no fallback applies.
         """
         header = command.header(QueryConsumerOffsetHeader)
         await self._context.raft.read_barrier()
@@ -93,7 +102,10 @@ class OffsetProcessor:
         if offset is None:
             offset = store.consumer_offset(header.consumer_group, header.topic, header.queue_id)
         if offset is None and header.set_zero_if_not_found is not False:
-            offset = self._young_queue_start(header.topic, header.queue_id)
+            if topic is not None and topic.name == RETRY_PREFIX + header.consumer_group:
+                offset = store.queue_bounds(topic.topic_id, header.queue_id)[0]
+            else:
+                offset = self._young_queue_start(header.topic, header.queue_id)
             if offset is None:
                 offset = self._end_at_subscription(
                     header.consumer_group, header.topic, header.queue_id

@@ -60,7 +60,7 @@ from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import HistoryRecorder, filtering
-from dledger.codes import EXT_FORWARDED, ResponseCode
+from dledger.codes import EXT_FORWARDED, RETRY_PREFIX, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -225,7 +225,9 @@ class PopProcessor(Service):
         request = self._admit(connection, command, header)
         request.count_max = min(header.message_count_max, COUNT_MAX)
         request.invisible_ms = header.invisible_ms
-        request.from_newest = header.init_mode == _FROM_NEWEST
+        # Every message in its retry topic is meant for the group, wherever it starts in others.
+        is_retries = header.topic == RETRY_PREFIX + header.consumer_group
+        request.from_newest = header.init_mode == _FROM_NEWEST and not is_retries
         if request.from_newest:
             here_ms = first_seen_ms(self._context, header.consumer_group, header.topic)
             # The group's members may be connected to other replicas.

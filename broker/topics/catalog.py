@@ -19,7 +19,7 @@ from broker.replicated import commands, topic_groups
 from broker.replicated.topic_generations import generation_of
 from broker.runtime.client_registry import ClientRegistry
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
+from dledger.codes import RETRY_PREFIX, Permission, ResponseCode
 from dledger.errors import DLedgerError, FlowControlError, InvariantError, RequestError
 from dledger.message import validate_group
 from dledger.model import GroupConfig, TopicConfig
@@ -207,7 +207,7 @@ class Catalog:
 
     def _commit_initial_offsets(self, config: TopicConfig, remote: Iterable[str]) -> None:
         """Commit initial offsets for a new topic's subscribers and former consumer groups."""
-        if config.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+        if config.name.startswith(RETRY_PREFIX):  # always read from its first message
             return
         groups = {*remote, *self._clients.groups_of_topic(config.name, sharing_only=True)}
         groups.update(generation_of(self._store.rows, config.name).groups)

@@ -9,6 +9,7 @@ import time
 import pytest
 
 from dledger import (
+    AsyncAdmin,
     AsyncProducer,
     AsyncPullConsumer,
     AsyncPushConsumer,
@@ -305,3 +306,49 @@ def test_a_queue_that_is_assigned_while_the_consumer_closes_is_not_pulled(tmp_pa
                 assert reader.consumer.assignment == []
 
     asyncio.run(main())
+
+
+async def test_a_retry_topic_is_read_from_its_oldest_message_whatever_the_policy(tmp_path):
+    retries = "%RETRY%g"
+    async with single_broker(tmp_path, young_queue_bytes=0) as (_, client):
+        await client.heartbeat("c", "g", {"t": "*"})
+
+        async def is_stored():
+            return (await client.send(retries, b"replayed")).code == 0
+
+        await until(is_stored, "the group exists")
+        await wait_a_moment()
+        fields = {"consumerGroup": "g", "topic": retries, "queueId": 0}
+        response = await client.call(RequestCode.QUERY_CONSUMER_OFFSET, fields)
+        assert response.ext["offset"] == "0"
+        [(message, _)] = await Popper(client, retries).pop(init_mode=1)
+        assert message.body == b"replayed"
+
+
+@pytest.mark.parametrize("kind", ["push", "simple"])
+async def test_a_subscriber_gets_the_first_dead_letter_of_each_broker_group(kind, tmp_path):
+    letters = "%DLQ%workers"
+    async with AsyncLocalCluster(replicas=1, groups=2) as cluster:
+        await cluster.create_topic("jobs", queue_count=1)
+        place = {"nameserver": cluster.nameserver}
+        async with (
+            AsyncAdmin(**place) as admin,
+            AsyncProducer(**place) as producer,
+            AsyncSimpleConsumer("workers", subscriptions={"jobs": "*"}, **place) as worker,
+        ):
+            async with Reader(cluster, kind, tmp_path, topic=letters):
+                pass  # it is offline whenever a dead letter arrives
+            for count, queue in enumerate(await admin.queues("jobs"), 1):
+                body = queue.broker_name.encode()
+                await producer.send(Message("jobs", body), queue=queue)
+                await worker.reject((await worker.receive(wait_s=60))[0])
+
+                async def is_routed(count=count):
+                    return (
+                        letters in await admin.topics()
+                        and len(await admin.queues(letters)) == count
+                    )
+
+                await until(is_routed, "the dead letter has a route")
+                async with Reader(cluster, kind, tmp_path, topic=letters) as reader:
+                    assert await reader.read_later(body) == [body]
