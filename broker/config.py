@@ -213,7 +213,7 @@ class StoreSection:
 
 @dataclass(frozen=True, kw_only=True)
 class LimitsSection:
-    """Resource limits. Reads are truncated to a limit; other requests beyond it are rejected.
+    """Resource limits. Reads are truncated to a limit; other requests beyond it are refused.
 
     The error usually names the limit.
 
@@ -331,7 +331,7 @@ class TimersSection:
     Attributes:
         delay_levels: *group*. Delays of levels 1, 2, …: numbers with the unit s, m, h or d.
         delay_max_s: *group*. Longest delay given as a time rather than as a level.
-        pending_max: Most delayed messages that may be pending; further ones are rejected.
+        pending_max: Most delayed messages that may be pending; further ones are refused.
         pending_bytes_max: Largest total size of the pending delayed messages.
         recall_enable: Whether clients may recall a delayed message.
     """
@@ -519,7 +519,7 @@ class BrokerConfig:
             )
 
     def _check_ports(self) -> None:
-        """Reject a port that is assigned to two listeners of this replica."""
+        """Refuse a port that is assigned to two listeners of this replica."""
         ports = {
             "address": self.port,
             "raft_address": parse_address(self.replica.raft_address)[1],
@@ -628,7 +628,7 @@ def changed_internal_settings(config: BrokerConfig) -> list[str]:
 
 
 def check_variables(environ: Mapping[str, str]) -> None:
-    """Reject misspelled overrides such as DLEDGER_BROKER_LOG_LEVEL, which would be ignored.
+    """Refuse misspelled overrides such as DLEDGER_BROKER_LOG_LEVEL, which would be ignored.
 
     Raises:
         ConfigError: A variable lacks a double underscore. The message gives the correct name.

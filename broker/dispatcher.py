@@ -108,7 +108,7 @@ class Dispatcher:
             route.handle(connection, command)
 
     def redirect(self, connection: Connection, command: Command) -> None:
-        """Forward a request to the leader, or reject it. It must have had no effect here."""
+        """Forward a request to the leader, or refuse it. It must have had no effect here."""
         self._flush_offset_commits()  # earlier offset commits must reach the leader first
         if self._forwarder is None:
             connection.reply_error(command, NotLeaderError())

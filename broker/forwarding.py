@@ -209,14 +209,14 @@ class Forwarder(Service):
     def forward(self, connection: Connection, command: Command) -> None:
         """Forward a request in the background and relay the response.
 
-        A request that was already forwarded, or that opts out of forwarding, is rejected.
+        A request that was already forwarded, or that opts out of forwarding, is refused.
 
         Raises:
             FlowControlError: Too many requests or bytes are being forwarded.
         """
         ext = command.ext
         if ext.get(EXT_FORWARDED) or ext.get(EXT_NO_FORWARD):
-            self.reject(connection, command)
+            self.refuse(connection, command)
             return
         size = len(command.body)
         is_poll = command.code in LONG_POLLS
@@ -240,7 +240,7 @@ class Forwarder(Service):
         name = f"forward-{connection.id}-{command.opaque}"
         self._tasks.spawn(self._run(connection, command, size), name)
 
-    def reject(self, connection: Connection, command: Command) -> None:
+    def refuse(self, connection: Connection, command: Command) -> None:
         """Respond with "not the leader", including the leader's address if known."""
         error = NotLeaderError(self._raft.leader_id, self._raft.term)
         ext: dict[str, object] = {
@@ -321,7 +321,7 @@ class Forwarder(Service):
             if remaining <= 0:
                 if unknown is not None:
                     raise unknown
-                self.reject(connection, command)
+                self.refuse(connection, command)
                 return
             self._has_waiters |= may_send
             await self._waiting.wait(remaining)
@@ -400,5 +400,5 @@ def _store_once(command: Command) -> None:
 
 
 def _number(text: str | None) -> int:
-    """Parse a non-negative integer field. Return 0 if invalid; the leader rejects the request."""
+    """Parse a non-negative integer field. Return 0 if invalid; the leader refuses the request."""
     return int(text) if text and text.isascii() and text.isdigit() else 0

@@ -82,7 +82,7 @@ def handles(
     permissions.
 
     The method takes the connection and the command. It responds through `connection.reply`, either
-    immediately, from a later callback, or as a coroutine. To reject the request, it raises a
+    immediately, from a later callback, or as a coroutine. To refuse the request, it raises a
     `DLedgerError`, which the dispatcher turns into an error response.
     """
 
@@ -94,21 +94,21 @@ def handles(
 
 
 def routes_of(
-    processors: Iterable[object], background: Callable[[HandleAsync, HandledBy], Handle]
+    owners: Iterable[object], background: Callable[[HandleAsync, HandledBy], Handle]
 ) -> dict[int, Route]:
     """Build the routing table, keyed by request code.
 
     Args:
-        processors: Objects with methods decorated with `handles`.
+        owners: Objects with methods decorated with `handles`.
         background: Wraps a coroutine function in a synchronous handler.
     """
     routes: dict[int, Route] = {}
-    for processor in processors:
-        kind: Any = type(processor)
+    for owner in owners:
+        kind: Any = type(owner)
         for method in handlers_of(kind):
             for code in method.codes:
                 invariant(code not in routes, "two handlers for one request code", code=int(code))
-                handle = getattr(processor, method.name)
+                handle = getattr(owner, method.name)
                 if method.is_coroutine:
                     handle = background(handle, method.handled_by)
                 routes[int(code)] = Route(method.handled_by, handle, method.requires)

@@ -75,7 +75,7 @@ class OtherGroups:
 
         Raises:
             InvalidParameterError: `name` is this broker group.
-            RequestError: The broker group rejected the request.
+            RequestError: The broker group refused the request.
             TargetUnavailableError: The broker group has no leader, is busy or did not respond.
         """
         if name == self._context.config.broker_name:
@@ -108,7 +108,7 @@ class OtherGroups:
         if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise OlderVersionError(f"{name} runs an older version: upgrade it first")
         if response.code != ResponseCode.SUCCESS:
-            raise RequestError(f"{name} rejected {code.name}: {response.remark}")
+            raise RequestError(f"{name} refused {code.name}: {response.remark}")
         return bytes(response.body)
 
     async def _names_at(self, nameserver: str) -> set[str] | None:

@@ -75,7 +75,7 @@ def system_topics(
         _topic(OFFSET_MOVED_TOPIC, 1),
         _topic(BENCHMARK_TOPIC, 1024),
         _topic(TRACE_TOPIC, 1),
-        *parking_topics(),
+        *delay_topics(),
         _topic(reply_topic(cluster_name), 1),
         _topic(broker_name, 1, everything),
     ]
@@ -91,7 +91,7 @@ def reply_topic(cluster_name: str) -> str:
     return f"{cluster_name}_REPLY_TOPIC"
 
 
-def parking_topics() -> list[TopicConfig]:
+def delay_topics() -> list[TopicConfig]:
     """Return the internal topics in which delayed messages wait until they are due.
 
     One holds messages delayed by a delay level, and the other messages delayed by a time.

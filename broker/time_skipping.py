@@ -50,7 +50,7 @@ class TimeSkipper:
         for name in context.store.topics:
             services.pops.visibility_changed(name)
         wall_ms = context.clock.wall_ms()
-        services.timers.parked(wall_ms)
+        services.timers.add_due_time(wall_ms)
         while services.timers.has_due(wall_ms):
             context.gate.check()
             await asyncio.sleep(_POLL_S)

@@ -9,72 +9,72 @@ from functools import partial
 
 from broker.access.authorizer import make_authorizer
 from broker.ack_and_send.forwarder import OutputForwarder
-from broker.ack_and_send.handler import AckAndSendProcessor
+from broker.ack_and_send.handler import AckAndSendHandlers
 from broker.ack_and_send.ownership import Ownership
 from broker.ack_and_send.writer import OutputWriter
 from broker.admin.creation_guard import CreationGuard
-from broker.admin.dead_letters import DeadLetterProcessor
+from broker.admin.dead_letters import DeadLetterHandlers
 from broker.admin.peer_groups import PeerGroups
-from broker.admin.replicas import ReplicaProcessor
-from broker.admin.settings import SettingsProcessor
-from broker.admin.users import AccessProcessor
+from broker.admin.replicas import ReplicaHandlers
+from broker.admin.settings import SettingsHandlers
+from broker.admin.users import AccessHandlers
 from broker.append.appender import Appender, AppenderConfig
 from broker.append.deduplication import MessageIdDeduplicator
 from broker.append.validation import MessageEncoder
 from broker.append.write_gate import WriteGate
-from broker.clients.assignment import AssignmentProcessor
+from broker.clients.assignment import AssignmentHandlers
 from broker.clients.connection_lists import ConnectionLists
-from broker.clients.consumer_relay import RelayProcessor
-from broker.clients.heartbeats import ClientProcessor
-from broker.clients.queue_locks import LockProcessor
+from broker.clients.consumer_relay import RelayHandlers
+from broker.clients.heartbeats import ClientHandlers
+from broker.clients.queue_locks import LockHandlers
 from broker.clients.remote_producers import RemoteProducers
 from broker.clients.replica_fan_out import OtherReplicas
-from broker.cluster.fencing import FenceProcessor
+from broker.cluster.fencing import FenceHandlers
 from broker.cluster.leader_address import SharedAddress
 from broker.cluster.registration import Registrar
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission
-from broker.dedup.handlers import DedupProcessor
+from broker.dedup.handlers import DedupHandlers
 from broker.dedup.peers import TopicPeers
 from broker.dedup.table import IdTable
 from broker.delays.admission import Delays
 from broker.delays.comparison import TimerComparison
 from broker.delays.delivery import TimerDelivery
-from broker.delays.recall import RecallProcessor
+from broker.delays.recall import RecallHandlers
 from broker.delays.upkeep import TimerUpkeep
 from broker.disk.segment_age import newest_stamp
 from broker.disk.snapshot_install import Installer
 from broker.disk.stores import Stores
-from broker.exchanges.handler import BindingProcessor
+from broker.exchanges.handler import BindingHandlers
 from broker.exchanges.router import ExchangeRouter
 from broker.forwarding import Forwarder
 from broker.lite.delivery import LiteDelivery
 from broker.lite.subscriptions import LiteSubscriptions
 from broker.lite.sweeper import LiteSweeper
 from broker.lite.tools import LiteTools
-from broker.migration.export import ExportProcessor
-from broker.migration.imports import ImportProcessor
-from broker.migration.metadata import MetadataProcessor
-from broker.migration.remaining import RemainingMessagesProcessor
-from broker.migration.users import UserCopyProcessor
-from broker.monitoring.consume_stats import StatisticsProcessor
-from broker.monitoring.consumer_status import ConsumerStatusProcessor
-from broker.monitoring.inspection import InspectionProcessor
-from broker.monitoring.pending_messages import PendingMessagesProcessor
-from broker.monitoring.retention_risks import RetentionRiskProcessor
-from broker.monitoring.runtime_info import InfoProcessor
+from broker.migration.export import ExportHandlers
+from broker.migration.imports import ImportHandlers
+from broker.migration.metadata import MetadataHandlers
+from broker.migration.remaining import RemainingMessagesHandlers
+from broker.migration.users import UserCopyHandlers
+from broker.monitoring.consume_stats import StatisticsHandlers
+from broker.monitoring.consumer_status import ConsumerStatusHandlers
+from broker.monitoring.inspection import InspectionHandlers
+from broker.monitoring.pending_messages import PendingMessagesHandlers
+from broker.monitoring.retention_risks import RetentionRiskHandlers
+from broker.monitoring.runtime_info import InfoHandlers
 from broker.offsets.commit_batcher import OffsetCommits
-from broker.offsets.handlers import OffsetProcessor
-from broker.offsets.resets import ResetProcessor
+from broker.offsets.handlers import OffsetHandlers
+from broker.offsets.resets import ResetHandlers
 from broker.other_groups import OtherGroups
 from broker.pop.ack_batcher import PendingChanges, PopAcks
-from broker.pop.acks import PopAckProcessor, PopDeadLetterProcessor
+from broker.pop.acks import PopAckHandlers, PopDeadLetterHandlers
 from broker.pop.dead_letters import PopDeadLetters
-from broker.pop.handler import PopProcessor
+from broker.pop.handler import PopHandlers
 from broker.pop.leases import PopLeases
-from broker.pull.handler import PullProcessor
-from broker.pull.message_lookup import QueryProcessor
+from broker.pull.handler import PullHandlers
+from broker.pull.message_lookup import QueryHandlers
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.live_settings import LiveSettings
 from broker.replicated.queue_locks import LockClock
@@ -82,20 +82,20 @@ from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import SAMPLE_S, Statistics
 from broker.runtime.timer_bodies import TimerBodies
-from broker.send.handler import SendProcessor
-from broker.send.reply import ReplyProcessor
-from broker.send.send_back import SendBackProcessor
+from broker.send.handler import SendHandlers
+from broker.send.reply import ReplyHandlers
+from broker.send.send_back import SendBackHandlers
 from broker.service import Service
 from broker.tasks import Tasks
 from broker.topics.catalog import Catalog
 from broker.topics.deletion_cleanup import DeletionCleanup
-from broker.topics.group_handlers import GroupProcessor
+from broker.topics.group_handlers import GroupHandlers
 from broker.topics.queue_changes import TopicChanges
-from broker.topics.release_handlers import ReleaseProcessor
+from broker.topics.release_handlers import ReleaseHandlers
 from broker.topics.subscribers import Subscribers
 from broker.topics.task_queues import TaskQueues
-from broker.topics.topic_handlers import TopicProcessor
-from broker.transactions.service import TransactionProcessor, TransactionService
+from broker.topics.topic_handlers import TopicHandlers
+from broker.transactions.service import TransactionHandlers, TransactionService
 from dledger.clock import Clock
 from dledger.codes import ResponseCode
 from dledger.errors import ConfigError, RequestError
@@ -133,10 +133,10 @@ class Services:
     timer_upkeep: TimerUpkeep
     transactions: TransactionService
     registrar: Registrar
-    clients: ClientProcessor
-    sends: SendProcessor
-    pulls: PullProcessor
-    pops: PopProcessor
+    clients: ClientHandlers
+    sends: SendHandlers
+    pulls: PullHandlers
+    pops: PopHandlers
     leases: PopLeases
     lite: LiteDelivery
     lite_sweeper: LiteSweeper
@@ -277,9 +277,9 @@ def make_services(
     encoder = MessageEncoder(
         cluster_name=config.cluster_name, store_host=store_host, new_unique_key=unique_keys
     )
-    resets = ResetProcessor(context, catalog, reader, commits)
+    resets = ResetHandlers(context, catalog, reader, commits)
     subscribers = Subscribers(context, catalog, client)
-    clients = ClientProcessor(context, catalog, subscribers)
+    clients = ClientHandlers(context, catalog, subscribers)
     producers = RemoteProducers(context, clients, client)
     delays = Delays(config.timers, store, context.clock, broker_name=config.broker_name)
     timers = TimerDelivery(
@@ -306,14 +306,14 @@ def make_services(
     dead_letters = PopDeadLetters(
         context, catalog, in_flight, store_host=store_host, on_dead_lettered=on_visibility
     )
-    pops = PopProcessor(
+    pops = PopHandlers(
         context, catalog, reader, resets.pending, leases, dead_letters, redirect=redirect
     )
     lite_subscriptions = LiteSubscriptions(context, catalog, reader)
     lite = LiteDelivery(
         context, catalog, lite_subscriptions, leases, dead_letters, redirect=redirect
     )
-    offsets = OffsetProcessor(context, catalog, commits, reader, resets.pending, redirect=redirect)
+    offsets = OffsetHandlers(context, catalog, commits, reader, resets.pending, redirect=redirect)
     others = OtherReplicas(context, client)
     other_groups = OtherGroups(context, client)
     peer_groups: PeerGroups = PeerGroups(
@@ -327,7 +327,7 @@ def make_services(
     creations = CreationGuard(context, peer_groups.owners, peer_groups.creations, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)
-    sends = SendProcessor(
+    sends = SendHandlers(
         context,
         catalog,
         encoder,
@@ -343,7 +343,7 @@ def make_services(
     exchanges: ExchangeRouter = ExchangeRouter(
         context, sends.admission.backlogs, store_host=store_host
     )
-    pulls = PullProcessor(context, catalog, offsets.commit_from_pull, resets.pending)
+    pulls = PullHandlers(context, catalog, offsets.commit_from_pull, resets.pending)
     outputs = OutputWriter(context, sends, admission)
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
     registrar = Registrar(context, catalog, client, config.nameservers, shared_address)
@@ -374,47 +374,47 @@ def make_services(
     handlers = (
         sends,
         pulls,
-        SendBackProcessor(
+        SendBackHandlers(
             context, catalog, reader, delays, store_host=store_host, redirect=redirect
         ),
-        RecallProcessor(context, timers),
+        RecallHandlers(context, timers),
         timer_comparison,
-        ReplyProcessor(context, producers),
+        ReplyHandlers(context, producers),
         producers,
         offsets,
         clients,
-        TopicProcessor(
+        TopicHandlers(
             context, reader, topics, creations.check, peer_groups.owners.has_silent_owner
         ),
-        GroupProcessor(context, peer_groups.queue_deleted),
-        ReleaseProcessor(context),
+        GroupHandlers(context, peer_groups.queue_deleted),
+        ReleaseHandlers(context),
         subscribers,
         peer_groups,
-        QueryProcessor(context, reader),
-        InfoProcessor(context),
-        ReplicaProcessor(context),
-        LockProcessor(context, lock_clock),
-        TransactionProcessor(context, transactions),
+        QueryHandlers(context, reader),
+        InfoHandlers(context),
+        ReplicaHandlers(context),
+        LockHandlers(context, lock_clock),
+        TransactionHandlers(context, transactions),
         resets,
-        AssignmentProcessor(context, catalog, client, clients.shares_changed),
-        StatisticsProcessor(context, reader),
-        InspectionProcessor(context, reader),
-        ConsumerStatusProcessor(context, reader),
-        PendingMessagesProcessor(context),
-        RetentionRiskProcessor(context, reader, sends.admission.backlogs.refusals),
-        DeadLetterProcessor(context),
-        RelayProcessor(context, reader, clients, others),
+        AssignmentHandlers(context, catalog, client, clients.shares_changed),
+        StatisticsHandlers(context, reader),
+        InspectionHandlers(context, reader),
+        ConsumerStatusHandlers(context, reader),
+        PendingMessagesHandlers(context),
+        RetentionRiskHandlers(context, reader, sends.admission.backlogs.refusals),
+        DeadLetterHandlers(context),
+        RelayHandlers(context, reader, clients, others),
         ConnectionLists(context, others),
-        SettingsProcessor(context, live),
-        AccessProcessor(context),
-        MetadataProcessor(context),
-        FenceProcessor(context),
-        UserCopyProcessor(context, other_groups),
-        RemainingMessagesProcessor(context, task_queues),
-        ExportProcessor(context, timers, other_groups),
-        ImportProcessor(context, catalog, delays, store_host=store_host),
+        SettingsHandlers(context, live),
+        AccessHandlers(context),
+        MetadataHandlers(context),
+        FenceHandlers(context),
+        UserCopyHandlers(context, other_groups),
+        RemainingMessagesHandlers(context, task_queues),
+        ExportHandlers(context, timers, other_groups),
+        ImportHandlers(context, catalog, delays, store_host=store_host),
         pops,
-        PopAckProcessor(
+        PopAckHandlers(
             context,
             PopAcks(context.raft, context.gate, in_flight),
             dead_letters,
@@ -425,13 +425,13 @@ def make_services(
             redirect=redirect,
         ),
         leases,
-        PopDeadLetterProcessor(context, dead_letters, redirect=redirect),
+        PopDeadLetterHandlers(context, dead_letters, redirect=redirect),
         lite_subscriptions,
         lite,
         LiteTools(context, reader, lite_subscriptions, lite),
-        BindingProcessor(context, exchanges, peer_groups),
-        DedupProcessor(context, ids, peers, admission, other_groups),
-        AckAndSendProcessor(
+        BindingHandlers(context, exchanges, peer_groups),
+        DedupHandlers(context, ids, peers, admission, other_groups),
+        AckAndSendHandlers(
             context,
             outputs,
             output_forwarder,
@@ -476,7 +476,7 @@ def make_services(
 EXPIRY_SWEEP_S = 10.0
 
 
-async def expire_clients(clients: ClientProcessor) -> None:
+async def expire_clients(clients: ClientHandlers) -> None:
     """Periodically remove clients whose heartbeats have expired."""
     while True:
         await asyncio.sleep(EXPIRY_SWEEP_S)

@@ -2,7 +2,7 @@
 
 A component declares its configuration as a frozen, keyword-only dataclass. Fields may be `int`,
 `float`, `bool`, `str`, `pathlib.Path`, enums, `Literal`s, `X | None`, `list[X]`, `tuple[X, ...]`,
-`dict[str, X]` and nested dataclasses. `load_config` rejects unknown keys and suggests the closest
+`dict[str, X]` and nested dataclasses. `load_config` refuses unknown keys and suggests the closest
 known name, so that a typo cannot silently select a default. Sizes and durations may have a unit,
 such as "72h".
 

@@ -55,7 +55,7 @@ class ConfigError(DLedgerError):
 
     Attributes:
         field: The setting's name.
-        value: The rejected value.
+        value: The refused value.
         rule: The rule that the value violates.
     """
 
@@ -216,7 +216,7 @@ class NotLeaderError(ReplicationError):
 
 
 class ProposalRejectedError(ReplicationError):
-    """The proposal was rejected, or another entry was committed at its log index."""
+    """The proposal was refused, or another entry was committed at its log index."""
 
     definite = True
     retryable = True
@@ -232,14 +232,14 @@ class TransferFailedError(ReplicationError):
 
 
 class ChangeRefusedError(ReplicationError):
-    """A membership change was rejected. The message gives the reason."""
+    """A membership change was refused. The message gives the reason."""
 
     definite = True
     response_code = ResponseCode.NO_PERMISSION
 
 
 class PeerRefusedError(ReplicationError):
-    """Another replica rejected this replica's connection, possibly only temporarily."""
+    """Another replica refused this replica's connection, possibly only temporarily."""
 
     definite = True
     retryable = True
@@ -271,11 +271,11 @@ class CommitTimeoutError(ReplicationError):
     response_code = ResponseCode.SYSTEM_ERROR
 
 
-# --- rejected requests --------------------------------------------------------------------------
+# --- refused requests --------------------------------------------------------------------------
 
 
 class RequestError(DLedgerError):
-    """Base class of errors with which a broker or nameserver rejects a request without effect."""
+    """Base class of errors with which a broker or nameserver refuses a request without effect."""
 
     definite = True
 
@@ -396,7 +396,7 @@ class BrokerResponseError(ClientError):
         code: The response code.
         remark: The server's explanation.
         address: The server's address, or empty if unknown.
-        definite: True if the server rejected the request before it had any effect.
+        definite: True if the server refused the request before it had any effect.
     """
 
     def __init__(self, code: int, remark: str, *, address: str = "", definite: bool = True) -> None:
@@ -460,7 +460,7 @@ class SendFailedError(ClientError):
     Attributes:
         attempts: Total number of attempts.
         outcome_unknown_attempts: Number of attempts that may have stored the message.
-        definite: True if every attempt was rejected or never sent, so the message is not stored and
+        definite: True if every attempt was refused or never sent, so the message is not stored and
             never will be. False if an attempt may still take effect.
     """
 

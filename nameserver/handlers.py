@@ -39,7 +39,7 @@ NAME_LENGTH_MAX = 255
 
 
 class BodyChecksumError(DLedgerError):
-    """A registration's body does not match its checksum, and was rejected."""
+    """A registration's body does not match its checksum, and was refused."""
 
     definite = True
     response_code = ResponseCode.SYSTEM_ERROR
@@ -94,7 +94,7 @@ USER_SYNC_GRACE_S = 0.2
 _CRC_MASK = 0x7FFF_FFFF
 
 
-class NameserverProcessor:
+class NameserverHandlers:
     """The request dispatcher, which owns the route table and the key-value table."""
 
     def __init__(

@@ -17,7 +17,7 @@ Because dledger brokers elect their leader, four rules differ from Apache Rocket
   restores the registered permissions.
 
 A replica reconnects when a request times out. A registration from the old connection can then
-arrive after a newer registration, and is rejected.
+arrive after a newer registration, and is refused.
 
 Brokers that send no term (Apache RocketMQ's) follow RocketMQ's rule: the last registration wins
 unless its state version is lower.
@@ -349,7 +349,7 @@ class RouteTable:
             )
 
     def _check_changes(self, group: GroupRow | None, registration: Registration) -> None:
-        """Reject an incremental registration whose base version is not the stored version."""
+        """Refuse an incremental registration whose base version is not the stored version."""
         if registration.since is None or registration.broker_id != LEADER_ID:
             return
         if group is not None and group.is_edited:
@@ -381,7 +381,7 @@ class RouteTable:
         return self._groups.get(group.broker_name)
 
     def _check_terms(self, group: GroupRow, registration: Registration) -> None:
-        """Reject a registration that conflicts with a more recent leader election."""
+        """Refuse a registration that conflicts with a more recent leader election."""
         same_address = group.leader_address == registration.address
         if registration.broker_id != LEADER_ID:
             # A delayed registration as follower must not undo the same replica's later election.

@@ -17,7 +17,7 @@ from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
 from dledger.tls.exposure_warning import warn_if_open
 from nameserver.authorizer import Authorizer
-from nameserver.handlers import NameserverProcessor
+from nameserver.handlers import NameserverHandlers
 from nameserver.kv_store import KeyValueFile
 from nameserver.route_records import RouteLimits
 from nameserver.route_table import RouteTable
@@ -96,7 +96,7 @@ class NameserverServer:
             key_values = KeyValueFile(config.data_directory / "key-values.json")
         clock = clock or SystemClock()
         self._authorizer = _authorizer(config, clock)
-        self.processor = NameserverProcessor(
+        self.handlers = NameserverHandlers(
             RouteTable(RouteLimits(expiry_ms=int(config.expiry_seconds * 1000))),
             clock,
             key_values=key_values,
@@ -113,7 +113,7 @@ class NameserverServer:
             names=[config.host],
             balancers=config.balancers,
         )
-        self._server = RemotingServer(self.processor, ServerConfig(), acceptor)
+        self._server = RemotingServer(self.handlers, ServerConfig(), acceptor)
         self._expiry: asyncio.Task[None] | None = None
 
     @property
@@ -157,4 +157,4 @@ class NameserverServer:
         interval = min(_EXPIRY_CHECK_S, self._config.expiry_seconds / 4)
         while True:
             await asyncio.sleep(interval)
-            self.processor.expire()
+            self.handlers.expire()

@@ -12,7 +12,7 @@ a copy of the input in the retry topic, and for a pulled input whose offset cann
 before earlier ones.
 
 Other broker groups store nothing before that entry is committed. They are only asked whether they
-would accept their outputs, so that a rejection still leaves everything undone. Afterwards the
+would accept their outputs, so that a refusal still leaves everything undone. Afterwards the
 leader forwards the pending outputs until they are stored, whatever becomes of the consumer. Each
 has a deduplication id, so a new leader can forward them again.
 """

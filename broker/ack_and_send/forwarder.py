@@ -64,10 +64,10 @@ Sets = Mapping[Destination, OutputSet]
 
 
 class OutputRejectedError(RequestError):
-    """Another broker group rejected an output. The error has that group's response code."""
+    """Another broker group refused an output. The error has that group's response code."""
 
     def __init__(self, broker_name: str, result: ForwardResult) -> None:
-        super().__init__(f"{broker_name} rejected an output: {result.reason}")
+        super().__init__(f"{broker_name} refused an output: {result.reason}")
         self.response_code = ResponseCode(result.code)  # type: ignore[misc]
 
 

@@ -67,7 +67,7 @@ class CannotForwardError(RequestError):
     response_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
 
 
-class AckAndSendProcessor:
+class AckAndSendHandlers:
     """Handlers that store a consumer's outputs atomically with its acknowledgement."""
 
     def __init__(
@@ -106,7 +106,7 @@ class AckAndSendProcessor:
         """Store the outputs and acknowledge the input, if the consumer still owns the input.
 
         Raises:
-            DLedgerError: The request was rejected and nothing was proposed.
+            DLedgerError: The request was refused and nothing was proposed.
 
         Durability: committed on a majority of each broker group before a successful response.
         """
@@ -144,7 +144,7 @@ class AckAndSendProcessor:
         try:
             self._writer.with_topics(connection, command, request.sets[0], start)
         except RequestError as error:
-            connection.reply(command, body=encode_body(_rejection(error)))
+            connection.reply(command, body=encode_body(_refusal(error)))
 
     @handles(Code.GET_BLOCKED_OUTPUTS, at=HandledBy.LEADER, requires=[on_cluster(GET)])
     async def blocked_outputs(self, connection: Connection, command: Command) -> None:
@@ -181,7 +181,7 @@ class AckAndSendProcessor:
         try:
             return ForwardResult(await self._writer.receive(request, born_host))
         except RequestError as error:
-            return _rejection(error)
+            return _refusal(error)
 
     async def _complete(
         self, topic: TopicConfig, request: AckAndSend, local: OutputSet, born_host: bytes
@@ -239,7 +239,7 @@ class AckAndSendProcessor:
         return (self._context.store.topic(name) if name else None) or topic
 
 
-def _rejection(error: RequestError) -> ForwardResult:
+def _refusal(error: RequestError) -> ForwardResult:
     return ForwardResult(code=error.response_code, reason=str(error))
 
 

@@ -15,7 +15,7 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.pending_outputs import CompleteInput
 from broker.send.deduplicated import Send
 from broker.send.encoding import Origin
-from broker.send.handler import SendHeader, SendProcessor, checked_queue
+from broker.send.handler import SendHandlers, SendHeader, checked_queue
 from dledger.dedup import check_dedup_id
 from dledger.errors import DLedgerError, MessageRejectedError, TopicNotFoundError
 from dledger.remoting.bodies.dedup import (
@@ -36,7 +36,7 @@ _Callback = Callable[[DLedgerError | None], None]
 class OutputWriter:
     """Writer of the outputs for this broker group's queues."""
 
-    def __init__(self, context: BrokerContext, sends: SendProcessor, admission: Admission) -> None:
+    def __init__(self, context: BrokerContext, sends: SendHandlers, admission: Admission) -> None:
         self._context = context
         self._sends = sends
         self._writer = sends.deduplicated

@@ -19,7 +19,7 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 
-class DeadLetterProcessor:
+class DeadLetterHandlers:
     """Handler that deletes the oldest dead letters of a consumer group."""
 
     def __init__(self, context: BrokerContext) -> None:

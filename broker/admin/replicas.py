@@ -28,7 +28,7 @@ from dledger.remoting.server import Connection
 HOLD_MAX_MS: Final = 1000
 
 
-class ReplicaProcessor:
+class ReplicaHandlers:
     """Handlers for leadership, commits and membership. Leader only."""
 
     def __init__(self, context: BrokerContext) -> None:

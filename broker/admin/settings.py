@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 BODY_BYTES_MAX = 64 * 1024
 
 
-class SettingsProcessor:
+class SettingsHandlers:
     """Handlers that show and change a replica's settings."""
 
     def __init__(self, context: BrokerContext, live: LiveSettings) -> None:

@@ -60,7 +60,7 @@ class UserNotFoundError(NotFoundError):
     response_code = ResponseCode.USER_NOT_EXIST
 
 
-class AccessProcessor:
+class AccessHandlers:
     """Handlers that log users in and manage users and their ACL rules."""
 
     def __init__(self, context: BrokerContext) -> None:

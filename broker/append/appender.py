@@ -5,7 +5,7 @@ entry: a record header, a replication message, an fdatasync and an LMDB transact
 than `command_bytes_max` is split into several entries.
 
 Queue offsets are assigned when an entry is appended to the log (`encode`), not when a message
-arrives, so a rejection in between leaves no gap. A queue's next offset is its applied maximum plus
+arrives, so a refusal in between leaves no gap. A queue's next offset is its applied maximum plus
 the messages in flight. The appender tracks this for one term as leader. A new term starts from the
 store, which by then has applied everything that earlier terms can have committed.
 
@@ -83,7 +83,7 @@ class AppenderConfig:
             heartbeats.
         request_bytes_max: Largest command for a single request. At most Raft's entry limit.
         pending_bytes_max: Total size of the batches that are not proposed or not applied yet,
-            beyond which appends are rejected. A request counts with at most half of it, so that
+            beyond which appends are refused. A request counts with at most half of it, so that
             none is too large for good.
         commands_in_flight_max: Most entries in flight. At the limit, messages keep accumulating, so
             entries grow when the disk or network is slow.
@@ -574,7 +574,7 @@ class Appender:
         except InvariantError:
             raise
         except DLedgerError as error:
-            # Rejected before it was appended, so no queue offsets were assigned.
+            # Refused before it was appended, so no queue offsets were assigned.
             decided(None, error)
 
     def _encode(self, builder: MessagesBuilder, body_offset: int) -> bytearray:

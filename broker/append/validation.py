@@ -5,7 +5,7 @@ removes POP_CK, which consumers would mistake for a receipt handle. The stored p
 in 0x02, which clients may omit.
 
 Source: RocketMQ `SendMessageProcessor`, `MessageExtEncoder`. Unlike in RocketMQ, delayed messages
-in a batch are rejected rather than delivered immediately.
+in a batch are refused rather than delivered immediately.
 """
 
 from __future__ import annotations
@@ -306,7 +306,7 @@ class MessageEncoder:
         """Encode a batch quickly if its messages differ only in body and unique key.
 
         Return None for any other batch, including an oversized one or one with unfamiliar
-        properties. The caller then uses `_encode_batch`. This method rejects nothing.
+        properties. The caller then uses `_encode_batch`. This method refuses nothing.
         """
         batch = decode_uniform_batch(body) if len(body) <= STORED_BYTES_MAX else None
         if batch is None or not 0 < len(batch.keys[0]) <= UNIQUE_KEY_BYTES_MAX:

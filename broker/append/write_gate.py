@@ -33,7 +33,7 @@ LAST_BYTES: Final = 128 * 1024
 class WriteGate:
     """The check of leadership, disk space and replication backlog before each write.
 
-    A rejected write has no effect, because nothing was proposed.
+    A refused write has no effect, because nothing was proposed.
 
     Attributes:
         limits: How far each kind of write may extend the log.
@@ -88,12 +88,12 @@ class WriteGate:
 
     @property
     def is_disk_full(self) -> bool:
-        """Whether new data is rejected for lack of disk space."""
+        """Whether new data is refused for lack of disk space."""
         return self._raft.is_log_full or self._new_data_error() is not None
 
     @property
     def full_replicas(self) -> Collection[str]:
-        """The replicas whose lack of space makes this one reject new data, if they are known."""
+        """The replicas whose lack of space makes this one refuse new data, if they are known."""
         limit = self.limits.new_data
         return self._raft.full_replicas or (
             limit.replicas if self._log_end() >= limit.offset else ()
@@ -125,7 +125,7 @@ class WriteGate:
         return max(0, self.room_bytes - self.acknowledgement_bytes)
 
     def check(self) -> None:
-        """Raise an error if even a write that adds no message must be rejected.
+        """Raise an error if even a write that adds no message must be refused.
 
         Raises:
             NotLeaderError: This replica is not the leader, or has not yet applied an entry of its
@@ -155,7 +155,7 @@ class WriteGate:
             )
 
     def check_new_data(self) -> None:
-        """Raise an error if a write that adds new messages must be rejected. See `check`."""
+        """Raise an error if a write that adds new messages must be refused. See `check`."""
         self.check()
         if (error := self._new_data_error()) is not None:
             raise DiskFullError(error)

@@ -54,7 +54,7 @@ ROUTE_VALID_S: Final = 5.0
 _CLIENT_ID_LENGTH_MAX: Final = 512
 
 
-class AssignmentProcessor:
+class AssignmentHandlers:
     """Handlers that assign queues to the members of consumer groups."""
 
     def __init__(

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 
 from broker.access.permissions import SEE, SUB, checks, of_topic, on_group, on_topic
-from broker.clients.heartbeats import ClientProcessor, ConsumerNotOnlineError
+from broker.clients.heartbeats import ClientHandlers, ConsumerNotOnlineError
 from broker.clients.replica_fan_out import OtherReplicas
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -58,14 +58,14 @@ class ClientTimeoutError(RequestError):
     response_code = ResponseCode.CONSUME_MESSAGE_TIMEOUT
 
 
-class RelayProcessor:
+class RelayHandlers:
     """Handlers that relay admin requests to consumers."""
 
     def __init__(
         self,
         context: BrokerContext,
         reader: MessageReader,
-        clients: ClientProcessor,
+        clients: ClientHandlers,
         others: OtherReplicas,
     ) -> None:
         self._context = context

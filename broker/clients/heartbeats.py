@@ -88,7 +88,7 @@ class ConsumerNotOnlineError(RequestError):
     response_code = ResponseCode.CONSUMER_NOT_ONLINE
 
 
-class ClientProcessor(Service):
+class ClientHandlers(Service):
     """Handlers that maintain the client registry and notify members of changes."""
 
     def __init__(self, context: BrokerContext, catalog: Catalog, subscribers: Subscribers) -> None:
@@ -141,7 +141,7 @@ class ClientProcessor(Service):
         """Add a client to the producer and consumer groups in its heartbeat, or refresh it there.
 
         Raises:
-            DLedgerError: A field is invalid, a limit is reached, or a consumer group rejects the
+            DLedgerError: A field is invalid, a limit is reached, or a consumer group refuses the
                 client's subscriptions.
         """
         _check_heartbeat(heartbeat)
@@ -150,15 +150,15 @@ class ClientProcessor(Service):
         clients = self._context.clients
         for group in heartbeat.producers:
             clients.register_producer(identity, group, now_ms)
-        rejection: SubscriptionDiffersError | None = None
+        refusal: SubscriptionDiffersError | None = None
         for consumer in heartbeat.consumers:
             try:
                 self._register_consumer(identity, consumer, heartbeat, now_ms)
             except SubscriptionDiffersError as error:
                 # Still register the client in its other groups.
-                rejection = error
-        if rejection is not None:
-            raise rejection
+                refusal = error
+        if refusal is not None:
+            raise refusal
 
     @handles(Code.UNREGISTER_CLIENT, at=HandledBy.HERE, requires=[ANY_USER])
     def unregister(self, connection: Connection, command: Command) -> None:
@@ -340,7 +340,7 @@ class ClientProcessor(Service):
             kind=(consumer.consume_type, consumer.message_model, consumer.consume_from),
             subscriptions=None if heartbeat.without_subscriptions else consumer.subscriptions,
             now_ms=now_ms,
-            reject_different=config is not None and value_of(config.attributes, GUARD) == REFUSE,
+            refuse_different=config is not None and value_of(config.attributes, GUARD) == REFUSE,
         )
         if changed:
             self._notify_later(consumer.group)

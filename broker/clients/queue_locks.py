@@ -18,7 +18,7 @@ from dledger.remoting.server import Connection
 _CLIENT_ID_LENGTH_MAX = 512
 
 
-class LockProcessor:
+class LockHandlers:
     """Handlers that grant and release queue locks."""
 
     def __init__(self, context: BrokerContext, clock: queue_locks.LockClock) -> None:

@@ -8,7 +8,7 @@ PASS_TO_PRODUCER to the other replicas, and the replica with the connection rela
 from __future__ import annotations
 
 from broker.access.permissions import SERVERS
-from broker.clients.heartbeats import ClientProcessor
+from broker.clients.heartbeats import ClientHandlers
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from dledger.codes import RequestCode, ResponseCode
@@ -29,7 +29,7 @@ class RemoteProducers:
     """Sender of requests to producers on any replica of the broker group."""
 
     def __init__(
-        self, context: BrokerContext, clients: ClientProcessor, remoting: RemotingClient
+        self, context: BrokerContext, clients: ClientHandlers, remoting: RemotingClient
     ) -> None:
         self._context = context
         self._clients = clients

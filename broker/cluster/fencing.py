@@ -62,7 +62,7 @@ async def replicate_fence(context: BrokerContext) -> None:
         )
 
 
-class FenceProcessor:
+class FenceHandlers:
     """Handler that ends the fence."""
 
     def __init__(self, context: BrokerContext) -> None:

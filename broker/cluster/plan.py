@@ -149,7 +149,7 @@ class ClusterPlan:
         self._check_hosts()
 
     def _check_identities(self) -> None:
-        """Reject broker settings that are derived from the plan; their values would be ignored."""
+        """Refuse broker settings that are derived from the plan; their values would be ignored."""
         tables = [("broker", self.broker)]
         for number, group in enumerate(self.groups):
             tables.append((f"groups[{number}]", {**group, "replicas": None}))
@@ -160,7 +160,7 @@ class ClusterPlan:
                     raise ConfigError(f"{key_path}.{key}", table[key], rule)
 
     def _check_hosts(self) -> None:
-        """Reject ports and directories that two processes on one host would share."""
+        """Refuse ports and directories that two processes on one host would share."""
         ports, folders = [], []
         for replica in self.replicas():
             config = self.config(replica)
@@ -178,7 +178,7 @@ class ClusterPlan:
         _check_different("plan", "a separate data directory for each replica of a host", folders)
 
     def _check_reach(self) -> None:
-        """Reject malformed, wildcard and loopback addresses that other hosts cannot reach."""
+        """Refuse malformed, wildcard and loopback addresses that other hosts cannot reach."""
         for text in self._addresses():
             host = parse_address(text)[0]
             if numeric_address(host) is None and host.replace(".", "").isdigit():

@@ -325,7 +325,7 @@ class Registrar(Service):
         """
         version, authorizer = self._users_version, self._context.authorizer
         if authorizer is not None and authorizer.is_replaying():
-            return  # the nameserver would reject the users that are still to be applied
+            return  # the nameserver would refuse the users that are still to be applied
         if not is_needed and (not leads or target.sent_users_version == version):
             return
         header = PutUsersHeader(

@@ -41,7 +41,7 @@ Digests = list[Annotated[bytes, Meta(min_length=DIGEST_BYTES, max_length=DIGEST_
 CopiedRows = dict[str, list[IdRow]]
 
 
-class DedupProcessor:
+class DedupHandlers:
     """Handlers for the requests about deduplication ids that are not sends."""
 
     def __init__(

@@ -1,6 +1,6 @@
 """Checks for delayed sends: the delivery time, the queue to wait in and capacity limits.
 
-A delayed message is "parked": it waits in an internal queue until it is due.
+A delayed message waits in an internal queue until it is due.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 
 from broker.append.validation import EncodedRequest
 from broker.config import TimersSection, parse_levels
-from broker.messages.delays import DelayRules, Parking
+from broker.messages.delays import DelayRules, Schedule
 from broker.replicated.feature_levels import Level
 from broker.replicated.messages_command import SendIdentity
 from broker.topics.catalog import NotCreatedYetError
@@ -41,7 +41,7 @@ class Delays:
         levels = parse_levels(config.delay_levels)
         self.rules = DelayRules(levels, delay_max_ms=config.delay_max_s * 1000)
 
-    def plan(self, properties: str, *, topic: str, queue_id: int) -> Parking | None:
+    def plan(self, properties: str, *, topic: str, queue_id: int) -> Schedule | None:
         """Return a message's due time and the internal queue it waits in, or None if not delayed.
 
         Raises:
@@ -69,15 +69,15 @@ class Delays:
             ).because(Refusal.TIMERS_FULL)
         self._checked_index = self._store.applied_index
 
-    def topic_of(self, parking: Parking) -> TopicConfig:
+    def topic_of(self, schedule: Schedule) -> TopicConfig:
         """Return the internal topic in which a delayed message waits until it is due.
 
         Raises:
             NotCreatedYetError: The broker group's first leader has not created the topic yet.
         """
-        topic = self._store.topic(parking.topic)
+        topic = self._store.topic(schedule.topic)
         if topic is None:
-            raise NotCreatedYetError(f"topic {parking.topic} is not created yet; try again")
+            raise NotCreatedYetError(f"topic {schedule.topic} is not created yet; try again")
         return topic
 
     def identity_of(
@@ -108,18 +108,18 @@ class Delays:
             return by_id
         return _identity(identity, 0, queue_id, topic.name)
 
-    def recall_handle(self, topic: str, parking: Parking, unique_key: str) -> str:
+    def recall_handle(self, topic: str, schedule: Schedule, unique_key: str) -> str:
         """Return the handle with which a client can cancel a delayed message before delivery."""
-        return RecallHandle(topic, self._broker_name, parking.deliver_ms, unique_key).encode()
+        return RecallHandle(topic, self._broker_name, schedule.deliver_ms, unique_key).encode()
 
 
-def parked(encoded: EncodedRequest, parking: Parking) -> EncodedRequest:
+def as_scheduled(encoded: EncodedRequest, schedule: Schedule) -> EncodedRequest:
     """Return a delayed message in the form in which it is stored until it is due.
 
     The due time replaces the tag hash, and the message's keys are not indexed.
     """
     message = msgspec.structs.replace(
-        encoded.single, tag_hash=parking.deliver_ms, unique_key=b"", keys=()
+        encoded.single, tag_hash=schedule.deliver_ms, unique_key=b"", keys=()
     )
     return EncodedRequest([message], encoded.unique_key)
 

@@ -6,7 +6,7 @@ so each timer is proposed once per term. An earlier leader's proposals are appli
 before a new leader serves. A proposal that times out may still be in the log, so its timers stay in
 flight until it is applied or the term ends.
 
-A message is never proposed before it is due by this replica's clock, or while writes are rejected.
+A message is never proposed before it is due by this replica's clock, or while writes are refused.
 The wall clock can jump, so it is checked at least once a second while timers are pending.
 Topics are served round robin (`round_robin`), and each topic's messages in order of delivery time.
 
@@ -111,7 +111,7 @@ class TimerDelivery(Service):
     def on_applied(self, effects: AppliedEffects) -> None:
         """Schedule the delayed messages that were stored."""
         if effects.timers_due_ms is not None:
-            self.parked(effects.timers_due_ms)
+            self.add_due_time(effects.timers_due_ms)
 
     def close(self) -> None:
         """Stop delivering."""
@@ -130,7 +130,7 @@ class TimerDelivery(Service):
 
     # --- events -----------------------------------------------------------------------------
 
-    def parked(self, due_ms: int) -> None:
+    def add_due_time(self, due_ms: int) -> None:
         """Wake the scheduler earlier if a newly stored delayed message is the next one due."""
         if self._term is not None and (self._handle is None or due_ms < self._armed_ms):
             self._arm(due_ms)
@@ -146,7 +146,7 @@ class TimerDelivery(Service):
 
         Raises:
             TimerInFlightError: One of the timers is in flight. Nothing was proposed.
-            DLedgerError: The removal was rejected. Nothing was proposed.
+            DLedgerError: The removal was refused. Nothing was proposed.
 
         Durability: committed on a majority before a successful callback.
         """

@@ -39,7 +39,7 @@ class _Recall(NamedTuple):
     outcome: asyncio.Future[DLedgerError | None]
 
 
-class RecallProcessor:
+class RecallHandlers:
     """Handler that cancels (recalls) delayed messages before their delivery. Leader only.
 
     A client that gets no response retries, at this leader or the next. Recalls are replicated
@@ -65,7 +65,7 @@ class RecallProcessor:
 
         Raises:
             NotFoundError: The message was delivered, was already recalled or was never stored.
-            DLedgerError: The request was rejected and nothing was proposed.
+            DLedgerError: The request was refused and nothing was proposed.
         """
         header = command.header(RecallMessageHeader)
         handle = self._checked(header)

@@ -63,7 +63,7 @@ class Peers(Protocol):
         ...
 
 
-class BindingProcessor:
+class BindingHandlers:
     """Handler that reads and changes the bindings of a task queue to an exchange."""
 
     def __init__(
@@ -88,7 +88,7 @@ class BindingProcessor:
         only later messages, and so that the queue's length is exact afterwards.
 
         Raises:
-            DLedgerError: The request was rejected.
+            DLedgerError: The request was refused.
 
         Durability: committed on a majority before a successful response.
         """

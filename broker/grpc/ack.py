@@ -18,7 +18,7 @@ from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.message_conversion import milliseconds
 from broker.grpc.remoting_requests import RemotingResponse
 from broker.grpc.service import ServiceCall, rpc
-from broker.grpc.statuses import CallRejectedError, status_of
+from broker.grpc.statuses import CallRefusedError, status_of
 from broker.pop.acks import DeadLetterHeader
 from broker.pop.handler import INVISIBLE_MAX_MS
 from dledger.codes import RequestCode, ResponseCode
@@ -31,7 +31,7 @@ from dledger.remoting.pop_headers import AckMessageHeader, ChangeInvisibleTimeHe
 ENTRIES_MAX: Final = 4096
 
 
-class AckHandlers:
+class GrpcAckHandlers:
     """Handlers that complete or extend the delivery of received messages."""
 
     def __init__(self, context: BrokerContext, renewal: LeaseReporter) -> None:
@@ -50,7 +50,7 @@ class AckHandlers:
         entries = request.entries
         if not 0 < len(entries) <= ENTRIES_MAX:
             text = f"invalid entry count {len(entries)}: expected 1 to {ENTRIES_MAX}"
-            raise CallRejectedError(Code.BAD_REQUEST, text)
+            raise CallRefusedError(Code.BAD_REQUEST, text)
         response = pb.AckMessageResponse()
         left = len(entries)
 
@@ -81,7 +81,7 @@ class AckHandlers:
         text = result.receipt_handle
         try:
             handle, topic = self._handle(request.group, request.topic, text)
-        except CallRejectedError as error:
+        except CallRefusedError as error:
             done(result, *status_of(error))
             return
         header = AckMessageHeader(
@@ -111,7 +111,7 @@ class AckHandlers:
         self._record_activity(call)
         old = request.receipt_handle
 
-        def reject(code: Code, text: str) -> None:
+        def refuse(code: Code, text: str) -> None:
             status = pb.Status(code=code, message=text)
             call.reply(pb.ChangeInvisibleDurationResponse(status=status, receipt_handle=old))
 
@@ -120,12 +120,12 @@ class AckHandlers:
             text = (
                 f"invalid invisible_duration {invisible_ms} ms: expected 0 to {INVISIBLE_MAX_MS} ms"
             )
-            reject(Code.ILLEGAL_INVISIBLE_TIME, text)
+            refuse(Code.ILLEGAL_INVISIBLE_TIME, text)
             return
         try:
             handle, topic = self._handle(request.group, request.topic, old)
-        except CallRejectedError as error:
-            reject(*status_of(error))
+        except CallRefusedError as error:
+            refuse(*status_of(error))
             return
         header = ChangeInvisibleTimeHeader(
             consumer_group=request.group.name,
@@ -138,7 +138,7 @@ class AckHandlers:
 
         def done(outcome: RemotingResponse) -> None:
             if outcome.code != ResponseCode.SUCCESS:
-                reject(*_status_of_response(outcome))
+                refuse(*_status_of_response(outcome))
                 return
             new = handle._replace(
                 start=handle.offset, pop_ms=int(outcome.ext["popTime"]), invisible_ms=invisible_ms
@@ -197,15 +197,15 @@ class AckHandlers:
         """Decode a receipt handle and return it with the topic that stores its message.
 
         Raises:
-            CallRejectedError: The handle is malformed or belongs to another broker group.
+            CallRefusedError: The handle is malformed or belongs to another broker group.
         """
         try:
             handle = decode_receipt(text)
         except InvalidParameterError as error:
-            raise CallRejectedError(Code.INVALID_RECEIPT_HANDLE, str(error)) from error
+            raise CallRefusedError(Code.INVALID_RECEIPT_HANDLE, str(error)) from error
         if handle.broker_name != self._context.config.broker_name:
             text = f"the receipt handle belongs to another broker group: {handle.broker_name[:128]}"
-            raise CallRejectedError(Code.INVALID_RECEIPT_HANDLE, text)
+            raise CallRefusedError(Code.INVALID_RECEIPT_HANDLE, text)
         name = (
             topic.name
             if handle.retry_mark == NORMAL_MARK

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
-from broker.clients.heartbeats import ClientProcessor
+from broker.clients.heartbeats import ClientHandlers
 from broker.filters import tags
 from broker.grpc.authorization import GROUP_IF_NAMED
 from broker.grpc.client_adapters import ClientTable, GrpcClient
@@ -36,11 +36,11 @@ LITE_CONSUMERS = (ClientType.LITE_PUSH_CONSUMER, ClientType.LITE_SIMPLE_CONSUMER
 _PUSH_CONSUMERS = (ClientType.PUSH_CONSUMER, ClientType.LITE_PUSH_CONSUMER)
 
 
-class HeartbeatHandlers:
+class GrpcHeartbeatHandlers:
     """Handlers that keep 5.x clients up to date in the client registry."""
 
     def __init__(
-        self, clients: ClientProcessor, table: ClientTable, renewal: LeaseReporter, clock: Clock
+        self, clients: ClientHandlers, table: ClientTable, renewal: LeaseReporter, clock: Clock
     ) -> None:
         """Create the handlers.
 

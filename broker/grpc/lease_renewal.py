@@ -119,7 +119,7 @@ class LiveConsumers:
             return
         if consumer.lost_s is not None:
             # The last messages on the old connection may not have arrived. Do not renew them: they
-            # are redelivered when their invisibility expires.
+            # are redelivered when their lease expires.
             consumer.in_transit.clear()
             consumer.lost_s = None
         if consumer.connection is not connection:

@@ -11,7 +11,7 @@ from broker.grpc.client_adapters import GrpcClient
 from broker.grpc.heartbeats import OK
 from broker.grpc.resources import group_name, topic_name
 from broker.grpc.service import ServiceCall, rpc
-from broker.grpc.statuses import CallRejectedError
+from broker.grpc.statuses import CallRefusedError
 from broker.grpc.topic_locations import TopicLocator
 from dledger.codes import RequestCode
 from dledger.errors import InvalidParameterError
@@ -28,7 +28,7 @@ from dledger.remoting.bodies.lite import (
 )
 
 
-class LiteHandlers:
+class GrpcLiteHandlers:
     """Handler that changes the subscriptions of 5.x lite consumers."""
 
     def __init__(self, context: BrokerContext, groups: TopicLocator) -> None:
@@ -73,7 +73,7 @@ def _change_of(request: pb.SyncLiteSubscriptionRequest, client: GrpcClient) -> S
     try:
         action = LiteSubscriptionAction(request.action)
     except ValueError:
-        raise CallRejectedError(Code.BAD_REQUEST, f"unknown action {request.action}") from None
+        raise CallRefusedError(Code.BAD_REQUEST, f"unknown action {request.action}") from None
     listed = list(request.lite_topic_set)
     is_python_add = client.language == "PYTHON" and action is LiteSubscriptionAction.PARTIAL_ADD
     if is_python_add and {len(name) for name in listed} == {1}:
@@ -81,7 +81,7 @@ def _change_of(request: pb.SyncLiteSubscriptionRequest, client: GrpcClient) -> S
     try:
         names = [check_subscribed_name(name) for name in listed]
     except InvalidParameterError as error:
-        raise CallRejectedError(Code.ILLEGAL_LITE_TOPIC, str(error)) from error
+        raise CallRefusedError(Code.ILLEGAL_LITE_TOPIC, str(error)) from error
     kind = request.offset_option.WhichOneof("offset_type")
     option = kind and OffsetOption(cast("Any", kind.upper()), getattr(request.offset_option, kind))
     return SubscriptionChange(

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from broker.grpc.message_conversion import milliseconds
 from broker.grpc.message_types import check_priority, check_type, type_of
-from broker.grpc.statuses import CallRejectedError
+from broker.grpc.statuses import CallRefusedError
 from broker.send.grpc_fast_path import SingleMessage
 from broker.send.handler import SendHeader
 from dledger.checksum import crc32
@@ -79,7 +79,7 @@ def check_message(
         delay_max_ms: The maximum delay.
 
     Raises:
-        CallRejectedError: The message is invalid.
+        CallRefusedError: The message is invalid.
     """
     system = message.system_properties
     type_ = type_of(system)
@@ -91,7 +91,7 @@ def check_message(
     if tag:
         _check(tag, "tag", Code.ILLEGAL_MESSAGE_TAG)
         if "|" in tag:
-            raise CallRejectedError(
+            raise CallRefusedError(
                 Code.ILLEGAL_MESSAGE_TAG, (f"invalid tag {tag[:80]!r}: must not contain '|'")
             )
         text += f"TAGS\x01{tag}\x02"
@@ -132,13 +132,13 @@ def _special(
         try:
             return {Property.LITE_TOPIC: check_lite_name(system.lite_topic)}
         except InvalidParameterError as error:
-            raise CallRejectedError(Code.ILLEGAL_LITE_TOPIC, str(error)) from error
+            raise CallRefusedError(Code.ILLEGAL_LITE_TOPIC, str(error)) from error
     if type_ == MessageType.FIFO:
         group = system.message_group
         _check(group, "message group", Code.ILLEGAL_MESSAGE_GROUP)
         if len(group.encode()) >= MESSAGE_GROUP_BYTES_MAX:
             text = f"message group {group!r} is longer than {MESSAGE_GROUP_BYTES_MAX - 1} bytes"
-            raise CallRejectedError(Code.ILLEGAL_MESSAGE_GROUP, text)
+            raise CallRefusedError(Code.ILLEGAL_MESSAGE_GROUP, text)
         return {Property.SHARDING_KEY: group}
     if type_ == MessageType.DELAY:
         deliver_ms = milliseconds(system.delivery_timestamp)
@@ -147,7 +147,7 @@ def _special(
                 f"invalid delivery time {deliver_ms} ms: expected a Unix time no more "
                 "than timers.delay_max_s in the future"
             )
-            raise CallRejectedError(Code.ILLEGAL_DELIVERY_TIME, text)
+            raise CallRefusedError(Code.ILLEGAL_DELIVERY_TIME, text)
         return {Property.TIMER_DELIVER_MS: str(deliver_ms)}
     named = {Property.TRANSACTION_PREPARED: "true"}
     if system.HasField("orphaned_transaction_recovery_duration"):
@@ -157,7 +157,7 @@ def _special(
                 f"invalid transaction recovery duration {seconds} s: expected 0 to "
                 f"{RECOVERY_S_MAX} s"
             )
-            raise CallRejectedError(Code.BAD_REQUEST, text)
+            raise CallRefusedError(Code.BAD_REQUEST, text)
         named[Property.CHECK_IMMUNITY_SECONDS] = str(seconds)
     return named
 
@@ -169,31 +169,31 @@ def _check_users(users: Mapping[str, str], size: int) -> None:
     """
     if len(users) > USER_PROPERTIES_MAX:
         text = f"too many properties: {len(users)}, the limit is {USER_PROPERTIES_MAX}"
-        raise CallRejectedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
+        raise CallRefusedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
     for name, value in users.items():
         _check(name, "property name", Code.ILLEGAL_MESSAGE_PROPERTY_KEY)
         _check(value, f"value of property {name[:80]}", Code.ILLEGAL_MESSAGE_PROPERTY_KEY)
         if name in RESERVED_PROPERTIES:
             text = f"property name {name} is reserved; choose another"
-            raise CallRejectedError(Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
+            raise CallRefusedError(Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
         size += len(name.encode()) + len(value.encode())
     if size > USER_PROPERTIES_BYTES_MAX:
         text = (
             f"the tag, keys and properties total {size} bytes; the limit is "
             f"{USER_PROPERTIES_BYTES_MAX}"
         )
-        raise CallRejectedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
+        raise CallRefusedError(Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
 
 
 def _check(text: str, label: str, code: Code) -> None:
-    """Reject text that is blank or contains control characters.
+    """Refuse text that is blank or contains control characters.
 
     Control characters are the delimiters of stored properties.
     """
     if not text or text.isspace():
-        raise CallRejectedError(code, f"the {label} is blank")
+        raise CallRefusedError(code, f"the {label} is blank")
     if not text.isprintable() and _CONTROL.search(text):
-        raise CallRejectedError(code, f"the {label} contains control characters: {text[:80]!r}")
+        raise CallRefusedError(code, f"the {label} contains control characters: {text[:80]!r}")
 
 
 def _body(body: bytes, system: pb.SystemProperties) -> bytes:
@@ -205,14 +205,14 @@ def _body(body: bytes, system: pb.SystemProperties) -> bytes:
         # Remoting consumers cannot decompress gzip.
         body = _inflated(body)
     elif encoding > _GZIP or encoding < 0:
-        raise CallRejectedError(
+        raise CallRefusedError(
             Code.BAD_REQUEST, (f"unknown body encoding {encoding}: expected IDENTITY or GZIP")
         )
     if not body:
-        raise CallRejectedError(Code.MESSAGE_BODY_EMPTY, "the message has no body")
+        raise CallRefusedError(Code.MESSAGE_BODY_EMPTY, "the message has no body")
     if len(body) > MESSAGE_BODY_BYTES_MAX:
         text = f"the body exceeds {MESSAGE_BODY_BYTES_MAX} bytes"
-        raise CallRejectedError(Code.MESSAGE_BODY_TOO_LARGE, text)
+        raise CallRefusedError(Code.MESSAGE_BODY_TOO_LARGE, text)
     return body
 
 
@@ -221,11 +221,11 @@ def _inflated(body: bytes) -> bytes:
     try:
         inflated = inflater.decompress(body, MESSAGE_BODY_BYTES_MAX + 1)
     except zlib.error as error:
-        raise CallRejectedError(
+        raise CallRefusedError(
             Code.MESSAGE_CORRUPTED, f"the compressed body is corrupt: {error}"
         ) from error
     if not inflater.eof and len(inflated) <= MESSAGE_BODY_BYTES_MAX:
-        raise CallRejectedError(Code.MESSAGE_CORRUPTED, "the compressed body is truncated")
+        raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the compressed body is truncated")
     return inflated
 
 
@@ -241,4 +241,4 @@ def _check_digest(body: bytes, digest: pb.Digest) -> None:
         case _:
             return
     if found != expected:
-        raise CallRejectedError(Code.MESSAGE_CORRUPTED, "the body does not match its digest")
+        raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the body does not match its digest")

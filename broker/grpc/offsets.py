@@ -11,7 +11,7 @@ from broker.grpc.message_conversion import encode_message, milliseconds
 from broker.grpc.receive import filter_language, poll_time_s
 from broker.grpc.remoting_requests import RemotingResponse
 from broker.grpc.service import ServiceCall, rpc
-from broker.grpc.statuses import CallRejectedError
+from broker.grpc.statuses import CallRefusedError
 from dledger.codes import PullFlag, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError
 from dledger.grpc import definitions_pb2 as pb
@@ -30,7 +30,7 @@ PULL_COUNT_MAX: Final = 256
 _NOTHING: Final = (ResponseCode.PULL_NOT_FOUND, ResponseCode.PULL_RETRY_IMMEDIATELY)
 
 
-class OffsetHandlers:
+class GrpcOffsetHandlers:
     """Handlers that read queues by offset and manage consumer offsets."""
 
     def __init__(self, context: BrokerContext) -> None:
@@ -95,7 +95,7 @@ class OffsetHandlers:
     async def update(self, call: ServiceCall, request: pb.UpdateOffsetRequest) -> None:
         """Commit a consumer group's offset for a queue."""
         if request.offset < 0:
-            raise CallRejectedError(
+            raise CallRefusedError(
                 Code.ILLEGAL_OFFSET, (f"invalid offset {request.offset}: expected 0 or more")
             )
         queue = request.message_queue
@@ -125,7 +125,7 @@ class OffsetHandlers:
         except BrokerResponseError as error:
             if error.code != ResponseCode.QUERY_NOT_FOUND:
                 raise
-            raise CallRejectedError(Code.OFFSET_NOT_FOUND, error.remark) from error
+            raise CallRefusedError(Code.OFFSET_NOT_FOUND, error.remark) from error
         offset = int(response.ext["offset"])
         call.reply(pb.GetOffsetResponse(status=pb.Status(code=Code.OK), offset=offset))
 
@@ -155,7 +155,7 @@ class OffsetHandlers:
                 text = (
                     f"unknown query_offset_policy {unknown}: expected BEGINNING, END or TIMESTAMP"
                 )
-                raise CallRejectedError(Code.BAD_REQUEST, text)
+                raise CallRefusedError(Code.BAD_REQUEST, text)
         response = await call.request(code, header)
         offset = int(response.ext["offset"])
         call.reply(pb.QueryOffsetResponse(status=pb.Status(code=Code.OK), offset=offset))

@@ -1,7 +1,7 @@
 """Handlers for ReceiveMessage and QueryAssignment.
 
 5.x consumers use pop consumption: a received message is invisible to other consumers until it is
-acked or its invisibility time expires. A receive returns messages from all of the topic's queues in
+acked or its lease expires. A receive returns messages from all of the topic's queues in
 this broker group, regardless of the queue that the client names: clients poll queues round robin,
 which would delay messages. The consumer group's retry topic is popped first. It holds the messages
 that the consumer group's remoting clients sent back for redelivery.
@@ -25,9 +25,9 @@ from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.lite import notify_evicted
 from broker.grpc.message_conversion import encode_message, milliseconds, set_time
 from broker.grpc.remoting_requests import RemotingResponse, Request
-from broker.grpc.routes import RouteHandlers
+from broker.grpc.routes import GrpcRouteHandlers
 from broker.grpc.service import ServiceCall, rpc
-from broker.grpc.statuses import CallRejectedError
+from broker.grpc.statuses import CallRefusedError
 from broker.messages.lite_rules import group_rules
 from broker.pop.handler import COUNT_MAX, INVISIBLE_MAX_MS
 from broker.pop.request_state import ANY_QUEUE
@@ -51,7 +51,7 @@ from dledger.remoting.bodies.lite import EXT_EVICTED, PopLiteHeader
 from dledger.remoting.pop_headers import PopMessageHeader
 from dledger.remoting.server import Connection
 
-# Initial invisibility of a push consumer's messages. Lease renewal takes over within seconds. If
+# Initial lease of a push consumer's messages. Lease renewal takes over within seconds. If
 # the leader dies before that, arrival is unknown and the messages are redelivered after this time.
 FIRST_INVISIBLE_MS: Final = 30_000
 POLL_MAX_S: Final = 20.0
@@ -67,7 +67,7 @@ _LANGUAGES: Final[Mapping[int, str]] = {
 }
 
 
-class ReceiveHandlers:
+class GrpcReceiveHandlers:
     """Handlers that deliver messages to 5.x consumers."""
 
     def __init__(
@@ -76,7 +76,7 @@ class ReceiveHandlers:
         pops: LongPolls[Any],
         lite: LongPolls[Any],
         renewal: LeaseReporter,
-        routes: RouteHandlers,
+        routes: GrpcRouteHandlers,
     ) -> None:
         self._context = context
         self._pops = pops
@@ -99,7 +99,7 @@ class ReceiveHandlers:
             if queue.permission in (QueuePermission.READ, QueuePermission.READ_WRITE)
         ]
         if not readable:
-            raise CallRejectedError(Code.FORBIDDEN, f"topic {request.topic.name} is not readable")
+            raise CallRefusedError(Code.FORBIDDEN, f"topic {request.topic.name} is not readable")
         if not self._is_ordered(request.group.name):
             # One poll per broker group is enough. Ordered groups keep one poll per queue.
             readable = list({queue.broker.name: queue for queue in readable}.values())
@@ -172,16 +172,16 @@ class ReceiveHandlers:
             if popped.code == ResponseCode.POLLING_TIMEOUT:
                 # A forwarded pop has a shorter timeout, so poll again until the deadline.
                 if is_over or (was_here and EXT_EVICTED not in popped.ext):
-                    call.reject(Code.MESSAGE_NOT_FOUND, "no new message")
+                    call.refuse(Code.MESSAGE_NOT_FOUND, "no new message")
                     return
             elif not _is_interrupted(popped):
                 call.fail(popped.error)
                 return
             elif is_over:
-                call.reject(Code.MESSAGE_NOT_FOUND, popped.remark)
+                call.refuse(Code.MESSAGE_NOT_FOUND, popped.remark)
                 return
             else:
-                # Messages taken by an interrupted pop are redelivered when their invisibility
+                # Messages taken by an interrupted pop are redelivered when their lease
                 # expires. An ordered pop with the same attempt id gets them immediately.
                 await asyncio.sleep(_NO_LEADER_PAUSE_S)
 
@@ -194,7 +194,7 @@ class ReceiveHandlers:
                     f"invalid invisible_duration {invisible_ms} ms: expected 1 to "
                     f"{INVISIBLE_MAX_MS} ms"
                 )
-                raise CallRejectedError(Code.ILLEGAL_INVISIBLE_TIME, text)
+                raise CallRefusedError(Code.ILLEGAL_INVISIBLE_TIME, text)
         group = request.group.name
         is_ordered = self._is_ordered(group)
         topic = request.message_queue.topic.name
@@ -225,7 +225,7 @@ class ReceiveHandlers:
         pop = self._header(request)
         if pop.expression.strip() not in ("", "*"):
             text = "lite topics cannot be filtered: subscribe to fewer of them instead"
-            raise CallRejectedError(Code.ILLEGAL_FILTER_EXPRESSION, text)
+            raise CallRefusedError(Code.ILLEGAL_FILTER_EXPRESSION, text)
         # Only the clients of an ordered group process the messages of a response in order. The Go
         # client does not: it continues with the next message while a failed one awaits its retry.
         keeps_order = pop.order and call.client.language != "GO"
@@ -340,12 +340,12 @@ def filter_language(expression: pb.FilterExpression) -> str:
     """Return the remoting name of a filter's expression type.
 
     Raises:
-        CallRejectedError: The type is unknown.
+        CallRefusedError: The type is unknown.
     """
     language = _LANGUAGES.get(expression.type)
     if language is None:
         text = f"unknown filter type {expression.type}: expected TAG or SQL"
-        raise CallRejectedError(Code.ILLEGAL_FILTER_EXPRESSION, text)
+        raise CallRefusedError(Code.ILLEGAL_FILTER_EXPRESSION, text)
     return language
 
 

@@ -5,7 +5,7 @@ A resource's namespace is ignored, as in RocketMQ's proxy.
 
 from __future__ import annotations
 
-from broker.grpc.statuses import CallRejectedError
+from broker.grpc.statuses import CallRefusedError
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.errors import InvalidParameterError
 from dledger.grpc import definitions_pb2 as pb
@@ -17,15 +17,15 @@ def topic_name(topic: pb.Resource) -> str:
     """Return the validated name of a topic.
 
     Raises:
-        CallRejectedError: The name is invalid or reserved for the broker.
+        CallRefusedError: The name is invalid or reserved for the broker.
     """
     name = topic.name
     try:
         validate_topic(name)
     except InvalidParameterError as error:
-        raise CallRejectedError(Code.ILLEGAL_TOPIC, str(error)) from error
+        raise CallRefusedError(Code.ILLEGAL_TOPIC, str(error)) from error
     if name in FORBIDDEN_SEND_TOPICS:
-        raise CallRejectedError(Code.ILLEGAL_TOPIC, f"topic {name} is reserved for the broker")
+        raise CallRefusedError(Code.ILLEGAL_TOPIC, f"topic {name} is reserved for the broker")
     return name
 
 
@@ -33,10 +33,10 @@ def group_name(group: pb.Resource) -> str:
     """Return the validated name of a consumer group.
 
     Raises:
-        CallRejectedError: The name is invalid.
+        CallRefusedError: The name is invalid.
     """
     try:
         validate_group(group.name)
     except InvalidParameterError as error:
-        raise CallRejectedError(Code.ILLEGAL_CONSUMER_GROUP, str(error)) from error
+        raise CallRefusedError(Code.ILLEGAL_CONSUMER_GROUP, str(error)) from error
     return group.name

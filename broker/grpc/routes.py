@@ -131,7 +131,7 @@ _LEADER_POLL_S: Final = 0.05
 _READ, _WRITE = int(Permission.READ), int(Permission.WRITE)
 
 
-class RouteHandlers:
+class GrpcRouteHandlers:
     """Handler for QueryRoute."""
 
     def __init__(self, context: BrokerContext, catalog: Catalog, groups: TopicLocator) -> None:
@@ -156,7 +156,7 @@ class RouteHandlers:
             access_point: The endpoints that the client was configured with.
 
         Raises:
-            CallRejectedError: The topic name is invalid.
+            CallRefusedError: The topic name is invalid.
             TopicNotFoundError: The topic does not exist, and a send would not create it.
             PermissionDeniedError: The topic is neither readable nor writable.
             NotLeaderError: The topic's only broker group elected no leader within `ELECTION_S`.

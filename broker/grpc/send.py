@@ -17,7 +17,7 @@ from broker.grpc.message_validation import ValidatedMessage, check_message
 from broker.grpc.remoting_requests import RemotingResponse
 from broker.grpc.resources import topic_name
 from broker.grpc.service import SEND_MESSAGE, ServiceCall, rpc
-from broker.grpc.statuses import CallRejectedError, status_of
+from broker.grpc.statuses import CallRefusedError, status_of
 from broker.grpc.topic_locations import TopicLocator
 from broker.grpc.transaction_ids import TransactionId, decode_transaction_id
 from broker.send.admission import has_rules
@@ -146,7 +146,7 @@ class _BatchOutcome(_Outcome):
         self._all.complete(self._number, entry)
 
 
-class SendHandlers:
+class GrpcSendHandlers:
     """Handlers for the calls of 5.x producers."""
 
     def __init__(
@@ -170,19 +170,19 @@ class SendHandlers:
         requires=[as_request(RequestCode.SEND_MESSAGE_V2)],
     )
     def send(self, call: ServiceCall, request: pb.SendMessageRequest) -> None:
-        """Store messages and respond when each is committed or rejected.
+        """Store messages and respond when each is committed or refused.
 
-        The call is not atomic: some messages may be rejected while others are stored.
+        The call is not atomic: some messages may be refused while others are stored.
         """
         messages = request.messages
         if len(messages) == 1:
             self._send(call, messages[0], _Outcome(call))
             return
         if not messages:
-            raise CallRejectedError(Code.MESSAGE_CORRUPTED, "the request contains no messages")
+            raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the request contains no messages")
         if len({message.topic.name for message in messages}) > 1:
             text = "all messages of one request must have the same topic"
-            raise CallRejectedError(Code.MESSAGE_CORRUPTED, text)
+            raise CallRefusedError(Code.MESSAGE_CORRUPTED, text)
         outcomes = _Outcomes(call, len(messages))
         for number, message in enumerate(messages):
             self._send(call, message, outcomes.of(number))
@@ -283,7 +283,7 @@ class SendHandlers:
             text = (
                 f"unknown transaction resolution {request.resolution}: expected COMMIT or ROLLBACK"
             )
-            raise CallRejectedError(Code.BAD_REQUEST, text)
+            raise CallRefusedError(Code.BAD_REQUEST, text)
         if commit_or_rollback:
             position = decode_transaction_id(request.transaction_id)
             name = topic_name(request.topic)
@@ -301,7 +301,7 @@ class SendHandlers:
                 await call.request(RequestCode.END_TRANSACTION, header)
             except BrokerResponseError as error:
                 if error.definite and error.code == ResponseCode.SYSTEM_ERROR:
-                    raise CallRejectedError(Code.INVALID_TRANSACTION_ID, error.remark) from error
+                    raise CallRefusedError(Code.INVALID_TRANSACTION_ID, error.remark) from error
                 raise
         call.reply(pb.EndTransactionResponse(status=OK))
 

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError, Message
 from broker.grpc.authorization import CallAuthorizer, CallRequirement, user_of
 from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.remoting_requests import RemotingResponse, Request, ResponseCallback, new_request
-from broker.grpc.statuses import CallRejectedError, status_of
+from broker.grpc.statuses import CallRefusedError, status_of
 from broker.task_health import FATAL_ERRORS
 from broker.tasks import Tasks
 from dledger.access.policies import RequiredPermission
@@ -39,7 +39,7 @@ Response = Callable[..., Message]
 
 TELEMETRY = "Telemetry"
 SEND_MESSAGE = "SendMessage"
-# Requests that are safe to retry after an unknown outcome: the retry is idempotent or is rejected.
+# Requests that are safe to retry after an unknown outcome: the retry is idempotent or is refused.
 # Sends are deduplicated by message id.
 _RETRYABLE_CODES: Final = frozenset(
     {
@@ -117,13 +117,13 @@ class ServiceCall:
         """Respond with one message."""
         self.call.reply(response.SerializeToString())
 
-    def reject(self, code: Code, text: str) -> None:
-        """Reject the call: respond with only a status code and text."""
+    def refuse(self, code: Code, text: str) -> None:
+        """Refuse the call: respond with only a status code and text."""
         self.reply(self._response(status=Status(code=code, message=text)))
 
     def fail(self, error: BaseException) -> None:
         """Respond with the status that corresponds to an error."""
-        self.reject(*status_of(error))
+        self.refuse(*status_of(error))
 
     def write(self, response: Message) -> None:
         """Send one message of a streaming response. Call `end` after the last."""
@@ -151,7 +151,7 @@ class ServiceCall:
             code: The request code.
             fields: The request header.
             body: The request body.
-            done: Called once with the response or rejection, possibly before this returns.
+            done: Called once with the response or refusal, possibly before this returns.
 
         Returns:
             The request. Its `has_response` flag is set once it has a response.
@@ -175,7 +175,7 @@ class ServiceCall:
                 return
 
             def second(later: RemotingResponse) -> None:
-                # A rejected retry does not reveal the outcome of the first attempt.
+                # A refused retry does not reveal the outcome of the first attempt.
                 done(later if later.code == ResponseCode.SUCCESS else response)
 
             self._dispatch(code, fields, body, second)
@@ -216,8 +216,8 @@ RpcHandler = Callable[[ServiceCall, Any], Awaitable[None] | None]
 class Telemetry(Protocol):
     """Handler for the long-lived, bidirectional Telemetry calls."""
 
-    def open(self, call: Call, client: GrpcClient, rejection: DLedgerError | None) -> Stream:
-        """Open the stream for a new call, or reject the call with the given error."""
+    def open(self, call: Call, client: GrpcClient, refusal: DLedgerError | None) -> Stream:
+        """Open the stream for a new call, or refuse the call with the given error."""
         ...
 
 
@@ -281,7 +281,7 @@ class GrpcService:
             request = method.request.FromString(message)
         except (DecodeError, DLedgerError) as error:
             if isinstance(error, DecodeError):
-                error = CallRejectedError(Code.BAD_REQUEST, f"the request is malformed: {error}")
+                error = CallRefusedError(Code.BAD_REQUEST, f"the request is malformed: {error}")
             status = Status(code=status_of(error)[0], message=str(error))
             call.reply(method.response(status=status).SerializeToString())
             return
@@ -310,8 +310,8 @@ class GrpcService:
             return self._others[call.method](call)
         try:
             return self._telemetry.open(call, self._client_of(call), None)
-        except DLedgerError as rejection:
-            return self._telemetry.open(call, GrpcClient(0, "", call), rejection)
+        except DLedgerError as refusal:
+            return self._telemetry.open(call, GrpcClient(0, "", call), refusal)
 
     def _client_of(self, call: Call) -> GrpcClient:
         access = self._access

@@ -41,8 +41,8 @@ _CODES: Final[Mapping[int, Code]] = MappingProxyType(
 )
 
 
-class CallRejectedError(RequestError):
-    """A call was rejected with a specific 5.x status code and had no effect."""
+class CallRefusedError(RequestError):
+    """A call was refused with a specific 5.x status code and had no effect."""
 
     def __init__(self, status: Code, text: str) -> None:
         super().__init__(text)
@@ -52,7 +52,7 @@ class CallRejectedError(RequestError):
 def status_of(error: BaseException) -> tuple[Code, str]:
     """Return the status code and text to report for an error."""
     text = str(error) or type(error).__name__
-    if isinstance(error, CallRejectedError):
+    if isinstance(error, CallRefusedError):
         return error.status, text
     if not isinstance(error, DLedgerError):
         return Code.INTERNAL_SERVER_ERROR, f"internal error: {error!r}"

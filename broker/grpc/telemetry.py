@@ -25,10 +25,10 @@ from broker.config import parse_levels
 from broker.context import BrokerContext
 from broker.grpc.authorization import CallAuthorizer, join_permission, subscribes
 from broker.grpc.client_adapters import GrpcClient
-from broker.grpc.heartbeats import LITE_CONSUMERS, OK, HeartbeatHandlers
+from broker.grpc.heartbeats import LITE_CONSUMERS, OK, GrpcHeartbeatHandlers
 from broker.grpc.message_conversion import encode_message
 from broker.grpc.resources import group_name, topic_name
-from broker.grpc.statuses import CallRejectedError, status_of
+from broker.grpc.statuses import CallRefusedError, status_of
 from broker.grpc.transaction_ids import TransactionId
 from broker.messages.lite_rules import group_rules
 from dledger.access.policies import RequiredPermission
@@ -205,20 +205,21 @@ class Telemetry:
     """Handler for Telemetry calls."""
 
     def __init__(
-        self, context: BrokerContext, membership: HeartbeatHandlers, access: CallAuthorizer | None
+        self,
+        context: BrokerContext,
+        membership: GrpcHeartbeatHandlers,
+        access: CallAuthorizer | None,
     ) -> None:
         """Create the handler. If `access` is None, permissions are not checked."""
         self._context = context
         self._membership = membership
         self._access = access
 
-    def open(
-        self, call: Call, client: GrpcClient, rejection: DLedgerError | None
-    ) -> TelemetryStream:
+    def open(self, call: Call, client: GrpcClient, refusal: DLedgerError | None) -> TelemetryStream:
         """Open a client's stream, replacing its previous stream if it has one."""
         stream = TelemetryStream(self, call, client)
-        if rejection is not None:
-            stream.reject(rejection)
+        if refusal is not None:
+            stream.refuse(refusal)
         return stream
 
     def apply_settings(self, client: GrpcClient, settings: pb.Settings) -> None:
@@ -245,7 +246,7 @@ class Telemetry:
                 complete_subscription(settings, group, levels, client.language)
             case _:
                 text = "invalid client settings: expected publishing or subscription to be set"
-                raise CallRejectedError(Code.BAD_REQUEST, text)
+                raise CallRefusedError(Code.BAD_REQUEST, text)
 
     def _check(self, client: GrpcClient, *required: RequiredPermission) -> None:
         if self._access is not None:
@@ -280,14 +281,14 @@ class TelemetryStream:
         try:
             command = pb.TelemetryCommand.FromString(message)
         except DecodeError as error:
-            self.reject(CallRejectedError(Code.BAD_REQUEST, f"the command is malformed: {error}"))
+            self.refuse(CallRefusedError(Code.BAD_REQUEST, f"the command is malformed: {error}"))
             return
         if command.WhichOneof("command") == "settings":
             settings = command.settings
             try:
                 self._telemetry.apply_settings(self._client, settings)
             except DLedgerError as error:
-                self.reject(error)
+                self.refuse(error)
                 return
             self._write(pb.TelemetryCommand(status=OK, settings=settings))
             return
@@ -347,12 +348,12 @@ class TelemetryStream:
     def _write(self, command: pb.TelemetryCommand) -> None:
         self._call.write(command.SerializeToString())
 
-    def reject(self, error: DLedgerError) -> None:
+    def refuse(self, error: DLedgerError) -> None:
         """Report an error to the client and close the stream."""
         code, text = status_of(error)
         client = self._client
         logger.warning(
-            ("gRPC client rejected, closing its Telemetry stream: reason=%s client=%s peer=%s:%d"),
+            ("gRPC client refused, closing its Telemetry stream: reason=%s client=%s peer=%s:%d"),
             text,
             client.client_id,
             client.peer_host,
@@ -390,7 +391,7 @@ def _check_properties(properties: Mapping[str, str]) -> None:
             f"entries, {_NAME_MAX} characters per name, {_VALUE_MAX} per value and "
             f"{_PROPERTIES_BYTES_MAX} bytes in total"
         )
-        raise CallRejectedError(Code.INVALID_CLIENT_PROPERTIES, text)
+        raise CallRefusedError(Code.INVALID_CLIENT_PROPERTIES, text)
 
 
 def _fields(ext: Ext) -> Mapping[str, Any]:

@@ -141,7 +141,7 @@ class TopicLocator:
 
         Raises:
             NotFoundError: The broker group is not in the topic's route or has no leader.
-            BrokerResponseError: The request was rejected.
+            BrokerResponseError: The request was refused.
             DLedgerError: No response arrived.
         """
         route = await self._route(topic)

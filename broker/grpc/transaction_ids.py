@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from broker.grpc.statuses import CallRejectedError
+from broker.grpc.statuses import CallRefusedError
 from dledger.grpc.codes import Code
 
 _ID = re.compile(r"([0-9a-f]{1,15})-([0-9a-f]{1,15})")
@@ -30,12 +30,12 @@ def decode_transaction_id(text: str) -> TransactionId:
     """Parse a transaction id.
 
     Raises:
-        CallRejectedError: The id is malformed.
+        CallRefusedError: The id is malformed.
     """
     match = _ID.fullmatch(text)
     if match is None:
         status = Code.INVALID_TRANSACTION_ID
-        raise CallRejectedError(
+        raise CallRefusedError(
             status, (f"invalid transaction id {text[:80]!r}: not issued by this broker")
         )
     return TransactionId(int(match[1], 16), int(match[2], 16))

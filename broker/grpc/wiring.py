@@ -8,19 +8,19 @@ from typing import cast
 from google.protobuf.message import Message
 
 from broker.cluster.peer_status import PeerStatusClient
-from broker.grpc.ack import AckHandlers
+from broker.grpc.ack import GrpcAckHandlers
 from broker.grpc.authorization import CallAuthorizer, user_of
 from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.health import DESCRIPTION, HealthService
-from broker.grpc.heartbeats import HeartbeatHandlers
+from broker.grpc.heartbeats import GrpcHeartbeatHandlers
 from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.listener import SERVICE_NAME
-from broker.grpc.lite import LiteHandlers
-from broker.grpc.offsets import OffsetHandlers
-from broker.grpc.receive import ReceiveHandlers
+from broker.grpc.lite import GrpcLiteHandlers
+from broker.grpc.offsets import GrpcOffsetHandlers
+from broker.grpc.receive import GrpcReceiveHandlers
 from broker.grpc.reflection import Method, ReflectionService, describe
-from broker.grpc.routes import RouteHandlers
-from broker.grpc.send import SendHandlers
+from broker.grpc.routes import GrpcRouteHandlers
+from broker.grpc.send import GrpcSendHandlers
 from broker.grpc.service import TELEMETRY, GrpcService, Handle, rpc_declarations
 from broker.grpc.telemetry import Telemetry
 from broker.grpc.topic_locations import TopicLocator
@@ -56,16 +56,16 @@ def make_service(
     access = None if context.authorizer is None else CallAuthorizer(context.authorizer)
     table = ClientTable(lost, renewal.connection_lost)
     groups = TopicLocator(context, services.client)
-    routes = RouteHandlers(context, services.catalog, groups)
-    membership = HeartbeatHandlers(services.clients, table, renewal, context.clock)
+    routes = GrpcRouteHandlers(context, services.catalog, groups)
+    membership = GrpcHeartbeatHandlers(services.clients, table, renewal, context.clock)
     handler_objects = (
         routes,
         membership,
-        SendHandlers(context, GrpcFastPath(context, services.encoder, message_ids), groups),
-        ReceiveHandlers(context, services.pops.polls, services.lite.polls, renewal, routes),
-        LiteHandlers(context, groups),
-        AckHandlers(context, renewal),
-        OffsetHandlers(context),
+        GrpcSendHandlers(context, GrpcFastPath(context, services.encoder, message_ids), groups),
+        GrpcReceiveHandlers(context, services.pops.polls, services.lite.polls, renewal, routes),
+        GrpcLiteHandlers(context, groups),
+        GrpcAckHandlers(context, renewal),
+        GrpcOffsetHandlers(context),
     )
     peers = PeerStatusClient(services.client, context.address_of)
     ready = Health(context, peers).why_not_ready

@@ -43,8 +43,8 @@ from dledger.model import GroupConfig
 REASON_LENGTH_MAX: Final = 512
 HISTORY_COUNT_MAX: Final = 32
 FIRST_RETRY_LEVEL: Final = 3
-# Space reserved for the properties that parking adds, excluding the target topic's name.
-PARKING_BYTES: Final = 80
+# Space reserved for the properties that schedule adds, excluding the target topic's name.
+SCHEDULE_BYTES: Final = 80
 DELAY_PROPERTIES: Final = (
     Property.DELAY,
     Property.TIMER_DELAY_SECONDS,
@@ -112,7 +112,7 @@ def send_back(
     if cleaned := clean_reason(reason):
         properties[RETRY_REASON] = cleaned
     origin = properties[Property.RETRY_TOPIC], properties[Property.ORIGIN_MESSAGE_ID]
-    if not is_dead and free_property_space(properties, PARKING_BYTES + len(retry_topic)):
+    if not is_dead and free_property_space(properties, SCHEDULE_BYTES + len(retry_topic)):
         level = delay_level or FIRST_RETRY_LEVEL + message.reconsume_times
         properties[Property.DELAY] = str(level)
         return SendBack(retry_topic, level, properties, times)

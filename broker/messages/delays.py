@@ -7,7 +7,7 @@ One of these properties delays a message. DELAY takes precedence:
     TIMER_DELAY_MS    milliseconds from now
     TIMER_DELIVER_MS  a time in ms since the epoch; a past time means no delay
 
-A delayed message is *parked*: it waits in an internal topic. It has its target in REAL_TOPIC and
+A delayed message waits in an internal topic. It has its target in REAL_TOPIC and
 REAL_QID, and its due time in TIMER_OUT_MS. Consumers read these properties, so they are kept on
 delivery, except that a message delayed by level loses TIMER_OUT_MS. If a message with TIMER_OUT_MS
 is sent again, its TIMER_ properties do not delay it a second time.
@@ -47,7 +47,7 @@ _TIMER_NAMES = (
 )
 
 
-class Parking(NamedTuple):
+class Schedule(NamedTuple):
     """The internal queue in which a delayed message waits, and the time at which it is due.
 
     Attributes:
@@ -70,7 +70,7 @@ class DelayRules:
         self._levels = tuple(levels)
         self._delay_max_ms = delay_max_ms
 
-    def plan(self, properties: str, *, topic: str, queue_id: int, now_ms: int) -> Parking | None:
+    def plan(self, properties: str, *, topic: str, queue_id: int, now_ms: int) -> Schedule | None:
         """Return where and until when a delayed message waits, or None if it is not delayed.
 
         Args:
@@ -92,7 +92,7 @@ class DelayRules:
         level = delay_number(named, Property.DELAY)
         if level is not None and level > 0:
             level = min(level, len(self._levels))
-            return _park(
+            return _schedule(
                 named,
                 (topic, queue_id),
                 (SCHEDULE_TOPIC, level - 1),
@@ -106,17 +106,17 @@ class DelayRules:
                 f"a delay of {deliver_ms - now_ms} ms exceeds timers.delay_max_s = "
                 f"{self._delay_max_ms // 1000}"
             )
-        return _park(named, (topic, queue_id), (TIMER_TOPIC, 0), deliver_ms)
+        return _schedule(named, (topic, queue_id), (TIMER_TOPIC, 0), deliver_ms)
 
     def plan_exactly(
         self, properties: dict[str, str], *, topic: str, queue_id: int, delay_ms: int, now_ms: int
-    ) -> Parking:
+    ) -> Schedule:
         """Return where and until when a message waits to be delayed by `delay_ms`.
 
         The delay is capped at the configured maximum.
         """
         due_ms = _after(now_ms, min(delay_ms, self._delay_max_ms))
-        return _park(properties, (topic, queue_id), (TIMER_TOPIC, 0), due_ms)
+        return _schedule(properties, (topic, queue_id), (TIMER_TOPIC, 0), due_ms)
 
     @staticmethod
     def _deliver_ms(named: dict[str, str], now_ms: int) -> int | None:
@@ -143,11 +143,11 @@ def is_delayed(raw: bytes) -> bool:
     return any(named.get(name, "0").strip() not in ("0", "-1") for name in names)
 
 
-def _park(
-    named: dict[str, str], target: tuple[str, int], parking_queue: tuple[str, int], deliver_ms: int
-) -> Parking:
+def _schedule(
+    named: dict[str, str], target: tuple[str, int], delay_queue: tuple[str, int], deliver_ms: int
+) -> Schedule:
     properties = dict(named)
-    if parking_queue[0] == SCHEDULE_TOPIC:
+    if delay_queue[0] == SCHEDULE_TOPIC:
         for name in _TIMER_NAMES:
             properties.pop(name, None)
     else:
@@ -155,7 +155,7 @@ def _park(
     properties[Property.REAL_TOPIC] = target[0]
     properties[Property.REAL_QUEUE_ID] = str(target[1])
     properties[Property.TIMER_OUT_MS] = str(deliver_ms)
-    return Parking(*parking_queue, deliver_ms, encode_properties(properties).decode())
+    return Schedule(*delay_queue, deliver_ms, encode_properties(properties).decode())
 
 
 # --- delivery -----------------------------------------------------------------------------------

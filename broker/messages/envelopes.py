@@ -50,7 +50,7 @@ def routing_of(stored: bytes) -> Routing | None:
     message = decode_stored(stored, decompress=False)
     if not inflate(message):
         return None
-    try:  # `json` also reads NaN and lone surrogates, which kombu writes and msgspec rejects
+    try:  # `json` also reads NaN and lone surrogates, which kombu writes and msgspec refuses
         envelope = json.loads(message.body.partition(b"\n")[0])
         properties = msgspec.convert(envelope, _Envelope).properties
     except (ValueError, msgspec.ValidationError, RecursionError):

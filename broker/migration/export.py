@@ -46,7 +46,7 @@ _ALL: Final = 1 << 62
 _NO_HOST: Final = pack_host("127.0.0.1", 0)  # the target stores its own
 
 
-class ExportProcessor:
+class ExportHandlers:
     """Handler that moves delayed messages, and messages that no consumer group reads."""
 
     def __init__(self, context: BrokerContext, timers: TimerDelivery, others: OtherGroups) -> None:

@@ -45,7 +45,7 @@ from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 
-class ImportProcessor:
+class ImportHandlers:
     """Handler that appends moved messages, keeping their ids, properties, due times and expiry."""
 
     def __init__(

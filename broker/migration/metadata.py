@@ -43,7 +43,7 @@ CLUSTER_SETTINGS: Final = frozenset(
 STEP: Final = 100  # topics or users read per loop iteration
 
 
-class MetadataProcessor:
+class MetadataHandlers:
     """Handler that reports a broker group's topics, consumer groups, settings and users."""
 
     def __init__(self, context: BrokerContext) -> None:

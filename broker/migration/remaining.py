@@ -40,7 +40,7 @@ OWN_TOPIC_READER: Final = "DEFAULT_CONSUMER"  # stands in until the topic has a 
 _ALL: Final = 1 << 62
 
 
-class RemainingMessagesProcessor:
+class RemainingMessagesHandlers:
     """Handler that counts the messages whose processing is not finished."""
 
     def __init__(self, context: BrokerContext, task_queues: TaskQueues) -> None:

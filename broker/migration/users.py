@@ -21,7 +21,7 @@ from dledger.remoting.server import Connection
 USERS_PER_REQUEST: Final = 100
 
 
-class UserCopyProcessor:
+class UserCopyHandlers:
     """Handler that copies users and their rules to another broker group."""
 
     def __init__(self, context: BrokerContext, others: OtherGroups) -> None:

@@ -36,7 +36,7 @@ class StatisticNotFoundError(RequestError):
     """No statistic exists for the requested name and key."""
 
 
-class StatisticsProcessor:
+class StatisticsHandlers:
     """Handlers that report throughput and consumer lag."""
 
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:

@@ -51,7 +51,7 @@ _ALL: Final = 1 << 62
 T = TypeVar("T")
 
 
-class ConsumerStatusProcessor:
+class ConsumerStatusHandlers:
     """Handlers that report consumer groups' progress and unacked messages."""
 
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:

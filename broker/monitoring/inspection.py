@@ -55,7 +55,7 @@ from dledger.remoting.server import Connection
 UNITS_MAX = 1000
 
 
-class InspectionProcessor:
+class InspectionHandlers:
     """Diagnostic handlers. Each replica responds from its own applied state."""
 
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:

@@ -433,7 +433,7 @@ class BrokerMetrics(Collector):
             counters.abandoned_transactions,
         )
         yield _counter(
-            "dledger_quota_refusals", "Requests rejected by quotas.", context.quotas.refused
+            "dledger_quota_refusals", "Requests refused by quotas.", context.quotas.refused
         )
         yield _gauge(
             "dledger_subscription_differences",
@@ -442,7 +442,7 @@ class BrokerMetrics(Collector):
         )
         yield _counter(
             "dledger_subscription_refusals",
-            "Consumers rejected because their subscription differs from their group's.",
+            "Consumers refused because their subscription differs from their group's.",
             authorizer.refused,
         )
 

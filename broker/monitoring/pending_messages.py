@@ -38,7 +38,7 @@ _ALL: Final = 1 << 62
 T = TypeVar("T")
 
 
-class PendingMessagesProcessor:
+class PendingMessagesHandlers:
     """Handlers that list delayed messages and uncommitted transactional messages. Leader only."""
 
     def __init__(self, context: BrokerContext) -> None:

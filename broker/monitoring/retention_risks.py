@@ -28,7 +28,7 @@ def retention_ms(context: BrokerContext, topic: TopicConfig) -> int:
     return policy_of(topic).retention_ms or int(context.config.store.retention_hours * HOUR_MS)
 
 
-class RetentionRiskProcessor:
+class RetentionRiskHandlers:
     """Handler that reports which consumer groups will lose messages, and when."""
 
     def __init__(

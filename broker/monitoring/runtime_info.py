@@ -139,7 +139,7 @@ def _earliest_ms(context: BrokerContext) -> int:
 _WINDOWS_S = (10, 60, 600)
 
 
-class InfoProcessor:
+class InfoHandlers:
     """Handler for GET_BROKER_RUNTIME_INFO. Each replica describes itself."""
 
     def __init__(self, context: BrokerContext) -> None:

@@ -53,7 +53,7 @@ class OffsetCommits(Service):
         and applied, or else the error.
 
         Raises:
-            NotLeaderError, DiskFullError, FlowControlError: Rejected; nothing was added.
+            NotLeaderError, DiskFullError, FlowControlError: Refused; nothing was added.
         """
         self._gate.check()
         if callback is not None:

@@ -53,7 +53,7 @@ from dledger.remoting.headers import (
 from dledger.remoting.server import Connection
 
 
-class OffsetProcessor:
+class OffsetHandlers:
     """Handlers that query offsets and commit consumer offsets."""
 
     def __init__(
@@ -128,7 +128,7 @@ class OffsetProcessor:
         * a conditional commit (header field EXT_ONLY) whose condition does not hold
 
         Raises:
-            DLedgerError: The request was rejected.
+            DLedgerError: The request was refused.
         """
         header = command.header(UpdateConsumerOffsetHeader)
         topic = self._topic(header.topic)
@@ -177,8 +177,8 @@ class OffsetProcessor:
                     by_member = bool(self._context.clients.client_id_of(group.name, connection.id))
                     self._record_period(topic, GroupQueue(*queue_ref), known, offset, by_member)
                 self._commits.add(*queue_ref, offset, committed)
-            except DLedgerError as rejected:
-                committed(rejected)
+            except DLedgerError as refused:
+                committed(refused)
             else:
                 self._record_activity(*queue_ref, offset)
 

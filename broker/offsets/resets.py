@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 LATEST = -1
 
 
-class ResetProcessor:
+class ResetHandlers:
     """Handlers that reset the offsets of consumer groups."""
 
     def __init__(

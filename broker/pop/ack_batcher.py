@@ -113,7 +113,7 @@ class PopAcks:
             linger_s: How long it may wait for more acknowledgements.
 
         Raises:
-            NotLeaderError, DiskFullError, FlowControlError: Rejected; nothing was added.
+            NotLeaderError, DiskFullError, FlowControlError: Refused; nothing was added.
         """
         self._gate.check()
         if len(self._pending_changes) >= PENDING_MESSAGES_MAX:

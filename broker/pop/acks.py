@@ -1,6 +1,6 @@
 """Handlers that acknowledge, extend or dead-letter popped messages. Serving leader only.
 
-ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME reject a superseded receipt handle
+ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME refuse a superseded receipt handle
 with NO_MESSAGE, which clients read as "does not exist". BURY_POPPED, a dledger extension,
 dead-letters a message and acknowledges it in one log entry. Acknowledging or dead-lettering a
 message that is already acknowledged succeeds. RELEASE_POPPED, also an extension, returns a message
@@ -84,8 +84,8 @@ class PartlyAcknowledgedError(RequestError):
         self.response_code = reason.response_code  # type: ignore[misc]
 
 
-class PopAckProcessor:
-    """Handlers that acknowledge popped messages or change their invisibility time."""
+class PopAckHandlers:
+    """Handlers that acknowledge popped messages or change their lease."""
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class PopAckProcessor:
         """Acknowledge one message.
 
         Raises:
-            DLedgerError: The request was rejected and nothing was proposed.
+            DLedgerError: The request was refused and nothing was proposed.
 
         Durability: committed on a majority before a successful response.
         """
@@ -149,7 +149,7 @@ class PopAckProcessor:
         acknowledgements to write in the same log entry.
 
         Raises:
-            DLedgerError: The request was rejected and nothing was proposed.
+            DLedgerError: The request was refused and nothing was proposed.
 
         Durability: committed on a majority before a successful response.
         """
@@ -169,12 +169,12 @@ class PopAckProcessor:
         requires=[on_group(SUB), on_topic(SUB)],
     )
     def change(self, connection: Connection, command: Command) -> None:
-        """Set a new invisibility time for a message, which gives it a new receipt handle."""
+        """Set a new lease for a message, which gives it a new receipt handle."""
         self._change(connection, command, is_release=False)
 
     @handles(Code.RELEASE_POPPED, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def release(self, connection: Connection, command: Command) -> None:
-        """Set a new invisibility time, and undo the count of the message's current delivery."""
+        """Set a new lease, and undo the count of the message's current delivery."""
         if self._context.store.level < Level.TOPIC_POLICIES:
             code = int(ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
             remark = "RELEASE_POPPED needs all replicas of the broker group to be upgraded"
@@ -271,8 +271,8 @@ class PopAckProcessor:
         for ack in acks:
             try:
                 self._acks.add(ack, done, linger_s)
-            except DLedgerError as rejected:
-                done(None, rejected)
+            except DLedgerError as refused:
+                done(None, refused)
 
     def _of_entry(self, entry: BatchAckEntry) -> Ack:
         bits = pack_bits(unpack_bits(entry.bitmap()))
@@ -318,7 +318,7 @@ def _bit_index(handle: ReceiptHandle, queue_offset: int) -> int:
 
 
 REJECTED_REASON: Final = "given up by its consumer"
-# Reject dead-lettering with less invisibility left: the message could be redelivered first.
+# Refuse dead-lettering with less lease left: the message could be redelivered first.
 INVISIBLE_LEFT_MIN_MS: Final = 5000
 _UNIT: Final = Struct(">qiq")
 
@@ -329,7 +329,7 @@ class DeadLetterHeader(AckMessageHeader, kw_only=True):
     attempts: Int32 = field(name="attempts", default=0)
 
 
-class PopDeadLetterProcessor:
+class PopDeadLetterHandlers:
     """Handler that dead-letters popped messages at the consumer's request."""
 
     def __init__(
@@ -349,7 +349,7 @@ class PopDeadLetterProcessor:
         """Move a popped message to its consumer group's dead-letter topic.
 
         Raises:
-            DLedgerError: The request was rejected and had no effect.
+            DLedgerError: The request was refused and had no effect.
 
         Durability: committed on a majority before a successful response.
         """

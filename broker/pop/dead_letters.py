@@ -125,8 +125,8 @@ class PopDeadLetters:
                 self._store(config, letters, topic, queue_id, dead, settled)
             except FATAL_ERRORS:
                 raise
-            except DLedgerError as rejected:
-                settled(rejected)
+            except DLedgerError as refused:
+                settled(refused)
 
         try:
             self._catalog.ensure_topic(system_topics.dead_letter_topic_config(group), made)

@@ -156,7 +156,7 @@ _ROTATIONS_MAX: Final = 100_000
 
 
 def check_lease(invisible_ms: int, count_max: int) -> None:
-    """Raise `InvalidParameterError` if a pop's invisibility time or message count is invalid."""
+    """Raise `InvalidParameterError` if a pop's lease or message count is invalid."""
     if not 0 < invisible_ms <= INVISIBLE_MAX_MS:
         raise InvalidParameterError(
             f"invalid invisibleTime {invisible_ms}: expected 1 to {INVISIBLE_MAX_MS} ms"
@@ -173,7 +173,7 @@ def poll_time_ms(context: BrokerContext, command: Command, wanted_ms: int) -> in
     return wanted_ms
 
 
-class PopProcessor(Service):
+class PopHandlers(Service):
     """Handler that serves pops immediately or by long polling."""
 
     def __init__(

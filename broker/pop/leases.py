@@ -299,7 +299,7 @@ class PopLeases(Service):
     def _commands(self, report: ConsumerReport) -> list[RenewLeases | EndLeases]:
         store, now_ms = self._context.store, self._context.group_clock.now_ms()
         if store.level < Level.USERS:
-            return []  # no renewal: messages are redelivered when their invisibility ends
+            return []  # no renewal: messages are redelivered when their lease ends
         commands: list[RenewLeases | EndLeases] = []
         if report.living:
             until_ms = now_ms + SILENCE_MAX_MS

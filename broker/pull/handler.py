@@ -209,7 +209,7 @@ class Outcome(NamedTuple):
     expiry: ExpiryFilter | None = None
 
 
-class PullProcessor(Service):
+class PullHandlers(Service):
     """Handler that serves pulls immediately or by long polling."""
 
     def __init__(
@@ -555,7 +555,7 @@ class PullProcessor(Service):
         by_sql = is_sql(wanted.expression_type)
         if wanted.version < header.sub_version:
             # Java 5.x bumps the version whenever its queues change and sometimes omits the
-            # heartbeat that reports it. A rejection would stall it for up to 30 s, until the
+            # heartbeat that reports it. A refusal would stall it for up to 30 s, until the
             # next heartbeat. It filters by tag itself, so send it all messages meanwhile.
             if language == _FILTERS_TAGS_ITSELF and not by_sql:
                 return None, None

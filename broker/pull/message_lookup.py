@@ -40,7 +40,7 @@ class MessageNotFoundError(RequestError):
     """No message starts at the given physical offset."""
 
 
-class QueryProcessor:
+class QueryHandlers:
     """Handlers for message lookups, served from this replica's applied state."""
 
     def __init__(self, context: BrokerContext, reader: MessageReader) -> None:

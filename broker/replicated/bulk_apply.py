@@ -173,7 +173,7 @@ def _is_next_offset(batch: WriteBatch, queue: bytes, offset: int) -> bool:
     topic_id, queue_id = keys.QUEUE_KEY.unpack(queue)
     return (
         batch.has_topic(topic_id)
-        and topic_id not in timer_commands.parking_topic_ids(batch)
+        and topic_id not in timer_commands.delay_topic_ids(batch)
         and not lite_commands.is_parent(batch, topic_id)
         and batch.queue_bounds(topic_id, queue_id)[1] == offset
     )

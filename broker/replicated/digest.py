@@ -1,6 +1,6 @@
 """The running digest of applied entries, by which replicas detect divergence.
 
-The digest covers the effects of each entry: queue offsets, topic IDs and rejections. These depend
+The digest covers the effects of each entry: queue offsets, topic IDs and refusals. These depend
 on the previous state, so a diverged state soon changes the digest. Replicas compare digests at
 checkpoints, so the digest must not depend on how entries are batched when they are applied.
 """

@@ -2,7 +2,7 @@
 
 See `pop_table` for the rows and terms. The leader selects the messages of a pop, using filters and
 its clock. The command contains the selection and the state on which it was based. If that state has
-changed for a queue, every replica rejects the part for that queue.
+changed for a queue, every replica refuses the part for that queue.
 
 Source: RocketMQ `PopMessageProcessor`, `PopReviveService`, `ConsumerOrderInfoManager`. Unlike in
 RocketMQ, checkpoints are rows rather than messages, and a redelivered message is not stored again.
@@ -101,7 +101,7 @@ class PopMessages(msgspec.Struct, frozen=True, array_like=True):
         invisible_ms: How long the messages stay invisible.
         attempt_id: The attempt ID of an ordered pop, or empty.
         parts: The effect on each queue.
-        group_ms: The broker group's replicated clock, by which invisibility expires; 0 if it is not
+        group_ms: The broker group's replicated clock, by which lease expires; 0 if it is not
             in use.
     """
 
@@ -145,7 +145,7 @@ class Acked(IntEnum):
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """A new invisibility duration for one message.
+    """A new lease for one message.
 
     If `is_release`, the current delivery does not count towards the message's delivery limit. This
     needs `Level.TOPIC_POLICIES`.
@@ -161,7 +161,7 @@ class Change(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
 
 
 class ChangeVisibility(msgspec.Struct, frozen=True, array_like=True):
-    """Command that changes the invisibility of messages.
+    """Command that changes the lease of messages.
 
     Result: a tuple with the new pop time of each message, or 0 for a stale handle. `now_ms` and
     `group_ms` are as in `PopMessages`.

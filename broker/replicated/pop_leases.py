@@ -6,7 +6,7 @@ heartbeat extends that time, however many messages are leased, and all receipt h
 When the lease expires, or the consumer is known to be gone, its messages become visible again.
 
 Leases are replicated, so they survive leader changes. Only the replica that delivered the messages
-knows that they arrived. A pop therefore uses an ordinary invisibility time, and its runs are added
+knows that they arrived. A pop therefore uses an ordinary lease, and its runs are added
 to the lease shortly afterwards.
 
 Rows in `pop`, in addition to those of `pop_table`:
@@ -76,13 +76,13 @@ class RenewLeases(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         longest_ms: How long an added run may stay invisible, counted from `group_ms`.
-        holds: The leases.
+        leases: The leases.
         group_ms: The broker group's replicated clock. If 0, `longest_ms` is counted from each run's
             pop time.
     """
 
     longest_ms: U62
-    holds: list[Lease]
+    leases: list[Lease]
     group_ms: U62 = 0
 
 
@@ -103,12 +103,12 @@ class EndLeases(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         now_ms: The time at which the messages become visible.
-        holds: The leases of consumers that are gone.
+        leases: The leases of consumers that are gone.
         returned: Runs that never reached their consumer.
     """
 
     now_ms: U62
-    holds: list[EndedLease]
+    leases: list[EndedLease]
     returned: list[LeasedRun] = []
 
 
@@ -155,7 +155,7 @@ def all_leases(rows: RowReader) -> list[tuple[bytes, LeaseRow]]:
 
 def apply_renew(batch: WriteBatch, command: RenewLeases) -> tuple[int, ...]:
     """Add popped messages to their consumers' leases, and extend the leases' expiry times."""
-    return tuple(_renew(batch, lease, command) for lease in command.holds)
+    return tuple(_renew(batch, lease, command) for lease in command.leases)
 
 
 def _renew(batch: WriteBatch, lease: Lease, command: RenewLeases) -> int:
@@ -186,7 +186,7 @@ def apply_end(batch: WriteBatch, command: EndLeases) -> tuple[int, ...]:
         if queue is not None and set_time(rows, queue, run.key, command.now_ms, b""):
             topics.add(TOPIC_ID.unpack_from(queue)[0])
     left = RUNS_PER_COMMAND_MAX
-    for ended in command.holds:
+    for ended in command.leases:
         raw = rows.get(POP, b"l" + ended.holder)
         if raw is None or _decode(raw).until_ms != ended.until_ms:
             continue

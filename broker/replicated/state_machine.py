@@ -2,7 +2,7 @@
 
 Applying is deterministic: it reads only the entries and the store, never a clock or randomness, so
 all replicas reach the same state. It is also total: every command that a leader can write has
-either an effect or a rejection as its result. Anything else is a broken invariant, which stops the
+either an effect or a refusal as its result. Anything else is a broken invariant, which stops the
 process before replicas can diverge.
 
 Each feature's module defines its commands and their effects. This module dispatches to them.
@@ -398,7 +398,7 @@ def _apply_messages(
 ) -> MessagesApplied:
     command = decode_messages(body)
     missing: list[int] = []
-    parking = timer_commands.parking_topic_ids(batch)
+    schedule = timer_commands.delay_topic_ids(batch)
     append, add_run, queues = batch.append_units, effects.runs.append, effects.queues
     locations, pack = effects.locations, keys.QUEUE_KEY.pack
     for run in command.runs:
@@ -411,8 +411,8 @@ def _apply_messages(
         else:
             queues[topic_id, queue_id] = offset_max
             locations += (pack(topic_id, queue_id), units)
-            if topic_id in parking:
-                timer_commands.apply_parked(batch, run, command, effects)
+            if topic_id in schedule:
+                timer_commands.apply_scheduled(batch, run, command, effects)
             elif lite_commands.is_parent(batch, topic_id):
                 lite_commands.index_messages(batch, run, command, effects)
     for group in command.key_groups:

@@ -1,6 +1,6 @@
 """Commands that store, deliver, cancel and move delayed messages. No I/O except the write batch.
 
-A delayed message is *parked*: an ordinary MESSAGES command stores it in an internal topic until it
+An ordinary MESSAGES command stores a delayed message in an internal topic until it
 is due, either `SCHEDULE_TOPIC_XXXX` (one queue per delay level) or `rmq_sys_wheel_timer`. As in
 RocketMQ, the tag hash of its ConsumeQueue unit holds the delivery time in ms. Every replica adds a
 timer for that time. The leader proposes the other commands. All integers are big-endian:
@@ -105,13 +105,13 @@ def is_timer_command(type_: int) -> bool:
     return type_ in (CommandType.DELIVER_TIMERS, CommandType.CANCEL_TIMERS)
 
 
-def parking_topic_ids(batch: WriteBatch) -> tuple[int, ...]:
+def delay_topic_ids(batch: WriteBatch) -> tuple[int, ...]:
     """Return the IDs of the existing internal topics in which delayed messages wait."""
     found = (batch.topic(SCHEDULE_TOPIC), batch.topic(TIMER_TOPIC))
     return tuple(topic.topic_id for topic in found if topic is not None)
 
 
-def apply_parked(
+def apply_scheduled(
     batch: WriteBatch, run: Run, command: MessagesCommand, effects: AppliedEffects
 ) -> None:
     """Add a timer for each message just stored in an internal queue for delayed messages."""

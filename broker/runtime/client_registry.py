@@ -135,7 +135,7 @@ class RegistryStatistics:
 
 @dataclass(slots=True)
 class GuardCounts:
-    """Counts of detected subscription conflicts and rejected members since startup."""
+    """Counts of detected subscription conflicts and refused members since startup."""
 
     detected: int = 0
     refused: int = 0
@@ -192,7 +192,7 @@ class ClientRegistry:
         kind: tuple[str, str, str],
         subscriptions: Sequence[Subscription] | None,
         now_ms: int,
-        reject_different: bool = False,
+        refuse_different: bool = False,
     ) -> bool:
         """Add or refresh a member of a consumer group. On error, nothing is changed.
 
@@ -202,7 +202,7 @@ class ClientRegistry:
             kind: The consume type, message model and start position, as sent on the wire.
             subscriptions: All of the client's subscriptions, or None if the heartbeat omits them.
             now_ms: The current time, used for expiry.
-            reject_different: Reject a new member whose subscriptions differ from the others'.
+            refuse_different: Refuse a new member whose subscriptions differ from the others'.
 
         Returns:
             Whether the group's members or topics changed, so that it must rebalance.
@@ -210,7 +210,7 @@ class ClientRegistry:
         Raises:
             FlowControlError: A limit is reached. The message names it.
             InvalidParameterError: The client subscribes to too many topics.
-            SubscriptionDiffersError: The member was rejected because of `reject_different`.
+            SubscriptionDiffersError: The member was refused because of `refuse_different`.
         """
         if subscriptions is not None and len(subscriptions) > TOPICS_PER_GROUP_MAX:
             text = f"consumer group {group} subscribes to more than {TOPICS_PER_GROUP_MAX} topics"
@@ -218,8 +218,8 @@ class ClientRegistry:
         entry = self._consumers.get(group)
         member = entry.members.get(identity.connection_id) if entry else None
         wanted = None if subscriptions is None else normalize_subscriptions(subscriptions)
-        if reject_different and entry is not None and member is None and wanted is not None:
-            self._reject_different(entry, identity, wanted)
+        if refuse_different and entry is not None and member is None and wanted is not None:
+            self._refuse_different(entry, identity, wanted)
         if entry is None or member is None:
             self._admit(new_group=entry is None)
         if entry is None:
@@ -442,7 +442,7 @@ class ClientRegistry:
             )
         entry.differs = differs
 
-    def _reject_different(
+    def _refuse_different(
         self, entry: ConsumerGroup, identity: ClientIdentity, wanted: SubscriptionSet
     ) -> None:
         others = [
@@ -453,7 +453,7 @@ class ClientRegistry:
         if others and _chosen(wanted) not in map(_chosen, others):
             self.guard_counts.refused += 1
             raise SubscriptionDiffersError(
-                f"consumer group {entry.name} rejects a member whose subscriptions "
+                f"consumer group {entry.name} refuses a member whose subscriptions "
                 f"differ from those of the other members ({GUARD}={REFUSE}): "
                 f"{_describe(wanted)} instead of {_describe(others[0])}"
             )

@@ -7,7 +7,7 @@ leader starts with full buckets.
 Each quota is a token bucket with a capacity of one second. A send waits until the bucket holds its
 cost, so small sends get through while large ones wait. A send that costs more than half the
 capacity needs only that half and may overdraw the bucket; otherwise it might never pass. A batch
-that costs more than `BATCH_MAX_S` is rejected permanently, since it would shut out all other sends.
+that costs more than `BATCH_MAX_S` is refused permanently, since it would shut out all other sends.
 
 Pulls and pops are trimmed to the tokens that are left.
 """

@@ -162,7 +162,7 @@ class SendAdmission:
         if not is_limited:
             return
         self._check_size(send)
-        if send.parking is not None:
+        if send.schedule is not None:
             self._delays.check_capacity()
             if not topic.name.startswith(RETRY_PREFIX):  # a consumer needs its retry to continue
                 context.gate.check_kept_data(DELAYED, topic.name, is_output=send.origin.is_output)

@@ -185,7 +185,7 @@ class DeduplicatedSends:
             called.
 
         Raises:
-            DLedgerError: The request was rejected and nothing was appended.
+            DLedgerError: The request was refused and nothing was appended.
         """
         context, seen = self._context, set(found)
         prepared = [each for send in sends if (each := self._prepare(send, seen, born_host))]
@@ -222,7 +222,7 @@ class DeduplicatedSends:
                 each.new.messages,
                 partial(appended, each),
                 [*map(attached_ids, each.send.rows), *(attached if not number else ())],
-                flush_response if each.new.parking is None else None,
+                flush_response if each.new.schedule is None else None,
             )
             for number, each in enumerate(prepared)
         ]
@@ -270,7 +270,7 @@ class DeduplicatedSends:
         new = self._encoder.encode(topic, send.queue_id, send.origin, send.header, body, born_host)
         if new.count != len(digests) or new.encoded.has_dedup_id:
             raise MessageRejectedError("each message must have exactly one deduplication id")
-        deliver_ms = new.parking.deliver_ms if new.parking else 0
+        deliver_ms = new.schedule.deliver_ms if new.schedule else 0
         send.rows = self._rows(send, new.encoded, digests, deliver_ms)
         return _Prepared(send, new, digests)
 

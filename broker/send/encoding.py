@@ -8,8 +8,8 @@ from enum import Enum, auto
 from msgspec.structs import replace
 
 from broker.append.validation import EncodedRequest, MessageEncoder
-from broker.delays.admission import Delays, parked
-from broker.messages.delays import Parking
+from broker.delays.admission import Delays, as_scheduled
+from broker.messages.delays import Schedule
 from broker.replicated.messages_command import Messages
 from dledger.model import TopicConfig
 from dledger.remoting.send_codec import SendHeader
@@ -52,7 +52,7 @@ class EncodedSend:
         header, body: As in the request. `header.batch` says whether `body` is a batch.
         target, target_queue_id: Where the messages are stored. That is an internal topic if the
             message is delayed or transactional.
-        parking: The due time of a delayed message.
+        schedule: The due time of a delayed message.
     """
 
     topic: TopicConfig
@@ -62,7 +62,7 @@ class EncodedSend:
     encoded: EncodedRequest
     target: TopicConfig
     target_queue_id: int
-    parking: Parking | None = None
+    schedule: Schedule | None = None
 
     @property
     def count(self) -> int:
@@ -72,8 +72,8 @@ class EncodedSend:
     @property
     def messages(self) -> Messages:
         """The messages as they are appended to `target`."""
-        parking = self.parking
-        return (self.encoded if parking is None else parked(self.encoded, parking)).messages
+        schedule = self.schedule
+        return (self.encoded if schedule is None else as_scheduled(self.encoded, schedule)).messages
 
 
 class SendEncoder:
@@ -93,12 +93,12 @@ class SendEncoder:
         born_host: bytes,
     ) -> EncodedSend:
         """Validate and encode a send. Raises like `MessageEncoder.encode` and `Delays.plan`."""
-        target, fields, parking = topic, header, None
+        target, fields, schedule = topic, header, None
         if not header.batch:
-            parking = self._delays.plan(header.properties, topic=topic.name, queue_id=queue_id)
-        if parking is not None:
-            target, queue_id = self._delays.topic_of(parking), parking.queue_id
-            fields = replace(header, properties=parking.properties)
+            schedule = self._delays.plan(header.properties, topic=topic.name, queue_id=queue_id)
+        if schedule is not None:
+            target, queue_id = self._delays.topic_of(schedule), schedule.queue_id
+            fields = replace(header, properties=schedule.properties)
         encoded = self._encoder.encode(
             fields,
             body,
@@ -107,4 +107,4 @@ class SendEncoder:
             born_host=born_host,
             is_batch=header.batch,
         )
-        return EncodedSend(topic, origin, header, body, encoded, target, queue_id, parking)
+        return EncodedSend(topic, origin, header, body, encoded, target, queue_id, schedule)

@@ -1,7 +1,7 @@
 """Fast path for single ordinary messages from gRPC (5.x) clients.
 
 As in `remoting_fast_path`, all messages received in one iteration of the event loop become one
-appender request. The stored bytes are the same as with `SendProcessor.send`.
+appender request. The stored bytes are the same as with `SendHandlers.send`.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class GrpcFastPath(SendBatcher[_Batch]):
             flush_response: Flushes the response that `callback` wrote.
 
         Raises:
-            DLedgerError: The send was rejected and nothing was added.
+            DLedgerError: The send was refused and nothing was added.
         """
         context, body = self._context, message.body
         batch = self._batch

@@ -140,7 +140,7 @@ class LongSendHeader(SendMessageHeader, kw_only=True):
 _Header = LongSendHeader | SendHeader
 
 
-class SendProcessor:
+class SendHandlers:
     """General handler for all kinds of sends. Runs on the serving leader only."""
 
     def __init__(
@@ -193,7 +193,7 @@ class SendProcessor:
         """Store the messages of a send and respond when they are committed.
 
         Raises:
-            DLedgerError: The send was rejected and nothing was proposed.
+            DLedgerError: The send was refused and nothing was proposed.
         """
         self.fast_path.flush()  # keep this send behind earlier fast-path sends
         header: _Header
@@ -242,8 +242,8 @@ class SendProcessor:
                 then(made)
             except InvariantError:
                 raise
-            except DLedgerError as rejected:
-                self._fail(connection, command, rejected)
+            except DLedgerError as refused:
+                self._fail(connection, command, refused)
 
         def checked(groups: Set[str], refusal: DLedgerError | None) -> None:
             if refusal is not None:
@@ -253,8 +253,8 @@ class SendProcessor:
                 self._catalog.ensure_topic(config, created, groups)
             except InvariantError:
                 raise
-            except DLedgerError as rejected:
-                created(None, rejected)
+            except DLedgerError as refused:
+                created(None, refused)
 
         config = self._new_topic(header, _batch_of(command, header))
         self._check_creation(name, checked)
@@ -298,12 +298,12 @@ class SendProcessor:
     ) -> None:
         """Admit and append a send, unless it is a retry of a stored one, and respond."""
         context, appender = self._context, self._context.appender
-        topic, target, parking = send.topic, send.target, send.parking
+        topic, target, schedule = send.topic, send.target, send.schedule
         message_id = _message_id(send) if once else None
         is_retry = False
-        if identity is not None and (topic.attributes or parking is not None):
+        if identity is not None and (topic.attributes or schedule is not None):
             has_seen = partial(appender.has_seen, target.topic_id, send.target_queue_id)
-            if parking is not None:
+            if schedule is not None:
                 identity = self._delays.identity_of(identity, topic, queue_id, has_seen)
             is_retry = message_id is None and has_seen(identity)
         charge = self.admission.admit(() if is_retry else (send,))
@@ -329,7 +329,7 @@ class SendProcessor:
 
         # `appended` reads this result. It is never called before the append returns.
         if message_id is None:
-            flush = connection.flush if parking is None else None
+            flush = connection.flush if schedule is None else None
             is_duplicate = appender.append(
                 target,
                 send.target_queue_id,
@@ -347,13 +347,13 @@ class SendProcessor:
 
     def _handles(self, command: Command, send: EncodedSend) -> dict[str, str]:
         """Return the response fields by which a producer refers to a single message later."""
-        key, parking = send.encoded.unique_key, send.parking
+        key, schedule = send.encoded.unique_key, send.schedule
         fields = {"transactionId": key} if key else {}
         # RocketMQ's clients can recall messages with a delivery time, but not with a delay level.
-        if parking is not None and (
+        if schedule is not None and (
             send.target.name != system_topics.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
         ):
-            fields["recallHandle"] = self._delays.recall_handle(send.topic.name, parking, key)
+            fields["recallHandle"] = self._delays.recall_handle(send.topic.name, schedule, key)
         return fields
 
     def _append_with_ids(
@@ -551,7 +551,7 @@ def _message_id(send: EncodedSend) -> MessageId | None:
     """Return the id that recognizes the retries of a single message, or None for a batch."""
     if not (key := send.encoded.unique_key):
         return None
-    is_timed = send.parking is not None or Property.TIMER_DELIVER_MS in send.header.properties
+    is_timed = send.schedule is not None or Property.TIMER_DELIVER_MS in send.header.properties
     return MessageId(send.topic.name, key, send.topic.topic_id, is_timed=is_timed)
 
 

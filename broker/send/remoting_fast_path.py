@@ -5,7 +5,7 @@ These skip the per-request command object, proposal part and callback. All such 
 iteration, across connections and queues, become one appender request, and each connection's
 responses are written together.
 
-Every other send, including every send that would be rejected, goes to `SendProcessor.send`. A
+Every other send, including every send that would be refused, goes to `SendHandlers.send`. A
 property test checks that both routes store the same bytes and send the same responses.
 """
 
@@ -199,13 +199,13 @@ class RemotingFastPath(SendBatcher[_Batch]):
         for (topic_id, _), frame in zip(batch.queues, batch.frames, strict=True):
             counts[topic_id] += 1
             sizes[topic_id] += len(frame.body)
-        rejected: dict[int, DLedgerError] = {}
+        refused: dict[int, DLedgerError] = {}
         for topic_id, name in topics.items():
             if topic_id in missing:
                 gone = TopicNotFoundError(f"topic {name} was deleted during the send")
                 for number, (at, _) in enumerate(batch.queues):
                     if at == topic_id:
-                        rejected[number] = gone
+                        refused[number] = gone
             else:
                 count, size = counts[topic_id], sizes[topic_id]
                 self._context.statistics.stored(name, count, size, took_s, requests=count)
@@ -216,20 +216,20 @@ class RemotingFastPath(SendBatcher[_Batch]):
             singles.physical_offsets,
             [message.unique_key for message in batch.messages],
         )
-        self._reply(batch, responses, rejected)
+        self._reply(batch, responses, refused)
 
     def _reply(
-        self, batch: _Batch, responses: list[bytes], rejected: dict[int, DLedgerError]
+        self, batch: _Batch, responses: list[bytes], refused: dict[int, DLedgerError]
     ) -> None:
         """Write each connection's successful responses together and fail the other sends."""
         stop = 0
         for connection, count, size in batch.shares:
             start, stop = stop, stop + count
             share = responses[start:stop]
-            if rejected:
+            if refused:
                 share = []
                 for number in range(start, stop):
-                    frame, error = batch.frames[number], rejected.get(number)
+                    frame, error = batch.frames[number], refused.get(number)
                     if error is None:
                         share.append(responses[number])
                     else:

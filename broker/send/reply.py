@@ -45,7 +45,7 @@ class ReplyNotDeliveredError(RequestError):
     refusal = Refusal.REPLY_NOT_DELIVERED
 
 
-class ReplyProcessor:
+class ReplyHandlers:
     """Handler that delivers replies to requesting clients. Runs on the serving leader only."""
 
     def __init__(self, context: BrokerContext, producers: RemoteProducers) -> None:
@@ -68,7 +68,7 @@ class ReplyProcessor:
 
         Raises:
             ReplyNotDeliveredError: The client is not connected or did not accept it in time.
-            DLedgerError: The request was rejected.
+            DLedgerError: The request was refused.
         """
         header: SendMessageHeader | SendMessageHeaderV2
         if command.code == RequestCode.SEND_REPLY_MESSAGE:

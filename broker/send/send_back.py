@@ -10,11 +10,11 @@ from broker import system_topics
 from broker.access.permissions import SUB, checks, of_topic, on_group
 from broker.append.validation import EncodedRequest
 from broker.context import BrokerContext
-from broker.delays.admission import Delays, parked
+from broker.delays.admission import Delays, as_scheduled
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
-from broker.messages.delays import Parking
+from broker.messages.delays import Schedule
 from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader, real_topic
@@ -50,7 +50,7 @@ class NoSuchMessageError(RequestError):
     refusal = Refusal.MESSAGE_GONE
 
 
-class SendBackProcessor:
+class SendBackHandlers:
     """Handler that stores failed messages for redelivery or as dead letters. Leader only."""
 
     def __init__(
@@ -85,7 +85,7 @@ class SendBackProcessor:
         """Copy a message for redelivery or dead-lettering, and respond when it is committed.
 
         Raises:
-            DLedgerError: The request was rejected and nothing was proposed.
+            DLedgerError: The request was refused and nothing was proposed.
         """
         header = command.header(ConsumerSendBackHeader)
         self._context.gate.check()
@@ -131,8 +131,8 @@ class SendBackProcessor:
                 self._append(connection, command, encoded, source)
             except InvariantError:
                 raise
-            except DLedgerError as rejected:
-                self._fail(connection, command, rejected)
+            except DLedgerError as refused:
+                self._fail(connection, command, refused)
 
         if topic is None:
             self._catalog.ensure_topic(_config_of(back, group), created)
@@ -149,13 +149,13 @@ class SendBackProcessor:
     ) -> tuple[TopicConfig, int, EncodedMessage]:
         """Return the destination topic, the queue ID and the encoded copy."""
         queue_id = next(self._round_robin) % max(1, topic.write_queue_count)
-        parking = self._parking(back, header, queue_id)
+        schedule = self._schedule_of(back, header, queue_id)
         properties = back.properties
         target, target_queue = topic, queue_id
         raw = encode_properties(properties)
-        if parking is not None:
-            target, target_queue = self._delays.topic_of(parking), parking.queue_id
-            raw = parking.properties.encode()
+        if schedule is not None:
+            target, target_queue = self._delays.topic_of(schedule), schedule.queue_id
+            raw = schedule.properties.encode()
         encoded = copy_of(
             decode_stored(stored, decompress=False),
             topic=target.name,
@@ -165,13 +165,13 @@ class SendBackProcessor:
             raw=raw,
             store_host=self._store_host,
         )
-        if parking is not None:
-            encoded = parked(EncodedRequest([encoded], ""), parking).single
+        if schedule is not None:
+            encoded = as_scheduled(EncodedRequest([encoded], ""), schedule).single
         return target, target_queue, encoded
 
-    def _parking(
+    def _schedule_of(
         self, back: dead_letters.SendBack, header: ConsumerSendBackHeader, queue_id: int
-    ) -> Parking | None:
+    ) -> Schedule | None:
         if back.is_dead:
             return None
         self._delays.check_capacity()

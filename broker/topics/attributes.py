@@ -1,7 +1,7 @@
 """Changes of the attributes of topics and consumer groups; `dledger.attributes` lists them.
 
 Any name is allowed. Some attributes that RocketMQ interprets would have no effect in dledger, so
-unsupported values for them are rejected instead of being ignored.
+unsupported values for them are refused instead of being ignored.
 """
 
 from __future__ import annotations

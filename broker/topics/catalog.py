@@ -140,7 +140,7 @@ class Catalog:
         `groups` are its consumer groups in other broker groups, which get initial offsets.
 
         Raises:
-            DLedgerError: The creation was rejected immediately. `callback` is not called.
+            DLedgerError: The creation was refused immediately. `callback` is not called.
 
         Durability: the topic is committed and applied here before a successful callback.
         """
@@ -165,7 +165,7 @@ class Catalog:
         """Create a consumer group unless it exists, and pass its configuration to `callback`.
 
         Raises:
-            DLedgerError: The creation was rejected immediately. `callback` is not called.
+            DLedgerError: The creation was refused immediately. `callback` is not called.
 
         Durability: as for `ensure_topic`.
         """

@@ -55,7 +55,7 @@ RETRY_QUEUES_MAX = 64
 RETRY_MAX = 1_000_000
 
 
-class GroupProcessor:
+class GroupHandlers:
     """Handlers for the administration of consumer groups."""
 
     def __init__(self, context: BrokerContext, on_deleted: Callable[[str], None]) -> None:

@@ -27,7 +27,7 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 
-class ReleaseProcessor:
+class ReleaseHandlers:
     """Handlers for the table of the consumer groups that each topic waits for."""
 
     def __init__(self, context: BrokerContext) -> None:

@@ -101,7 +101,7 @@ class Clearance(NamedTuple):
     silent: Set[str] = frozenset()
 
 
-class TopicProcessor:
+class TopicHandlers:
     """Handlers for the administration of topics."""
 
     def __init__(

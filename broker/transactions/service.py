@@ -227,8 +227,8 @@ class TransactionService(Service):
                     appender.append(half_topic, 0, [message], appended, attached=attached)
             except FATAL_ERRORS:
                 raise
-            except DLedgerError as rejected:
-                appended(-1, [], rejected)
+            except DLedgerError as refused:
+                appended(-1, [], refused)
 
         self._catalog.ensure_topic(half_topic_config(), made)
 
@@ -320,7 +320,7 @@ class TransactionService(Service):
         text = message.properties.get(Property.CHECK_IMMUNITY_SECONDS)
         if text is None or float(text) < 0:
             return
-        # Compare two wall clocks, as RocketMQ does. After a false rejection due to clock
+        # Compare two wall clocks, as RocketMQ does. After a false refusal due to clock
         # skew, a check-back ends the transaction.
         age_ms = self._context.clock.wall_ms() - message.born_timestamp_ms
         if age_ms > float(text) * 1000:
@@ -610,7 +610,7 @@ _COMMIT = int(MessageFlag.TRANSACTION_COMMIT)
 _ROLLBACK = int(MessageFlag.TRANSACTION_ROLLBACK)
 
 
-class TransactionProcessor:
+class TransactionHandlers:
     """Handler for END_TRANSACTION. Runs on the serving leader only."""
 
     def __init__(self, context: BrokerContext, service: TransactionService) -> None:

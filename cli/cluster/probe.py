@@ -1,7 +1,7 @@
 """Short blocking requests for `up` and `status`, which avoid importing asyncio and the client.
 
 A server that does not respond in time yields `None`, and the caller decides whether that is an
-error. A server that rejects the connection or denies the request raises one of `AUTH_ERRORS`.
+error. A server that refuses the connection or denies the request raises one of `AUTH_ERRORS`.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def call(
         timeout_s: The timeout for connecting and for each read.
 
     Raises:
-        NotAdmittedError: The TLS handshake failed because either side rejected a certificate.
+        NotAdmittedError: The TLS handshake failed because either side refused a certificate.
     """
     host_port = split_address(address)
     if host_port is None:

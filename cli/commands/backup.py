@@ -433,7 +433,7 @@ def _source(name: str, here: list[BrokerConfig], earlier: str) -> tuple[BrokerCo
 def _check_leadership(
     name: str, leader: dict[str, str], running: dict[str, dict[str, str]]
 ) -> None:
-    """Reject a leader that may have been deposed, since its commit index could be stale."""
+    """Refuse a leader that may have been deposed, since its commit index could be stale."""
     voters = leader.get("raftVoters", "").split(";")
     term = int(leader.get("raftTerm", 0))
     confirming = [v for v in voters if v in running and int(running[v].get("raftTerm", 0)) <= term]
@@ -460,7 +460,7 @@ def _wait_replicated(settings: BrokerConfig, commit_index: int) -> None:
 
 
 def _check_not_running(settings: BrokerConfig) -> None:
-    """Reject a restore if a broker group with the same name or address is running."""
+    """Refuse a restore if a broker group with the same name or address is running."""
     name = settings.broker_name
     for nameserver in settings.nameservers:
         addresses = (probe.cluster_addresses(nameserver) or {}).get(name, {})

@@ -148,7 +148,7 @@ def _change_all(addresses: Sequence[str], changes: Mapping[str, str]) -> None:
     """Apply settings to the replicas in order.
 
     Raises:
-        CommandError: A replica rejected the change or did not respond. The message names the
+        CommandError: A replica refused the change or did not respond. The message names the
             replicas already changed.
     """
     for count, target in enumerate(addresses):
@@ -165,7 +165,7 @@ def _change(address: str, changes: Mapping[str, str]) -> None:
     """Apply settings to one replica.
 
     Raises:
-        CommandError: The replica rejected the change as a whole, or did not respond.
+        CommandError: The replica refused the change as a whole, or did not respond.
     """
     # The body is in the format of Java properties.
     body = "".join(f"{name}={value}\n" for name, value in changes.items()).encode()

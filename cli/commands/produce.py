@@ -218,7 +218,7 @@ def produce(
 
 
 def _check_names(topic: str, lite_topic: str | None, dedup_id: str | None) -> None:
-    """Reject an invalid topic, lite topic or deduplication id before any input is read."""
+    """Refuse an invalid topic, lite topic or deduplication id before any input is read."""
     from dledger.message import validate_topic
 
     try:

@@ -84,7 +84,7 @@ def group_guard(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Set or show whether a consumer group rejects members with different subscriptions."""
+    """Set or show whether a consumer group refuses members with different subscriptions."""
     if mode not in (None, WARN, REFUSE):
         raise UsageError(f"the mode must be {WARN} or {REFUSE}, not {mode}")
 

@@ -211,7 +211,7 @@ def status(
 
 
 def _spec(data: Path, requested: dict[str, int], flush: str | None) -> ClusterSpec:
-    """Return the cluster spec, rejecting options that contradict an existing cluster."""
+    """Return the cluster spec, refusing options that contradict an existing cluster."""
     if flush not in (None, "sync", "async"):
         raise UsageError(f"--flush must be sync or async, not {flush}")
     existing = load_layout(data.resolve())

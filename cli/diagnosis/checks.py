@@ -58,7 +58,7 @@ CHECKS: Final[Mapping[str, Check]] = {
     ),
     "lag": Check("", f"a replica is more than {ENTRIES_BEHIND_MAX:,} entries behind"),
     "disk": Check(
-        "a disk is full, so writes are rejected", f"a disk is more than {DISK_USED_MAX:.0%} full"
+        "a disk is full, so writes are refused", f"a disk is more than {DISK_USED_MAX:.0%} full"
     ),
     "tasks": Check("a background task of a replica, such as retention, keeps failing"),
     "clocks": Check("", f"replica clocks differ by more than {CLOCK_APART_MAX_MS} ms"),

@@ -323,7 +323,7 @@ async def _report_differences(admin: AsyncAdmin, report: Report) -> None:
 
 @contextmanager
 def _optional(consequence: str, report: Report, *tolerated: ResponseCode) -> Iterator[None]:
-    """Turn the rejection by an older broker, or one with a tolerated code, into a warning."""
+    """Turn the refusal by an older broker, or one with a tolerated code, into a warning."""
     try:
         yield
     except BrokerResponseError as error:

@@ -149,7 +149,7 @@ class ClusterPoller:
         await self._request_any(addresses, Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)
 
     async def is_revoked(self) -> bool:
-        """Return whether the cluster now rejects the user. Cached for `RECHECK_S` seconds.
+        """Return whether the cluster now refuses the user. Cached for `RECHECK_S` seconds.
 
         An unreachable cluster does not end sessions. The console is needed most during an outage,
         and the servers still authorize each request.
@@ -174,7 +174,7 @@ class ClusterPoller:
         """Send a request that needs no permission to each address; return the first success.
 
         Raises:
-            NotAdmittedError: A server rejected the user before any succeeded.
+            NotAdmittedError: A server refused the user before any succeeded.
             DLedgerError: All servers failed for other reasons.
         """
         failure: DLedgerError = ConnectFailedError(

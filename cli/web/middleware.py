@@ -1,7 +1,7 @@
 """Security middleware: validates request headers and adds security headers to responses.
 
-* An unknown `Host` is rejected, which prevents DNS rebinding.
-* A form with a foreign `Origin` is rejected, which prevents cross-site request forgery. Each form
+* An unknown `Host` is refused, which prevents DNS rebinding.
+* A form with a foreign `Origin` is refused, which prevents cross-site request forgery. Each form
   also carries a CSRF token, which `context.Console` checks.
 * The content security policy restricts scripts, resources and form targets to the console.
 """
@@ -56,11 +56,11 @@ class SecurityMiddleware:
         self._scheme = scheme
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Reject or forward a request, and add the security headers to the response."""
+        """Refuse or forward a request, and add the security headers to the response."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
-        rejection = self._rejection_reason(scope["method"], Headers(scope=scope))
+        refusal = self._refusal_reason(scope["method"], Headers(scope=scope))
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
@@ -70,11 +70,11 @@ class SecurityMiddleware:
                 headers.setdefault("Cache-Control", "no-store")
             await send(message)
 
-        app = self._app if not rejection else PlainTextResponse(rejection, status_code=403)
+        app = self._app if not refusal else PlainTextResponse(refusal, status_code=403)
         await app(scope, receive, send_with_headers)
 
-    def _rejection_reason(self, method: str, headers: Headers) -> str:
-        """Return the reason to reject a request, or "" to accept it."""
+    def _refusal_reason(self, method: str, headers: Headers) -> str:
+        """Return the reason to refuse a request, or "" to accept it."""
         host = headers.get("host", "")
         if not is_known(host, self._hosts):
             return (

@@ -107,11 +107,11 @@ class ProducerConfig:
             same unique key; `SendResult.may_be_twice` reports this.
         isolate_slow_groups: Avoid a slow or unresponsive broker group for a few seconds if others
             are available. Applies only to messages without a queue or key.
-        refusals_max: Maximum number of retries on another queue after a rejection that may be
+        refusals_max: Maximum number of retries on another queue after a refusal that may be
             specific to one broker (unknown topic, no permission, internal error).
         in_flight_max, in_flight_bytes_max: Maximum number and total size of messages in flight.
             Further messages wait.
-        waiting_max: Maximum number of waiting messages. Further sends are rejected.
+        waiting_max: Maximum number of waiting messages. Further sends are refused.
         batch_messages_max, batch_bytes_max: Maximum message count and size of an automatic batch.
         batch_messages_min: Target size of a batch before messages are spread to another queue.
             Capped at 32 if the topic spans several broker groups, so that they work in parallel.

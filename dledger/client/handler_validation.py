@@ -27,7 +27,7 @@ _GENERATOR = "it contains `yield`, so calling it does not run its body"
 
 
 def check_handler(handler: object, what: str, *, awaits: bool) -> None:
-    """Reject a callback whose body would not run when the client calls it.
+    """Refuse a callback whose body would not run when the client calls it.
 
     Args:
         handler: The application's callback.

@@ -8,7 +8,7 @@ longer be reported as definitely failed.
 Source:
     The retryable codes are those of RocketMQ's producer, but the limits differ. While a broker
     group has no leader, frequent retries shorten the failover, so only the deadline limits them.
-    Retries after a rejection by a running leader are limited by count.
+    Retries after a refusal by a running leader are limited by count.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ GO_AWAY = 1500
 # Number of attempts made without a pause during a leader change. Later attempts back off.
 IMMEDIATE_RETRIES_MAX = 3
 
-# Rejections by a serving broker that another queue or broker might not repeat.
+# Refusals by a serving broker that another queue or broker might not repeat.
 RETRY_ELSEWHERE_CODES = frozenset(
     {
         ResponseCode.TOPIC_NOT_EXIST,

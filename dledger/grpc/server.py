@@ -79,7 +79,7 @@ class FrameBudget:
 
 TLS_ONLY: Final = "this server requires TLS: enable it in the client's configuration"
 _CHECK_INTERVAL_S: Final = 1.0
-_REFUSED_MAX: Final = 64  # rejected connections kept open so that they can read the reason
+_REFUSED_MAX: Final = 64  # refused connections kept open so that they can read the reason
 _CLOSE_S: Final = 1.0  # time for clients to read their last responses
 
 
@@ -89,7 +89,7 @@ class GrpcLimits(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         request_bytes_max: Size of one request message.
         inflight_bytes_max: Total size of partial and in-flight requests. Further calls are
-            rejected.
+            refused.
         calls_per_connection_max: Concurrent calls on a connection, including long polls.
         connections_max: Number of client connections.
         unread_bytes_max: Response data blocked by flow control on one connection. The call that
@@ -166,9 +166,9 @@ class GrpcServer:
         """
         make: MakeProtocol = partial(ServerConnection, self)
         if self._acceptor is not None:
-            make_rejection = partial(ServerConnection, self, TLS_ONLY)
+            make_refusal = partial(ServerConnection, self, TLS_ONLY)
             make = self._acceptor.protect(
-                make, "grpc", protocols=("h2",), make_rejection=make_rejection
+                make, "grpc", protocols=("h2",), make_refusal=make_refusal
             )
         loop = asyncio.get_running_loop()
         try:
@@ -217,7 +217,7 @@ class GrpcServer:
 
     @property
     def overload_message(self) -> str:
-        """Error message for calls rejected because the server is full."""
+        """Error message for calls refused because the server is full."""
         return f"{self.inflight_bytes} bytes of requests are in flight"
 
     def load_service(self) -> None:
@@ -238,12 +238,12 @@ class GrpcServer:
             connection.service_loaded()
 
     def joined(self, connection: ServerConnection, transport: asyncio.BaseTransport) -> None:
-        """Register or reject a new connection."""
+        """Register or refuse a new connection."""
         sock: Any = transport.get_extra_info("socket")
         if self._is_stopping:
-            self._reject_quietly(connection, "the server is stopping")
-        elif connection.rejection:
-            self._reject_quietly(connection, connection.rejection)
+            self._refuse_quietly(connection, "the server is stopping")
+        elif connection.refusal:
+            self._refuse_quietly(connection, connection.refusal)
         elif len(self._connections) >= self.limits.connections_max:
             self._refuse(connection, f"connections_max = {self.limits.connections_max} is reached")
         elif sock is not None and is_reserved(sock.fileno()):
@@ -258,9 +258,9 @@ class GrpcServer:
 
     def _refuse(self, connection: ServerConnection, why: str) -> None:
         logger.warning("connection refused: reason=%s peer=%s", why, connection.peer)
-        self._reject_quietly(connection, why)
+        self._refuse_quietly(connection, why)
 
-    def _reject_quietly(self, connection: ServerConnection, why: str) -> None:
+    def _refuse_quietly(self, connection: ServerConnection, why: str) -> None:
         connection.refuse(why)
         if len(self._refused) >= _REFUSED_MAX:
             connection.abort()
@@ -273,7 +273,7 @@ class GrpcServer:
             self._changed.set()
         self._refused.pop(connection, None)
         if connection not in self._connections:
-            return  # it was rejected
+            return  # it was refused
         del self._connections[connection]
         if service is None:
             return

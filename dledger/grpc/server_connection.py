@@ -235,9 +235,9 @@ class ServerCall(Stream):
 class ServerConnection(Connection[ServerCall]):
     """HTTP/2 connection that dispatches calls to the service."""
 
-    def __init__(self, server: GrpcServer, rejection: str = "") -> None:
+    def __init__(self, server: GrpcServer, refusal: str = "") -> None:
         super().__init__()
-        self.rejection = rejection  # if set, the connection is rejected for this reason
+        self.refusal = refusal  # if set, the connection is refused for this reason
         self._server = server
         self._limits = server.limits
         self._service: calls.Service | None = None
@@ -250,7 +250,7 @@ class ServerConnection(Connection[ServerCall]):
         return f"<ServerConnection {self.peer} calls={len(self.streams)}>"
 
     def refuse(self, why: str) -> None:
-        """Reject the connection with GOAWAY and close it."""
+        """Refuse the connection with GOAWAY and close it."""
         self._has_preface = True
         self._write(encode_settings({}))
         self.close(ErrorCode.ENHANCE_YOUR_CALM, why)
@@ -315,7 +315,7 @@ class ServerConnection(Connection[ServerCall]):
     # --- from the client --------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register with the server, which may reject the connection."""
+        """Register with the server, which may refuse the connection."""
         super().connection_made(transport)
         self._server.joined(self, transport)
 

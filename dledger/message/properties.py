@@ -1,7 +1,7 @@
 """The properties string of a message: `name 0x01 value 0x02`, repeated.
 
 Names and values cannot contain the separators, and readers drop empty names and values. The encoder
-rejects properties that would not survive a round trip.
+refuses properties that would not survive a round trip.
 """
 
 from __future__ import annotations

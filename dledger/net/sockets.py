@@ -49,7 +49,7 @@ def close_listener(listener: asyncio.Server) -> asyncio.Future[None]:
     """Stop accepting now, and close the listener in the next loop iteration.
 
     Open connections are not affected. A connection accepted in the current iteration still gets
-    `connection_made` before the returned future completes, so protocols must reject it themselves.
+    `connection_made` before the returned future completes, so protocols must refuse it themselves.
     The listener may already be closed.
 
     Returns:

@@ -200,7 +200,7 @@ def _check_target(topic: str, queue: object, shard_key: object) -> None:
 
 
 def _check_as_broker(envelope: Envelope) -> None:
-    """Reject what every broker would reject, whatever its topics and settings."""
+    """Refuse what every broker would refuse, whatever its topics and settings."""
     if envelope.topic in FORBIDDEN_SEND_TOPICS:
         raise MessageRejectedError(f"topic {envelope.topic} is internal: choose another name")
     check_accepts_ids(envelope.topic)

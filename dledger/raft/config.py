@@ -33,7 +33,7 @@ class RaftConfig:
         entry_bytes_max: Maximum size of a log entry.
         append_bytes_max: Maximum bytes of entries per message. A larger entry is sent alone.
         window_bytes: Maximum unacknowledged bytes per follower.
-        pending_bytes_max: Maximum bytes of uncommitted proposals. Further proposals are rejected.
+        pending_bytes_max: Maximum bytes of uncommitted proposals. Further proposals are refused.
         apply_bytes_max: Maximum bytes applied in one event loop iteration.
         apply_count_max: Maximum entries applied in one event loop iteration.
     """

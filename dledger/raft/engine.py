@@ -95,7 +95,7 @@ from dledger.raft.replication import (
     IncomingSnapshot,
     OutgoingSnapshot,
     Progress,
-    RejectedAppend,
+    RefusedAppend,
     check_sequence,
     entries_to_append,
     first_conflict_index,
@@ -146,7 +146,7 @@ class Engine(SyncObjAdapter):
         self._matched_term = 0
         self._ack: dict[str, Any] | None = None  # the last accepted append, to acknowledge
         self._last_ack = 0.0
-        self._rejected: RejectedAppend | None = None  # the append that did not fit on disk
+        self._refused: RefusedAppend | None = None  # the append that did not fit on disk
         self._last_leader_contact = float("-inf")
         self._round = 0
         self._pre_votes: set[str] | None = None
@@ -775,7 +775,7 @@ class Engine(SyncObjAdapter):
         if message["success"]:
             self._on_success(node, progress, message["next_node_idx"] - 1, now)
         elif message["reset"] and message["session"] == progress.session:
-            # After a mismatch the follower rejects every pipelined append. Only the first rejection
+            # After a mismatch the follower refuses every pipelined append. Only the first refusal
             # rewinds: it starts a new session, which makes the others stale.
             next_index = message["next_node_idx"]
             if next_index <= progress.acked:
@@ -841,7 +841,7 @@ class Engine(SyncObjAdapter):
     def _on_append(self, node: Peer, message: dict[str, Any]) -> None:
         term = self.current_term
         if message["term"] < term:
-            # Reject with the current term, so that the deposed leader steps down.
+            # Refuse with the current term, so that the deposed leader steps down.
             self._send_append_response(
                 node, message, next_index=self._log.last_index + 1, success=False
             )
@@ -865,26 +865,26 @@ class Engine(SyncObjAdapter):
         Implements rules b, d and f of the module docstring.
 
         Returns:
-            False if the request was rejected or dropped.
+            False if the request was refused or dropped.
         """
         log = self._log
         previous = message.get("prevLogIdx")
         if previous is None:
             return False
-        rejection = self._rejected
-        if rejection is not None and self._has_space_for(rejection):
-            self._rejected = None
+        refusal = self._refused
+        if refusal is not None and self._has_space_for(refusal):
+            self._refused = None
             # Space is available again, so request the dropped entries, unless a snapshot has
             # covered them or a new leader, which may not have them, has taken over.
-            if rejection.term == message["term"] and rejection.first > log.first_index:
+            if refusal.term == message["term"] and refusal.first > log.first_index:
                 self._send_append_response(
-                    node, message, next_index=rejection.first, success=False, reset=True
+                    node, message, next_index=refusal.first, success=False, reset=True
                 )
                 return False
         if previous > log.last_index or log.term_at(previous) != message["prevLogTerm"]:
             # The consistency check failed. If the gap is due to a full disk, do not request a
             # resend: the leader would resend the same entries in a tight loop.
-            is_awaited = self._rejected is not None and self._rejected.covers(message)
+            is_awaited = self._refused is not None and self._refused.covers(message)
             next_index = self._mismatch_hint(previous)
             self._send_append_response(
                 node, message, next_index=next_index, success=False, reset=not is_awaited
@@ -912,7 +912,7 @@ class Engine(SyncObjAdapter):
                     "cannot store log entries from the leader, which will resend them: reason=%s",
                     error,
                 )
-                self._rejected = RejectedAppend(
+                self._refused = RefusedAppend(
                     term=message["term"],
                     session=message["session"],
                     first=fresh[0].index,
@@ -920,23 +920,23 @@ class Engine(SyncObjAdapter):
                     next_check_at=self._next_space_check(),
                 )
                 return False
-            self._rejected = None
+            self._refused = None
             log.append_records(fresh)
             log.request_sync()
         # Log Matching: the logs agree up to the end of this append, but not necessarily beyond.
         self._matched_index = max(self._matched_index, previous + len(entries))
         return True
 
-    def _has_space_for(self, rejection: RejectedAppend) -> bool:
+    def _has_space_for(self, refusal: RefusedAppend) -> bool:
         """Return whether entries that were dropped on a full disk would now fit.
 
         The disk is checked at most once per heartbeat.
         """
-        if self._time.now < rejection.next_check_at:
+        if self._time.now < refusal.next_check_at:
             return False
-        rejection.next_check_at = self._next_space_check()
+        refusal.next_check_at = self._next_space_check()
         try:
-            self._log.reserve(rejection.size_bytes)
+            self._log.reserve(refusal.size_bytes)
         except DiskFullError:
             return False
         return True
@@ -1016,7 +1016,7 @@ class Engine(SyncObjAdapter):
             "session": message["session"],
             "round": self._echoed_round(message),
         }
-        if self._rejected is not None or self._log.is_nearly_full:
+        if self._refused is not None or self._log.is_nearly_full:
             response["full"] = True
         if self._apply_barrier_index:
             response["applied"] = self.last_applied

@@ -251,7 +251,7 @@ class TransportReceiver(Protocol):
         ...
 
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
-        """Handle rejection by a peer. PeerRefusedError is temporary; other errors are final."""
+        """Handle refusal by a peer. PeerRefusedError is temporary; other errors are final."""
         ...
 
     def on_message(self, peer_id: str, message: dict[str, Any]) -> None:

@@ -7,7 +7,7 @@ Start-up does not scan the log. Each configuration is saved, with its index and 
 entry is written, and start-up drops those whose entries are missing. A committed configuration is
 never dropped: it may have come with a snapshot, ahead of the log.
 
-Each data directory has a random ID. Peers record it on first contact, so they detect and reject a
+Each data directory has a random ID. Peers record it on first contact, so they detect and refuse a
 replica that returns with an emptied directory under its old name.
 """
 
@@ -295,7 +295,7 @@ class Membership:
         self._save()
 
     def set_feature_level(self, level: int) -> None:
-        """Record the broker group's feature level. Peers that do not support it are rejected.
+        """Record the broker group's feature level. Peers that do not support it are refused.
 
         Raises:
             StoreError: The members file could not be updated. The update keeps the first release of

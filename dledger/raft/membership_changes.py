@@ -242,7 +242,7 @@ class MembershipChanges:
             )
 
     def _check_reachable(self, changed: Configuration, description: str) -> None:
-        """Reject a configuration in which no majority is currently connected."""
+        """Refuse a configuration in which no majority is currently connected."""
         reached = self._engine.connected_voters(changed)
         if reached < changed.majority:
             raise ChangeRefusedError(

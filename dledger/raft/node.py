@@ -140,7 +140,7 @@ class Proposals:
     def applied(self, entries: Sequence[Any], results: Sequence[object]) -> None:
         """Complete the proposals whose entries were applied, each with its result.
 
-        A proposal is rejected if the entry at its index is from another term.
+        A proposal is refused if the entry at its index is from another term.
         """
         waiting = self._waiting
         if not waiting:
@@ -584,7 +584,7 @@ class RaftNode(SnapshotHost):
             )
         if self.pending_bytes + size > self._config.pending_bytes_max:
             raise FlowControlError(
-                f"write rejected: {self.pending_bytes} bytes are in flight, and more "
+                f"write refused: {self.pending_bytes} bytes are in flight, and more "
                 "would exceed raft.pending_bytes_max; retry later"
             )
         if self._apply_error is not None:
@@ -685,7 +685,7 @@ class RaftNode(SnapshotHost):
 
         Args:
             target: The follower, or None for any caught-up voter.
-            timeout_s: Limit for the whole transfer. Proposals are rejected in the meantime.
+            timeout_s: Limit for the whole transfer. Proposals are refused in the meantime.
 
         Returns:
             The new leader's ID, or None if it is not known yet. If `target` is this replica,
@@ -830,7 +830,7 @@ class RaftNode(SnapshotHost):
         if self._stopped or isinstance(error, PeerRefusedError):
             return
         logger.critical(
-            "stopping permanently, another replica rejected this replica: rejected_by=%s reason=%s",
+            "stopping permanently, another replica refused this replica: refused_by=%s reason=%s",
             peer_id,
             error,
         )

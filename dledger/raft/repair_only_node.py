@@ -98,7 +98,7 @@ class RepairOnlyNode:
         self._membership.reached(replica_id, raft_address)
 
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
-        """Record a final rejection by a peer."""
+        """Record a final refusal by a peer."""
         if not isinstance(error, PeerRefusedError):
             self.refusal = error
 

@@ -111,7 +111,7 @@ class Progress:
     )
 
     def __init__(self) -> None:
-        self.session = 0  # incremented on each resend; older rejections are stale
+        self.session = 0  # incremented on each resend; older refusals are stale
         self.round = 0  # latest heartbeat round that the follower responded to
         self.acked = 0  # durable on the follower; exceeds `match_index` until durable here
         self.applied = 0  # last reported applied index; see `apply_barrier`
@@ -193,7 +193,7 @@ def check_sequence(entries: Sequence[LogEntry], previous: int, term: int) -> Non
 
 
 @dataclass(slots=True)
-class RejectedAppend:
+class RefusedAppend:
     """An append that a follower dropped because its disk was full.
 
     Attributes:

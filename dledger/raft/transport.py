@@ -2,7 +2,7 @@
 
 A connection starts with a hello that names the cluster, the group, the sender and receiver with
 their incarnations, and the sender's data directory. The response names the receiver's directory.
-Unknown replicas are rejected, and removed replicas are told that they were removed. With TLS, each
+Unknown replicas are refused, and removed replicas are told that they were removed. With TLS, each
 side presents a cluster certificate for the host of its Raft address.
 
 A peer's new connection replaces its old one, so messages from two connections never interleave.
@@ -126,8 +126,8 @@ _decode = msgspec.msgpack.Decoder(Hello).decode
 
 UNREACHABLE_WARNING_S = 5.0  # no warning for a peer that merely starts a little later
 
-# The first word of a rejection, and the error that it raises on the dialling side.
-_REJECTIONS: dict[str, type[ReplicationError]] = {
+# The first word of a refusal, and the error that it raises on the dialling side.
+_REFUSALS: dict[str, type[ReplicationError]] = {
     "refused": PeerRefusedError,
     "removed": ReplicaRemovedError,
     "replaced": ReplicaReplacedError,
@@ -183,7 +183,7 @@ class TcpTransport:
         self._incoming: dict[str, _Incoming] = {}
         self._accepted: dict[_Incoming, None] = {}
         self._pending_connections: dict[_Incoming, asyncio.TimerHandle] = {}  # oldest first
-        self._last_rejection = ""
+        self._last_refusal = ""
         self._dialer = Dialer()
         self._stopped = False
 
@@ -322,8 +322,8 @@ class TcpTransport:
                 self._down(peer_id, outgoing, reset=reset)
             except ReplicationError as error:
                 self._log_error_once(peer_id, error)
-                if outgoing.rejection is not None:
-                    self._require_receiver().on_refused(peer_id, outgoing.rejection)
+                if outgoing.refusal is not None:
+                    self._require_receiver().on_refused(peer_id, outgoing.refusal)
             except (OSError, ProtocolError, StoreError) as error:  # a timeout is an OSError
                 if isinstance(error, HandshakeError) and error.cause is not Cause.CLOSED:
                     self._log_error_once(peer_id, error)
@@ -422,13 +422,13 @@ class TcpTransport:
         """Return the response to an accepted hello."""
         return f"ok {self._require_receiver().identity.directory_id}\n".encode()
 
-    def reject(self, error: DLedgerError) -> bytes:
-        """Log a rejected hello and return the response to it."""
-        word = next((word for word, kind in _REJECTIONS.items() if type(error) is kind), "refused")
+    def refuse(self, error: DLedgerError) -> bytes:
+        """Log a refused hello and return the response to it."""
+        word = next((word for word, kind in _REFUSALS.items() if type(error) is kind), "refused")
         text = f"{word}: {error}"
-        # Rejected peers keep retrying, so do not log the same reason twice in a row.
-        if text != self._last_rejection:
-            self._last_rejection = text
+        # Refused peers keep retrying, so do not log the same reason twice in a row.
+        if text != self._last_refusal:
+            self._last_refusal = text
             logger.warning("incoming Raft connection refused: reason=%s", error)
         return text.encode()[: HELLO_BYTES_MAX - 1] + b"\n"
 
@@ -500,7 +500,7 @@ class _Outgoing(asyncio.Protocol):
         self.address = address
         loop = asyncio.get_running_loop()
         self.accepted: asyncio.Future[str] = loop.create_future()
-        self.rejection: ReplicationError | None = None
+        self.refusal: ReplicationError | None = None
         self.lost: asyncio.Future[bool] = loop.create_future()
         self.transport: Any = None
         self._hello = hello
@@ -525,8 +525,8 @@ class _Outgoing(asyncio.Protocol):
                 self.accepted.set_result(hello_response[3:][:DIRECTORY_ID_CHARS_MAX])
                 return
             word, _, text = hello_response.partition(": ")
-            self.rejection = _REJECTIONS.get(word, PeerRefusedError)(text or hello_response)
-            self.accepted.set_exception(self.rejection)
+            self.refusal = _REFUSALS.get(word, PeerRefusedError)(text or hello_response)
+            self.accepted.set_exception(self.refusal)
 
     def connection_lost(self, exc: Exception | None) -> None:
         # A FIN or RST from the peer suggests that its process died. A local timeout does not.
@@ -583,7 +583,7 @@ class _Incoming(asyncio.Protocol):
         except (ProtocolError, ReplicationError, StoreError) as error:
             if self.peer_id is None:
                 with contextlib.suppress(OSError):
-                    self._transport.write(self._owner.reject(error))
+                    self._transport.write(self._owner.refuse(error))
                 self._transport.close()
             else:
                 logger.warning(

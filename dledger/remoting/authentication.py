@@ -48,7 +48,7 @@ async def log_in(link: Link, credentials: Credentials, timeout_s: float) -> bool
         is_refused = response.code == ResponseCode.NO_PERMISSION
         kind = NotAdmittedError if is_refused else ConnectFailedError
         raise kind(
-            f"{link.peer} rejected the login of user {credentials.access_key}: {response.remark}"
+            f"{link.peer} refused the login of user {credentials.access_key}: {response.remark}"
         )
     return True
 

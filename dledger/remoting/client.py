@@ -424,7 +424,7 @@ class RemotingClient:
     async def renew_logins(self) -> None:
         """Reload the credentials and, if they changed, log in again on all open connections.
 
-        Servers reject a replaced secret after a grace period, even on open connections.
+        Servers refuse a replaced secret after a grace period, even on open connections.
         """
         if self._credentials is None:
             return
@@ -442,7 +442,7 @@ class RemotingClient:
                 self._logins[address] = credentials
             except NotAdmittedError as exc:
                 logger.warning(
-                    "the new credentials were rejected, keeping the old ones: error=%s", exc
+                    "the new credentials were refused, keeping the old ones: error=%s", exc
                 )
                 with contextlib.suppress(DLedgerError):
                     await connection.identify(held, self.config.connect_timeout_s)

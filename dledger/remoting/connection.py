@@ -126,9 +126,9 @@ class Link(asyncio.Protocol):
     """
 
     # In TLS 1.3 the server checks the client certificate after the client has finished the
-    # handshake, so a rejection can arrive late. A class-level default, to save an instance
+    # handshake, so a refusal can arrive late. A class-level default, to save an instance
     # attribute.
-    _rejection: HandshakeError | None = None
+    _refusal: HandshakeError | None = None
 
     def __init__(self, limits: LinkLimits) -> None:
         self.peer_host = ""
@@ -234,7 +234,7 @@ class Link(asyncio.Protocol):
     def reply_error(
         self, command: Command, error: BaseException, ext: dict[str, object] | None = None
     ) -> None:
-        """Respond with an error's code, message and outcome (rejected or unknown)."""
+        """Respond with an error's code, message and outcome (refused or unknown)."""
         code, fields, remark = error_to_response(error)
         self.reply(command, code, {**fields, **ext} if ext else fields, remark)
 
@@ -433,13 +433,13 @@ class Link(asyncio.Protocol):
             self._catch_up()
         self._closing = True
         if isinstance(exc, HandshakeError) and exc.cause not in TRANSIENT_CAUSES:
-            self._rejection = exc
+            self._refusal = exc
         why = f": {exc}" if exc else ""
         for opaque, waiter in list(self._waiters.items()):
             if waiter.done():
                 continue
             error: DLedgerError
-            if self._rejection is not None:
+            if self._refusal is not None:
                 error = self._closed_error()
             elif opaque in self._unflushed or isinstance(exc, HandshakeError):
                 error = ConnectFailedError(f"connection to {self.peer} lost before sending{why}")
@@ -457,8 +457,8 @@ class Link(asyncio.Protocol):
 
     def _closed_error(self) -> ConnectFailedError:
         """Return the error for a send on a closed connection."""
-        if self._rejection is not None:
-            return NotAdmittedError(f"cannot connect to {self.peer}: it {self._rejection}")
+        if self._refusal is not None:
+            return NotAdmittedError(f"cannot connect to {self.peer}: it {self._refusal}")
         return ConnectFailedError(f"the connection to {self.peer} is closed")
 
     # --- reading ---
@@ -489,7 +489,7 @@ class Link(asyncio.Protocol):
                 else:
                     self._on_request(command)
         except RemoteProtocolError as exc:
-            self._reject(exc)
+            self._refuse(exc)
             return
         self._update_reading()
 
@@ -504,7 +504,7 @@ class Link(asyncio.Protocol):
         self._read_paused = True
         self._pump()
 
-    def _reject(self, exc: RemoteProtocolError) -> None:
+    def _refuse(self, exc: RemoteProtocolError) -> None:
         logger.warning(
             "connection closed after a malformed frame: error=%s peer=%s", exc, self.peer
         )

@@ -2,7 +2,7 @@
 
 The Go client (2.1.2) ignores the response code of two requests:
 
-* It treats a rejected CONSUMER_SEND_MESSAGE_BACK as a success, so the failed message is never
+* It treats a refused CONSUMER_SEND_MESSAGE_BACK as a success, so the failed message is never
   redelivered.
 * It treats a failed GET_CONSUMER_LIST_BY_GROUP as an empty member list, releases all its queues and
   idles until its next rebalance, 20 s later.

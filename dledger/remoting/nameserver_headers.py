@@ -16,7 +16,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
         has_users: Whether the broker authenticates clients. None if it does not report this.
         incarnation: Id of the replica's process, which changes at every start.
         number: Sequence number of the registration since the process started. A registration
-            that arrives after a newer one is rejected.
+            that arrives after a newer one is refused.
         is_fenced: Whether the broker group has stored that it was forgotten. Only a leader that can
             store this reports it.
         fence_id: The ID of its current or latest fence, if any.

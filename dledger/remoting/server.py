@@ -117,7 +117,7 @@ class FirstFrame(asyncio.Protocol):
         if len(self._pieces[0]) < _TOTAL_BYTES:
             self._pieces = [b"".join(self._pieces)]
         total = int.from_bytes(self._pieces[0][:_TOTAL_BYTES])
-        # The real protocol rejects an invalid length.
+        # The real protocol refuses an invalid length.
         if self._size >= _TOTAL_BYTES + total or total > self._frames.frame_bytes_max:
             self._switch_protocol()
         elif self._size > SMALL_BYTES and not self._is_large and not self._is_waiting:
@@ -163,8 +163,8 @@ class FirstFrame(asyncio.Protocol):
             self._frames.end_large(source_of(self._host))
 
 
-# How long a rejected connection stays open to receive error responses, and how many may.
-REJECT_LINGER_S = 2.0
+# How long a refused connection stays open to receive error responses, and how many may.
+REFUSAL_LINGER_S = 2.0
 _REFUSED_MAX = 64
 _HTTP2 = int.from_bytes(b"PRI ")  # start of the HTTP/2 preface, read as a frame length
 TLS_ONLY = "this server requires TLS: pass tls=True, or set DLEDGER_TLS=1"
@@ -221,7 +221,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
 class Connection(Link):
     """The server's end of a connection."""
 
-    rejection_code: ClassVar[ResponseCode] = ResponseCode.SYSTEM_BUSY
+    refusal_code: ClassVar[ResponseCode] = ResponseCode.SYSTEM_BUSY
 
     def __init__(self, server: RemotingServer, connection_id: int, limits: LinkLimits) -> None:
         super().__init__(limits)
@@ -232,7 +232,7 @@ class Connection(Link):
         self._inflight_max = server.config.inflight_max
         self._idle_checks = 0
         self._reads_seen = -1
-        self._rejection_remark = ""  # if set, every request is rejected with this remark
+        self._refusal_remark = ""  # if set, every request is refused with this remark
         self._has_fast_path = True
 
     def __repr__(self) -> str:
@@ -244,7 +244,7 @@ class Connection(Link):
         return self._inflight
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register with the server, which may reject the connection."""
+        """Register with the server, which may refuse the connection."""
         super().connection_made(transport)
         keep_alive(transport.get_extra_info("socket"), ACCEPTED_SILENT_S)
         self._server._joined(self)
@@ -270,14 +270,14 @@ class Connection(Link):
         return self._inflight < self._inflight_max and not self._write_paused
 
     def refuse(self, why: str) -> None:
-        """Reject all requests, and close the connection after `REJECT_LINGER_S`.
+        """Refuse all requests, and close the connection after `REFUSAL_LINGER_S`.
 
-        The close is delayed so that the peer receives the rejection. Otherwise the peer would not
+        The close is delayed so that the peer receives the refusal. Otherwise the peer would not
         know the outcome of its request, and would reconnect sooner.
         """
-        self._rejection_remark = why
+        self._refusal_remark = why
         self._has_fast_path = False
-        self._loop.call_later(REJECT_LINGER_S, self.close)
+        self._loop.call_later(REFUSAL_LINGER_S, self.close)
 
     def capacity(self) -> tuple[int, int]:
         """Return how many more requests, and how many more body bytes, can be accepted."""
@@ -314,9 +314,9 @@ class Connection(Link):
         size = len(command.body)
         self.add_inflight(1, size)
         server = self._server
-        if self._rejection_remark:
+        if self._refusal_remark:
             refused = {EXT_OUTCOME: OUTCOME_REFUSED}
-            self.reply(command, self.rejection_code, refused, self._rejection_remark)
+            self.reply(command, self.refusal_code, refused, self._refusal_remark)
             self._release_oneway(command)
             return
         if server.inflight_bytes > server.config.inflight_bytes_max and size:
@@ -340,12 +340,12 @@ class Connection(Link):
             command.has_response = True
             self._finished(command)
 
-    def _reject(self, exc: RemoteProtocolError) -> None:
+    def _refuse(self, exc: RemoteProtocolError) -> None:
         if isinstance(exc, FrameTooLargeError) and exc.size_bytes == _HTTP2:
             self._server.log_grpc_hint(self.peer)
             self.close()
         else:
-            super()._reject(exc)
+            super()._refuse(exc)
 
     def _should_suppress(self, command: Command, code: int, ext: Ext) -> bool:
         return should_suppress(command, code, ext)
@@ -380,7 +380,7 @@ class Connection(Link):
 class _PlainConnection(Connection):
     """Plaintext connection to a TLS-only server. Its requests get a non-retryable error."""
 
-    rejection_code = ResponseCode.NO_PERMISSION
+    refusal_code = ResponseCode.NO_PERMISSION
 
 
 # Consumes leading frames that it can handle directly, and returns whether it consumed any. It must
@@ -544,7 +544,7 @@ class RemotingServer:
             # Only gRPC clients request h2. Without it they would fail in the handshake, which could
             # not be told apart from other TLS failures.
             protocols=("h2",),
-            make_rejection=lambda: self._new_connection(_PlainConnection),
+            make_refusal=lambda: self._new_connection(_PlainConnection),
         )
 
     def _new_connection(self, kind: type[Connection] = Connection) -> Connection:
@@ -554,22 +554,22 @@ class RemotingServer:
 
     def _joined(self, connection: Connection) -> None:
         if self._stopping:
-            self._reject_quietly(connection, "the server is stopping")
+            self._refuse_quietly(connection, "the server is stopping")
         elif len(self._connections) >= self.config.connections_max:
             self._refuse(connection, f"connections_max = {self.config.connections_max} is reached")
         elif connection.takes_reserved_descriptor:
             self._refuse(connection, "the limit of open files is reached (ulimit -n)")
         elif isinstance(connection, _PlainConnection):
-            self._reject_quietly(connection, TLS_ONLY)
+            self._refuse_quietly(connection, TLS_ONLY)
         else:
             self._connections[connection.id] = connection
 
     def _refuse(self, connection: Connection, why: str) -> None:
-        """Log and reject a connection for lack of capacity. Its requests have no effect."""
+        """Log and refuse a connection for lack of capacity. Its requests have no effect."""
         logger.warning("connection refused: reason=%s peer=%s", why, connection.peer)
-        self._reject_quietly(connection, why)
+        self._refuse_quietly(connection, why)
 
-    def _reject_quietly(self, connection: Connection, why: str) -> None:
+    def _refuse_quietly(self, connection: Connection, why: str) -> None:
         if len(self._refused) >= _REFUSED_MAX:
             connection._abort_unless_lost()  # a graceful close would keep the descriptor open
         else:
@@ -579,7 +579,7 @@ class RemotingServer:
     def _left(self, connection: Connection) -> None:
         self._refused.discard(connection)
         if self._connections.pop(connection.id, None) is None:
-            return  # it was rejected
+            return  # it was refused
         try:
             self.handler.connection_lost(connection)
         except Exception:

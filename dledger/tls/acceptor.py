@@ -90,7 +90,7 @@ class Acceptor:
         port: str,
         *,
         protocols: Sequence[str] = (),
-        make_rejection: MakeProtocol | None = None,
+        make_refusal: MakeProtocol | None = None,
         is_balanced: bool = True,
         checks_certificates: bool = False,
     ) -> MakeProtocol:
@@ -101,7 +101,7 @@ class Acceptor:
                 or a `TlsLayer`, whose `get_extra_info` provides `ssl_object` and `peercert`.
             port: Port name for logs and metrics, such as `remoting` or `grpc`.
             protocols: ALPN protocols to offer.
-            make_rejection: Factory of a protocol that tells plaintext clients that TLS is required.
+            make_refusal: Factory of a protocol that tells plaintext clients that TLS is required.
                 By default they are disconnected.
             is_balanced: Whether load balancers forward clients to this port, and thus send PROXY
                 headers.
@@ -120,7 +120,7 @@ class Acceptor:
                 wanted = "optional"
             certificates = _Certificates(tls, self._own, wanted, protocols)
             self.expiry.check()
-        door = _Port(self, port, make, make_rejection, certificates, balancers, tls.mode)
+        door = _Port(self, port, make, make_refusal, certificates, balancers, tls.mode)
         return lambda: _DetectingProtocol(door)
 
     def protect_raft(self, make: MakeProtocol) -> MakeProtocol:
@@ -226,7 +226,7 @@ class _Port(NamedTuple):
     acceptor: Acceptor
     port: str
     make: MakeProtocol
-    make_rejection: MakeProtocol | None
+    make_refusal: MakeProtocol | None
     certificates: _Certificates | None  # None if TLS is disabled
     balancers: Balancers
     mode: Mode
@@ -279,10 +279,10 @@ class _DetectingProtocol(asyncio.Protocol):
         else:
             text = "speaks plain text, but this server requires TLS (tls.mode = enforcing)"
             self._report(HandshakeError(Cause.PLAIN, text))
-            if door.make_rejection is None:
+            if door.make_refusal is None:
                 self._transport.close()
             else:
-                self._switch_protocol(door.make_rejection(), data)
+                self._switch_protocol(door.make_refusal(), data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Stop tracking the connection, and cancel its handshake if that is still waiting."""

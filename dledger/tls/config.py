@@ -28,7 +28,7 @@ class TlsSection:
             `enforcing`: TLS only.
         certificate: PEM file with this server's certificate, followed by any intermediate
             certificates. By default the server generates a self-signed certificate. RocketMQ's Java
-            clients and its 5.x Go client accept it; dledger's clients reject it unless `verify` is
+            clients and its 5.x Go client accept it; dledger's clients refuse it unless `verify` is
             off.
         key: PEM file with the private key, if it is not in the certificate file.
         ca: PEM file with the cluster's CA certificates. If set, this server connects to other

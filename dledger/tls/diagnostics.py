@@ -73,9 +73,9 @@ _ALERTS = {
         Cause.MISSING,
         "requires a client certificate: set certificate or DLEDGER_TLS_CERTIFICATE",
     ),
-    "BAD_CERTIFICATE": (Cause.REFUSED, "rejects our certificate"),
-    "CERTIFICATE_UNKNOWN": (Cause.REFUSED, "rejects our certificate"),
-    "UNSUPPORTED_CERTIFICATE": (Cause.REFUSED, "rejects our certificate for this purpose"),
+    "BAD_CERTIFICATE": (Cause.REFUSED, "refuses our certificate"),
+    "CERTIFICATE_UNKNOWN": (Cause.REFUSED, "refuses our certificate"),
+    "UNSUPPORTED_CERTIFICATE": (Cause.REFUSED, "refuses our certificate for this purpose"),
     "PROTOCOL_VERSION": (Cause.OTHER, "uses an unsupported TLS version: expected 1.2 or 1.3"),
     "HANDSHAKE_FAILURE": (
         Cause.OTHER,

@@ -339,7 +339,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def _break(self, error: ssl.SSLError) -> None:
         """Abort the connection on a TLS error that occurs after this side finished its handshake.
 
-        In TLS 1.3 this is where a client learns that its certificate was rejected. In that case the
+        In TLS 1.3 this is where a client learns that its certificate was refused. In that case the
         server has processed none of its data.
         """
         if self._error is None:

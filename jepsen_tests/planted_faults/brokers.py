@@ -22,7 +22,7 @@ from broker.config import BrokerConfig
 from broker.delays.delivery import TimerDelivery
 from broker.messages import half_messages
 from broker.offsets.commit_batcher import Committed, OffsetCommits
-from broker.offsets.handlers import OffsetProcessor
+from broker.offsets.handlers import OffsetHandlers
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.messages_command import EncodedMessage, Messages, SendIdentity
 from broker.replicated.queue_locks import LockQueues
@@ -145,7 +145,7 @@ class KeepsOffsets(OffsetCommits):
             callback(None)
 
 
-class RemembersOffsets(OffsetProcessor):
+class RemembersOffsets(OffsetHandlers):
     """K14: a handler that serves the offsets stored by `KeepsOffsets`."""
 
     async def query_consumer_offset(self, connection: Connection, command: Command) -> None:
@@ -313,7 +313,7 @@ def _trusts_itself() -> MakeBroker:
 
 def _keeps_offsets() -> MakeBroker:
     _put(OffsetCommits, KeepsOffsets)
-    return _put(OffsetProcessor, RemembersOffsets)
+    return _put(OffsetHandlers, RemembersOffsets)
 
 
 def _grants_every_lock() -> MakeBroker:

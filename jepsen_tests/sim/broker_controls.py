@@ -11,7 +11,7 @@ from broker import server
 from broker.delays.round_robin import TopicRoundRobin
 from broker.messages.half_messages import is_half
 from broker.offsets.commit_batcher import Committed, OffsetCommits
-from broker.send.handler import SendProcessor
+from broker.send.handler import SendHandlers
 from dledger.codes import MessageFlag
 from dledger.message import Property, decode_properties, encode_properties
 from dledger.model import TopicConfig
@@ -54,7 +54,7 @@ class _AcksCommitsEarly(OffsetCommits):
             callback(None)
 
 
-_append: Any = SendProcessor._append
+_append: Any = SendHandlers._append
 
 
 def _append_visibly(
@@ -109,5 +109,5 @@ class ForgetsProducers(BrokerServer):
 
 
 commits_early = _patched(server, "OffsetCommits", _AcksCommitsEarly)
-exposes_half_messages = _patched(SendProcessor, "_append", _append_visibly)
+exposes_half_messages = _patched(SendHandlers, "_append", _append_visibly)
 delivers_early = _patched(TopicRoundRobin, "select", _select_early)

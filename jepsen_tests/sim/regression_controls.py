@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from broker.disk import retention
-from broker.offsets.handlers import OffsetProcessor
-from broker.offsets.resets import ResetProcessor
+from broker.offsets.handlers import OffsetHandlers
+from broker.offsets.resets import ResetHandlers
 from broker.replicated import state_machine
 from broker.replicated.offset_resets import PendingResets
 from dledger.raft import engine, membership, transport
@@ -105,10 +105,10 @@ def _subscribe_all_but_resets(self: RowReader, callback: Any) -> None:
         _on_replaced(self, callback)
 
 
-_make_resets: Any = ResetProcessor.__init__
+_make_resets: Any = ResetHandlers.__init__
 
 
-def _make_hasty_resets(self: ResetProcessor, *parts: Any) -> None:
+def _make_hasty_resets(self: ResetHandlers, *parts: Any) -> None:
     """Initialize a reset handler that does not flush pending offset commits first."""
     _make_resets(self, *parts)
     hasty: Any = SimpleNamespace(
@@ -117,7 +117,7 @@ def _make_hasty_resets(self: ResetProcessor, *parts: Any) -> None:
     self._commits = hasty
 
 
-def _commit_any(self: OffsetProcessor, group: str, topic: str, queue_id: int, offset: int) -> None:
+def _commit_any(self: OffsetHandlers, group: str, topic: str, queue_id: int, offset: int) -> None:
     """Commit the offset of a pull without checking whether it is stale."""
     if self._context.raft.is_serving and self._context.store.group(group) is not None:
         self._commits.add(group, topic, queue_id, offset)
@@ -183,13 +183,13 @@ REGRESSIONS: dict[str, Regression] = {
     "reset-overtaken": Regression(
         text="an offset commit from before a reset is appended after it",
         patches=patched(
-            (ResetProcessor, "__init__", _make_hasty_resets),
+            (ResetHandlers, "__init__", _make_hasty_resets),
             (state_machine, "without_stale_commits", lambda _batch, offsets: offsets),
         ),
     ),
     "pulls-go-back": Regression(
         text="a delayed pull rewinds a newer committed offset",
-        patches=patched((OffsetProcessor, "commit_from_pull", _commit_any)),
+        patches=patched((OffsetHandlers, "commit_from_pull", _commit_any)),
         aim=aimed(features=("resets",)),
     ),
     "replicas-adopted": Regression(

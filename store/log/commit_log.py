@@ -9,7 +9,7 @@ Invariants:
 
 * Indexes and physical offsets are contiguous, and terms never decrease.
 * Only the last segment is written to, and only the last segment can be empty.
-* Space is allocated before a record is written, so a full disk rejects an append without
+* Space is allocated before a record is written, so a full disk refuses an append without
   changing the log.
 * A failed write or sync is permanent: the log accepts no further writes.
 """

@@ -17,7 +17,7 @@ from broker.replicated.feature_levels import NEWEST
 from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Statistics
 from broker.runtime.topic_orders import TopicOrders
-from broker.send.handler import SendProcessor
+from broker.send.handler import SendHandlers
 from dledger.errors import FlowControlError, LeadershipLostError, MessageRejectedError
 from dledger.message import pack_host
 from dledger.model import GroupConfig, TopicConfig
@@ -152,7 +152,7 @@ class Side:
             tasks=None,  # type: ignore[arg-type]
             on_fatal=lambda error: None,
         )
-        send = SendProcessor(
+        send = SendHandlers(
             context,
             nothing,
             intake,
@@ -178,7 +178,7 @@ class Side:
         self.transport = Transport()
         self.connection.connection_made(self.transport)
 
-    def _take(self, send: SendProcessor, connection: Any, frames: Any) -> bool:
+    def _take(self, send: SendHandlers, connection: Any, frames: Any) -> bool:
         before = len(frames)
         took = send.fast_path.take(connection, frames)
         self.taken += before - len(frames)

@@ -117,7 +117,7 @@ class AsyncAdmin(AsyncLifetime):
 
     Every method may raise these errors:
 
-    * `BrokerResponseError`: a server rejected the request. If `definite` is true, the request had
+    * `BrokerResponseError`: a server refused the request. If `definite` is true, the request had
       no effect.
     * `ConnectFailedError`, `ConnectionLostError` or `RequestTimeoutError`: no server responded in
       time.
@@ -774,7 +774,7 @@ class AsyncAdmin(AsyncLifetime):
             The new membership.
 
         Raises:
-            BrokerResponseError: The leader rejected the change. This also happens if an earlier
+            BrokerResponseError: The leader refused the change. This also happens if an earlier
                 attempt with an unknown outcome already made the change.
         """
         await self._broker_groups([broker_name])

@@ -34,7 +34,7 @@ class BrokerVersions:
     async def _is_ours(self, broker_name: str) -> bool:
         """Return whether a broker group runs dledger rather than Apache RocketMQ.
 
-        Both reject a query for the members of an unused consumer group, but only dledger marks the
+        Both refuse a query for the members of an unused consumer group, but only dledger marks the
         error as `definite`. The query needs no permission.
         """
         header = GetConsumerListHeader(consumer_group=PROBE_GROUP)

@@ -209,7 +209,7 @@ class Heartbeats:
                 self._denials.record(response_error(response, address))
         else:
             logger.warning(
-                "heartbeat rejected: address=%s code=%s remark=%s",
+                "heartbeat refused: address=%s code=%s remark=%s",
                 address,
                 response.code,
                 response.remark,

@@ -548,7 +548,7 @@ class ClientSession:
         An error is `definite` only if no attempt can have had an effect.
 
         Raises:
-            BrokerResponseError: The leader rejected the request; see `code` and `remark`.
+            BrokerResponseError: The leader refused the request; see `code` and `remark`.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No response arrived in
                 time.
         """

@@ -323,7 +323,7 @@ class OutputSender:
             raise
 
     async def _has_lost_queue(self, outputs: list[_Placed], error: BrokerResponseError) -> bool:
-        """Return whether a rejection had no effect, and new routes replace a queue of `outputs`."""
+        """Return whether a refusal had no effect, and new routes replace a queue of `outputs`."""
         has_result = any(each.item.future.done() for each in outputs)
         if has_result or not error.definite or error.code not in _STALE_ROUTE_CODES:
             return False

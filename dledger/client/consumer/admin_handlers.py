@@ -140,7 +140,7 @@ class BrokerRequestHandlers:
         self._view.consume_directly(window, message, ended)
 
     def _checked(self, connection: ClientConnection, command: Command, kind: type[_H]) -> _H | None:
-        """Return a request's header; reject it if malformed or for another consumer group."""
+        """Return a request's header; refuse it if malformed or for another consumer group."""
         remark = ""
         try:
             header = command.header(kind)

@@ -39,7 +39,7 @@ class CommittedOffset(NamedTuple):
 class Offsets:
     """The broker-side offset store. Requests go to the leader and follow failovers.
 
-    Every request raises `BrokerResponseError` if the leader rejects it, and `ConnectFailedError`,
+    Every request raises `BrokerResponseError` if the leader refuses it, and `ConnectFailedError`,
     `ConnectionLostError` or `RequestTimeoutError` if no leader responds in time.
     """
 

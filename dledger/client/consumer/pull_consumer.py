@@ -46,7 +46,7 @@ class AsyncPullConsumer(AsyncLifetime):
     Queues are not assigned, so two pull consumers of a group can read the same queue. Do not share
     a group with running push consumers: their rebalance would assign queues to this member.
 
-    Methods that contact a broker raise `BrokerResponseError` if it rejects the request. They raise
+    Methods that contact a broker raise `BrokerResponseError` if it refuses the request. They raise
     `ConnectFailedError`, `ConnectionLostError` or `RequestTimeoutError` if no response arrives in
     time.
 
@@ -304,7 +304,7 @@ class AsyncPullConsumer(AsyncLifetime):
         Raises:
             OffsetOutOfRangeError: The position is outside the queue. The error carries the queue's
                 bounds; call `seek` to continue. Nothing took effect.
-            BrokerResponseError: The broker rejected the request.
+            BrokerResponseError: The broker refused the request.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No replica responded in
                 time.
         """

@@ -140,8 +140,8 @@ def split_dedup_id(message: Message, dedup_id: str | None) -> tuple[Message, str
     return msgspec.structs.replace(message, properties=properties), own
 
 
-def reject_dedup_id(message: Message, kind: str) -> None:
-    """Reject a deduplication id on a kind of message that does not support it.
+def refuse_dedup_id(message: Message, kind: str) -> None:
+    """Refuse a deduplication id on a kind of message that does not support it.
 
     Raises:
         MessageRejectedError: The message has an id.
@@ -159,8 +159,8 @@ def _shard_key_property(shard_key: str) -> bytes:
     return f"{Property.SHARDING_KEY}\x01{shard_key}\x02".encode() if shard_key else b""
 
 
-def reject_delay(message: Message) -> None:
-    """Reject a delay on a transactional message, since brokers would ignore the delay.
+def refuse_delay(message: Message) -> None:
+    """Refuse a delay on a transactional message, since brokers would ignore the delay.
 
     Raises:
         MessageRejectedError: The message has a delay property.

@@ -3,7 +3,7 @@
 `send` encodes a message and, within the in-flight limits, adds it to its queue's buffer or to the
 topic's shared buffer. At the end of the loop iteration, each idle queue takes a batch and makes its
 first attempt immediately. If that attempt fails, a task retries until the batch is acknowledged,
-permanently rejected or timed out. Only then does the queue send its next batch, so retries cannot
+permanently refused or timed out. Only then does the queue send its next batch, so retries cannot
 reorder messages.
 
 `send` is a plain function, so the message has its position in the order when the call returns.
@@ -46,7 +46,7 @@ from dledger.client.producer.encoding import (
     MessageEncoder,
     delayed,
     prioritized,
-    reject_dedup_id,
+    refuse_dedup_id,
     split_dedup_id,
 )
 from dledger.client.producer.placement import placement, stored_shard_key
@@ -104,7 +104,7 @@ class SendFuture(asyncio.Future[SendResult]):
 class CoroutineSendFuture(SendFuture):
     """A `SendFuture` that also acts as a coroutine, until it is first hashed.
 
-    `asyncio.wait` and similar functions reject coroutines, but put their arguments into a set
+    `asyncio.wait` and similar functions refuse coroutines, but put their arguments into a set
     first. Hashing therefore turns this object into a plain future. No fixed class can do: both
     `asyncio.wait` and `asyncio.create_task` ask `asyncio.iscoroutine`, which decides by the class,
     and they need opposite answers.
@@ -251,7 +251,7 @@ class AsyncProducer(AsyncLifetime):
     async def close(self) -> None:
         """Wait until every accepted message has a result, then disconnect.
 
-        New sends are rejected immediately. The wait ends at most `send_timeout_s` after this call
+        New sends are refused immediately. The wait ends at most `send_timeout_s` after this call
         or after the last successful send, whichever is later. A second call waits for the first to
         finish. Cancelling this call stops the wait, but the producer still closes.
         """
@@ -339,7 +339,7 @@ class AsyncProducer(AsyncLifetime):
                 the queue does not exist. Nothing took effect.
             FlowControlError: `waiting_max` messages are already waiting. Nothing took effect.
             RouteNotFoundError: No nameserver knows a broker for the topic. Nothing took effect.
-            BrokerResponseError: The broker rejected the message permanently; see `definite`.
+            BrokerResponseError: The broker refused the message permanently; see `definite`.
             SendFailedError: All attempts failed. Unless the error is `definite`, the message may
                 have been stored.
 
@@ -395,7 +395,7 @@ class AsyncProducer(AsyncLifetime):
         try:
             if self._sends is not None:
                 [message] = self._hooked([message], future, is_half=True)
-            reject_dedup_id(message, "transactional")
+            refuse_dedup_id(message, "transactional")
             queue, shard_key = placement((message,), queue, shard_key, self._ignored)
             stored_key = stored_shard_key(shard_key, self._ignored)
             pending = self._encoder.encode(message, future, stored_key)
@@ -476,7 +476,7 @@ class AsyncProducer(AsyncLifetime):
         unknown: asyncio.Future[list[SendResult]] = loop.create_future()
         [message] = self._hooked([message], unknown)
         unknown.set_result([])
-        reject_dedup_id(message, "one-way")
+        refuse_dedup_id(message, "one-way")
         if queue is not None and shard_key is not None:
             self._ignored.warn("shard_key", "`queue` selects the queue; pass only one of them")
         queue, shard_key = placement((message,), queue, shard_key, self._ignored)
@@ -527,7 +527,7 @@ class AsyncProducer(AsyncLifetime):
             The request is stored like any other message. The reply is not stored.
         """
         self._check_open()
-        reject_dedup_id(message, "request")  # a duplicate would get no reply
+        refuse_dedup_id(message, "request")  # a duplicate would get no reply
         exchange = RequestExchange(self._session, message, timeout_s)
         send = functools.partial(self.send, queue=queue, shard_key=shard_key, priority=priority)
         return await exchange.run(send, guess_queues=self.config.default_topic_queue_count)
@@ -548,7 +548,7 @@ class AsyncProducer(AsyncLifetime):
 
         Raises:
             InvalidParameterError: The message is not a request. Nothing took effect.
-            BrokerResponseError: The broker rejected the reply. Nothing took effect.
+            BrokerResponseError: The broker refused the reply. Nothing took effect.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: The broker did not respond
                 in time.
         """
@@ -763,11 +763,11 @@ class AsyncProducer(AsyncLifetime):
         finally:
             topic.resolving = False
         topic.use(route)
-        for pending, rejection in topic.assign_unplaced():
-            self._fail_unsent([pending], rejection)
+        for pending, refusal in topic.assign_unplaced():
+            self._fail_unsent([pending], refusal)
         if topic.shared and not route.publish_queues:
-            rejection = RouteNotFoundError(f"topic {topic.name} has no writable queue")
-            self._fail_unsent(topic.take_unroutable(), rejection)
+            refusal = RouteNotFoundError(f"topic {topic.name} has no writable queue")
+            self._fail_unsent(topic.take_unroutable(), refusal)
         self._dispatch(topic)
 
     async def _request_route(self, topic: TopicAccumulator) -> TopicRoute:

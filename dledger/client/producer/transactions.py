@@ -21,7 +21,7 @@ import msgspec
 from dledger.client.config import ProducerConfig, one_of
 from dledger.client.hooks import SendHook
 from dledger.client.producer.accumulator import Target
-from dledger.client.producer.encoding import prioritized, reject_delay
+from dledger.client.producer.encoding import prioritized, refuse_delay
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.results import SendResult
 from dledger.clock import Clock
@@ -223,7 +223,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         """
         if immunity_s is not None and immunity_s < 0:
             raise InvalidParameterError("immunity_s must not be negative")
-        reject_delay(message)  # Apache RocketMQ would drop the delay
+        refuse_delay(message)  # Apache RocketMQ would drop the delay
         message = prioritized(message, priority, queue, shard_key)
         extra = {Property.TRANSACTION_PREPARED: "true", Property.PRODUCER_GROUP: self.group}
         if immunity_s is not None:

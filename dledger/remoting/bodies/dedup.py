@@ -162,7 +162,7 @@ class ForwardResult(Struct, frozen=True):
 
     Attributes:
         outputs: The location of each output, or None if it is not stored.
-        code, reason: The response code and the text of a rejection, for the consumer.
+        code, reason: The response code and the text of a refusal, for the consumer.
     """
 
     outputs: list[StoredSend | None] = []

@@ -15,7 +15,7 @@ BOUNDED = {
     "ChangedTopics._names",
     "MessageEncoder._templates",
     "StoredTemplate",
-    "PopProcessor._rotations",
+    "PopHandlers._rotations",
     "ReceiptHandle",
     "RecordCache._records",
     "RowCache._scans",

@@ -274,7 +274,7 @@ async def test_each_timer_is_delivered_once_when_the_leader_dies(tmp_path):
     clock = FreezableClock()
     async with broker_group(tmp_path, clock=clock, timing={"forward_wait_s": 60.0}) as brokers:
         leader = await serving_leader(brokers)
-        await until(lambda: leader.store.topic(PARKING), "the parking topics")
+        await until(lambda: leader.store.topic(PARKING), "the schedule topics")
         follower = next(b for b in brokers.values() if b is not leader)
         client = TestClient(follower.address)
         await client.create_topic("t", queues=1)

@@ -25,7 +25,7 @@ async def test_a_refused_client_that_goes_on_reading_skips_nothing(tmp_path, way
         other = Client(broker._services.context.address)
         async with grpc_consumer(broker.grpc_port) as consumer:
             try:
-                with pytest.raises(AssertionError, match="rejects a member"):
+                with pytest.raises(AssertionError, match="refuses a member"):
                     await other.heartbeat("two", "g", {"t": "B"}, version=2)
                 if way == "grpc":
                     first, *_ = await consumer.call(consumer.receive_request(expression="B"))

@@ -24,7 +24,7 @@ class Counted(NameserverServer):
         super().__init__(NameserverConfig(port=port))
         self.sizes, self.numbers = [], []
         self._takes_changes = takes_changes
-        self._handle, self.processor.handle = self.processor.handle, self._note
+        self._handle, self.handlers.handle = self.handlers.handle, self._note
 
     def _note(self, connection, command):
         if command.code == RequestCode.REGISTER_BROKER:
@@ -36,7 +36,7 @@ class Counted(NameserverServer):
         self._handle(connection, command)
 
     def topics(self):
-        return set(self.processor._routes.topics())
+        return set(self.handlers._routes.topics())
 
 
 class _Older:
@@ -92,7 +92,7 @@ def test_registration_size_is_independent_of_the_topic_count(tmp_path):
 async def test_registrations_are_numbered_and_shutdown_unregisters(tmp_path):
     (port,) = free_ports(1)
     nameserver = Counted(port)
-    nameserver.processor.connection_lost = lambda _connection: None
+    nameserver.handlers.connection_lost = lambda _connection: None
     await nameserver.start()
     try:
         async with single_broker(tmp_path, nameservers=[f"127.0.0.1:{port}"]) as (_, client):
@@ -111,7 +111,7 @@ def test_a_nameserver_that_lost_the_topics_gets_a_full_registration(tmp_path):
         async with registered(tmp_path) as (nameserver, broker, client):
             await client.create_topic("t", 1)
             await until(lambda: "t" in nameserver.topics(), "it is known")
-            nameserver.processor._routes.unregister("broker-a", 0, broker.address)
+            nameserver.handlers._routes.unregister("broker-a", 0, broker.address)
             assert nameserver.topics() == set()
             await client.create_topic("u", 1)
             await until(lambda: nameserver.topics() == set(broker.store.topics), "all are")

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from broker.disk.queue_trimmer import Decision, trim_queues
-from broker.offsets.resets import ResetProcessor
+from broker.offsets.resets import ResetHandlers
 from broker.replicated.commands import encode_entry, encode_put_topic
 from broker.replicated.topic_groups import ReleaseTopic
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
@@ -222,7 +222,7 @@ async def test_a_reset_that_races_a_trim_keeps_its_message_or_fails(tmp_path, mo
         await client.send("t", b"x", queue_id=0)
         await commit(client, "g", 1)
         topic, connection = broker.store.topic("t"), Mock()
-        [resets] = (each for each in broker._services.handlers if type(each) is ResetProcessor)
+        [resets] = (each for each in broker._services.handlers if type(each) is ResetHandlers)
         monkeypatch.setattr(broker.raft, "submit", submit)
         start, second = (reset, trim) if first == "reset" else (trim, reset)
         await start()

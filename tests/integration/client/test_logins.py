@@ -65,7 +65,7 @@ def test_a_connection_logs_in_before_its_first_request(tmp_path):
             assert (await client.request(address, RequestCode.GET_BROKER_CONFIG)).code == 0
             await client.close()
             client = RemotingClient(credentials=lambda: ANN)
-            with pytest.raises(NotAdmittedError, match="rejected the login of user ann") as caught:
+            with pytest.raises(NotAdmittedError, match="refused the login of user ann") as caught:
                 await client.request(address, RequestCode.GET_BROKER_CONFIG)
             assert ANN.secret_key not in str(caught.value)
             await client.close()
@@ -109,18 +109,18 @@ def test_an_unknown_user_fails_fast_without_flooding_the_brokers(tmp_path, caplo
             patient = SessionConfig(operation_timeout_s=100.0)
             begin = asyncio.get_running_loop().time()
             async with AsyncAdmin(**more, config=AdminConfig(session=patient)) as admin:
-                with pytest.raises(NotAdmittedError, match="rejected the login of user ann"):
+                with pytest.raises(NotAdmittedError, match="refused the login of user ann"):
                     await admin.create_topic("t")
             config = ProducerConfig(session=patient, send_timeout_s=100.0)
             async with AsyncProducer(**more, config=config) as producer:
-                with pytest.raises(DLedgerError, match="rejected the login of user ann"):
+                with pytest.raises(DLedgerError, match="refused the login of user ann"):
                     await producer.send(Message("TBW102", b"x"))
             more["subscriptions"] = {"TBW102": "*"}
             for kind, settings in (
                 (AsyncSimpleConsumer, SimpleConsumerConfig),
                 (AsyncPushConsumer, PushConsumerConfig),
             ):
-                with pytest.raises(NotAdmittedError, match="rejected the login of user ann"):
+                with pytest.raises(NotAdmittedError, match="refused the login of user ann"):
                     await kind("g", **more, config=settings(session=patient)).start()
             assert asyncio.get_running_loop().time() - begin < 60
 

@@ -143,7 +143,7 @@ def test_a_pop_that_fails_during_a_long_repair_is_no_delivery(
         for body in bodies:
             message = Message("jobs", body)
             producer.send(message.with_lite_topic("a") if is_lite else message)
-    processor = lite.LiteDelivery if is_lite else pop.PopProcessor
+    processor = lite.LiteDelivery if is_lite else pop.PopHandlers
     respond, release_now, released = processor._respond, leases.PopLeases._release, []
 
     def respond_after_a_release(*arguments: object) -> None:

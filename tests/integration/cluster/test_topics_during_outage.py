@@ -117,7 +117,7 @@ def test_a_broker_group_counts_until_it_is_forgotten_though_the_nameserver_lost_
         cluster.stop("broker-a-0")
         with Admin(nameserver=cluster.nameserver) as admin:
             wait_until(lambda: "broker-a" not in admin.cluster().brokers)
-        cluster._nameserver._server.processor._key_values._table = KeyValueTable()
+        cluster._nameserver._server.handlers._key_values._table = KeyValueTable()
         exchange(cluster, "broker-b")
         with pytest.raises(DLedgerError, match="broker-a may have it"):
             create(cluster, "plain")

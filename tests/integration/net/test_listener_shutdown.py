@@ -140,7 +140,7 @@ def test_stop_leaks_no_accepted_socket(party, turns, fast_loop):
 @pytest.mark.parametrize("kind", ["remoting", "grpc"])
 def test_lingering_rejected_peers_use_a_bounded_number_of_descriptors(monkeypatch, kind):
     monkeypatch.setattr(f"dledger.{kind}.server._REFUSED_MAX", 3)
-    monkeypatch.setattr("dledger.remoting.server.REJECT_LINGER_S", 1000.0)
+    monkeypatch.setattr("dledger.remoting.server.REFUSAL_LINGER_S", 1000.0)
     monkeypatch.setattr("dledger.grpc.connection._CLOSE_TIMEOUT_S", 1000.0)
     if kind == "grpc":
         server = GrpcServer("s", asyncio.Event().wait, GrpcLimits(connections_max=1))

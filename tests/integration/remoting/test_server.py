@@ -375,7 +375,7 @@ def test_lost_connection_releases_its_in_flight_capacity(fast_loop):
 
 
 def test_connections_are_limited(caplog, monkeypatch):
-    monkeypatch.setattr("dledger.remoting.server.REJECT_LINGER_S", 0.1)
+    monkeypatch.setattr("dledger.remoting.server.REFUSAL_LINGER_S", 0.1)
 
     async def main():
         handler = ScriptedHandler(echo)

@@ -47,9 +47,9 @@ def test_an_invalid_level_table_is_rejected(text: str) -> None:
 def test_a_delay_level_selects_a_queue_of_the_schedule_topic(
     level: str, queue_id: int, delay_ms: int
 ) -> None:
-    parking = plan(DELAY=level, TIMER_DELAY_MS="5", a="b")
-    assert parking[:3] == ("SCHEDULE_TOPIC_XXXX", queue_id, NOW + 1 + delay_ms)
-    named = decode_properties(parking.properties.encode())
+    schedule = plan(DELAY=level, TIMER_DELAY_MS="5", a="b")
+    assert schedule[:3] == ("SCHEDULE_TOPIC_XXXX", queue_id, NOW + 1 + delay_ms)
+    named = decode_properties(schedule.properties.encode())
     assert (named["REAL_TOPIC"], named["REAL_QID"]) == ("t", "3")
     assert named["a"] == "b"
     assert "TIMER_DELAY_MS" not in named
@@ -68,8 +68,8 @@ def test_a_delay_level_selects_a_queue_of_the_schedule_topic(
     ],
 )
 def test_an_arbitrary_delay_uses_the_timer_topic(properties: dict[str, str], delay_ms: int) -> None:
-    parking = plan(**properties)
-    assert parking[:3] == ("rmq_sys_wheel_timer", 0, NOW + delay_ms)
+    schedule = plan(**properties)
+    assert schedule[:3] == ("rmq_sys_wheel_timer", 0, NOW + delay_ms)
 
 
 @pytest.mark.parametrize(
@@ -138,8 +138,8 @@ def stored(properties: str, topic: str = "SCHEDULE_TOPIC_XXXX") -> bytes:
 
 
 def test_a_delivered_message_equals_the_sent_message() -> None:
-    parking = plan(DELAY="3", TAGS="a", KEYS="k1 k2", UNIQ_KEY="U")
-    delivery = delivered(stored(parking.properties))
+    schedule = plan(DELAY="3", TAGS="a", KEYS="k1 k2", UNIQ_KEY="U")
+    delivery = delivered(stored(schedule.properties))
     assert (delivery.topic, delivery.queue_id) == ("t", 3)
     message = delivery.encode(3)
     assert (message.tag_hash, message.unique_key, list(message.keys)) == (
@@ -163,8 +163,8 @@ def test_a_delivered_message_equals_the_sent_message() -> None:
 
 def test_a_delivered_message_carries_its_due_time() -> None:
     for asked in ({"TIMER_DELAY_SEC": "5"}, {"TIMER_DELIVER_MS": str(NOW + 5001)}):
-        parking = plan(**asked)
-        message = delivered(stored(parking.properties, parking.topic)).encode(3)
+        schedule = plan(**asked)
+        message = delivered(stored(schedule.properties, schedule.topic)).encode(3)
         named = decode_stored(message.stored, decompress=False).properties
         assert named == {
             **asked,

@@ -31,7 +31,7 @@ class Group:
             kind=KIND,
             subscriptions=[Subscribed(t, e, self.version) for t, e in wanted],
             now_ms=0,
-            reject_different=refuse,
+            refuse_different=refuse,
         )
 
     @property

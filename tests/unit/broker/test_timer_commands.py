@@ -1,4 +1,4 @@
-"""Tests for timers in the state machine: parking, delivering once and cancelling."""
+"""Tests for timers in the state machine: schedule, delivering once and cancelling."""
 
 from __future__ import annotations
 

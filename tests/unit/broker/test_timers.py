@@ -95,7 +95,7 @@ class Bench:
 
     def applied(self, effects: AppliedEffects) -> None:
         if effects.timers_due_ms is not None and self.timers is not None:
-            self.timers.parked(effects.timers_due_ms)
+            self.timers.add_due_time(effects.timers_due_ms)
 
     def apply(self, body: bytes) -> object:
         entry = LogEntry(self.store.applied_index + 1, self.term, body, b"")
@@ -124,7 +124,7 @@ class Bench:
         topic = self.store.topic(TIMER_TOPIC)
         assert topic is not None
         for number, delay_ms in enumerate(delays_ms):
-            parking = rules.plan_exactly(
+            schedule = rules.plan_exactly(
                 {"UNIQ_KEY": f"U{number}"},
                 topic=target,
                 queue_id=queue_id,
@@ -145,9 +145,9 @@ class Bench:
                 reconsume_times=0,
                 prepared_transaction_offset=0,
                 body=b"%d" % number,
-                properties=parking.properties.encode(),
+                properties=schedule.properties.encode(),
             )
-            message = EncodedMessage(record, parking.deliver_ms)
+            message = EncodedMessage(record, schedule.deliver_ms)
             self.appender.append(topic, 0, [message], lambda *_: None)
         await self.run_pending()
         while self.log:
@@ -540,7 +540,7 @@ def test_a_damaged_timer_stays_while_the_others_are_delivered(
 
         replace_row(bench, timer.key, timer.row)
         bench.clock.advance(2)
-        bench.timers.parked(0)
+        bench.timers.add_due_time(0)
         await bench.drain()
         assert (bench.delivered, bench.store.timers.count()) == (3, 0)
 
@@ -558,7 +558,7 @@ def test_delivery_resumes_when_the_log_is_readable_again(run: Any, monkeypatch: 
             patch.setattr(bench, "read", unreadable)
             patch.setattr(delivery, "SET_ASIDE_MAX", 256)
             bench.clock.advance(1)
-            bench.timers.parked(0)
+            bench.timers.add_due_time(0)
             await until(bench.health.failing, "the failure is reported")
             await bench.run_pending()
             assert bench.health.failure_counts[delivery.TASK] == 256
@@ -614,7 +614,7 @@ def test_a_move_that_races_with_a_delivery_neither_repeats_nor_loses_it(
         assert (bench.delivered, timers.count(), timers.log_bytes_before(old_end)) == (1, 1, 0)
         bench.written[:old_end] = bytes(old_end)
         bench.clock.advance(5)
-        bench.timers.parked(0)
+        bench.timers.add_due_time(0)
         await bench.drain()
         assert (bench.delivered, timers.log_bytes_before(len(bench.written))) == (2, 0)
 

@@ -10,7 +10,7 @@ from broker.append.validation import MessageEncoder
 from broker.grpc.message_types import accepted_types
 from broker.grpc.message_validation import check_message
 from broker.grpc.send import encode_send_response
-from broker.grpc.statuses import CallRejectedError
+from broker.grpc.statuses import CallRefusedError
 from dledger.codes import MESSAGE_BODY_BYTES_MAX
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, DigestType, Encoding, MessageType
@@ -167,7 +167,7 @@ INVALID_MESSAGES = {
 @pytest.mark.parametrize("name", INVALID_MESSAGES)
 def test_invalid_message_is_rejected_with_its_status(name):
     made, code = INVALID_MESSAGES[name]
-    with pytest.raises(CallRejectedError) as caught:
+    with pytest.raises(CallRefusedError) as caught:
         sent(made)
     assert caught.value.status == code, str(caught.value)
 
@@ -187,7 +187,7 @@ def test_topic_accepts_all_four_types_unless_configured_with_one():
     assert accepted_types(fifo) == (MessageType.FIFO,)
     sent(message(), plain)
     sent(message(message_group="g"), fifo)
-    with pytest.raises(CallRejectedError, match="accepts FIFO messages, not NORMAL"):
+    with pytest.raises(CallRefusedError, match="accepts FIFO messages, not NORMAL"):
         sent(message(), fifo)
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from broker.grpc.client_adapters import CLIENTS_PER_CONNECTION_MAX, ClientTable
 from broker.grpc.service import GrpcService, rpc
-from broker.grpc.statuses import CallRejectedError
+from broker.grpc.statuses import CallRefusedError
 from broker.tasks import Tasks
 from dledger.codes import RequestCode
 from dledger.errors import FlowControlError, InvariantError, LeadershipLostError
@@ -70,7 +70,7 @@ class FakeHandlers:
 
 def raise_named_error(name):
     if name == "refused":
-        raise CallRejectedError(Code.ILLEGAL_TOPIC, "no")
+        raise CallRefusedError(Code.ILLEGAL_TOPIC, "no")
     if name == "busy":
         raise FlowControlError("full")
     if name == "unknown":

@@ -6,7 +6,7 @@ import pytest
 
 from dledger.access.policies import Action, Kind, RequiredPermission, make_rule
 from nameserver.authorizer import REQUIREMENTS
-from nameserver.handlers import NameserverProcessor
+from nameserver.handlers import NameserverHandlers
 from nameserver.read_access import KnownUser, UserDirectory
 from nameserver.route_table import RouteTable
 from tests.support.clocks import ManualClock
@@ -163,5 +163,5 @@ class TestUserSync:
 
 
 def test_every_request_declares_a_permission():
-    processor = NameserverProcessor(RouteTable(), ManualClock())
+    processor = NameserverHandlers(RouteTable(), ManualClock())
     assert {*processor._handlers} == {*REQUIREMENTS}
