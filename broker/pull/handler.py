@@ -329,7 +329,11 @@ class PullHandlers(Service):
     def _rerun(self, pull: Pull) -> None:
         outcome = self._evaluate(pull, pull.scanned_to)
         is_final = outcome.code in (ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED)
-        if is_final or outcome.expiry or self._skips_limited_backlog(pull, outcome):
+        has_more = (
+            outcome.code == ResponseCode.PULL_RETRY_IMMEDIATELY
+            and outcome.next_offset < outcome.offset_max
+        )
+        if is_final or has_more or outcome.expiry or self._skips_limited_backlog(pull, outcome):
             self._respond(pull, outcome)
         else:
             pull.scanned_to = max(pull.scanned_to, outcome.next_offset)

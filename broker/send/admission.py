@@ -74,7 +74,9 @@ def topic_refusal(
 
 def has_rules(topic: TopicConfig, context: BrokerContext) -> bool:
     """Return whether even a plain message for a topic needs the general handler."""
-    if topic_refusal(topic.name, topic, context) or topic.name.startswith(_CONSUMER_GROUP_PREFIXES):
+    name = topic.name
+    is_special = name.startswith(_CONSUMER_GROUP_PREFIXES) or name.endswith(EXCHANGE_SUFFIX)
+    if is_special or topic_refusal(name, topic, context):
         return True
     return bool(topic.attributes) and (
         topic.has_priorities
@@ -134,7 +136,7 @@ class SendAdmission:
         """Check the sends of one request, which the caller appends in this loop iteration.
 
         Args:
-            sends: The sends. Those for the same topic have the same origin.
+            sends: The sends. The strictest origin among those for a topic applies to their total.
             is_trial: The caller will append nothing.
 
         Raises:
@@ -192,7 +194,7 @@ class SendAdmission:
 
     def _check_totals(self, sends: list[EncodedSend]) -> _Cost:
         """Apply the rules that depend on the amount that a request sends to one topic."""
-        topic, origin = sends[0].topic, sends[0].origin
+        topic, origin = sends[0].topic, min(send.origin for send in sends)
         count = stored_bytes = body_bytes = backlog_count = backlog_bytes = 0
         for send in sends:
             size_bytes = send.encoded.size_bytes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum, auto
+from enum import IntEnum, auto
 
 from msgspec.structs import replace
 
@@ -15,8 +15,8 @@ from dledger.model import TopicConfig
 from dledger.remoting.send_codec import SendHeader
 
 
-class Origin(Enum):
-    """The source of a send, which decides the limits that apply to it.
+class Origin(IntEnum):
+    """The source of a send, which decides the limits that apply to it. The strictest is first.
 
     Attributes:
         PRODUCER: Every limit applies.

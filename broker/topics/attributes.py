@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 from broker.access.authorizer import principal_of
+from broker.access.permissions import of_topic
 from broker.context import BrokerContext
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from dledger.access.policies import Action, Kind, RequiredPermission
@@ -74,10 +76,8 @@ class AttributeChange(NamedTuple):
 
     def authorize(self, context: BrokerContext, command: Command) -> None:
         """Raise `PermissionDeniedError` unless the request's principal may make the change."""
-        needs = (
-            RequiredPermission(self.kind, self.name, tuple(map(Action, attribute.actions)))
-            for attribute in self._attributes()
-        )
+        need = of_topic if self.kind is Kind.TOPIC else partial(RequiredPermission, self.kind)
+        needs = (need(self.name, tuple(map(Action, each.actions))) for each in self._attributes())
         context.require(command, *needs, named=self.name)
 
     def audit(self, context: BrokerContext, command: Command) -> None:

@@ -7,10 +7,6 @@ the other policies it does the same, so that the broker knows the group's lag fr
 A queue may be unavailable at that point, because its topic does not exist yet or its broker group
 has no leader. The member then looks the offset up later by its own start time. It derives that time
 from the leader's clock, so that client clock skew has no effect.
-
-A broker group creates its queue of a dead-letter topic for the first dead letter, without asking
-the others for the topic's consumer groups. A group that has an offset in one such queue therefore
-starts the others at their oldest message.
 """
 
 from __future__ import annotations
@@ -25,7 +21,7 @@ from typing import Final, NamedTuple
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.offset_requests import CommittedOffset, Offsets
 from dledger.client.tasks import run_concurrently
-from dledger.codes import DEAD_LETTER_PREFIX, ONLY_FIRST
+from dledger.codes import ONLY_FIRST
 from dledger.errors import DLedgerError, RequestTimeoutError
 from dledger.model import ConsumeFrom, MessageQueue
 
@@ -61,7 +57,6 @@ class InitialOffsets:
         self._subscribed: dict[str, _Moment] = {}  # topics subscribed after the start
         self._ends: dict[MessageQueue, int] = {}
         self._begun: set[MessageQueue] = set()  # queues known to have a committed offset
-        self._resumed: set[str] = set()  # dead-letter topics that the group has read before
 
     def started(self) -> None:
         """Record when this consumer started. Only the first call has an effect."""
@@ -75,7 +70,6 @@ class InitialOffsets:
     def unsubscribed(self, topic: str) -> None:
         """Forget a topic. A later subscription starts like a first one."""
         self._subscribed.pop(topic, None)
-        self._resumed.discard(topic)
         self._ends = {queue: end for queue, end in self._ends.items() if queue.topic != topic}
         self._begun = {queue for queue in self._begun if queue.topic != topic}
 
@@ -99,8 +93,6 @@ class InitialOffsets:
         ]
         try:
             async with asyncio.timeout(_RECORD_TIMEOUT_S):
-                letters = [each for each in queues if each.topic.startswith(DEAD_LETTER_PREFIX)]
-                await run_concurrently([partial(self._resume, offsets, each) for each in letters])
                 results = await run_concurrently(
                     [partial(self._record, offsets, queue) for queue in queues]
                 )
@@ -125,15 +117,9 @@ class InitialOffsets:
                     error,
                 )
 
-    async def _resume(self, offsets: Offsets, queue: MessageQueue) -> None:
-        is_latest = self._consume_from is ConsumeFrom.LATEST
-        if is_latest and await offsets.committed(self._group, queue) is not None:
-            self._resumed.add(queue.topic)
-
     async def _record(self, offsets: Offsets, queue: MessageQueue) -> None:
         if await offsets.committed(self._group, queue) is None:
-            policy = ConsumeFrom.EARLIEST if queue.topic in self._resumed else self._consume_from
-            first = await offsets.first(queue, policy, self._timestamp_ms)
+            first = await offsets.first(queue, self._consume_from, self._timestamp_ms)
             if self._consume_from is ConsumeFrom.LATEST:
                 self._ends[queue] = first
             await offsets.commit(self._group, queue, first, only=ONLY_FIRST)
@@ -196,8 +182,6 @@ class InitialOffsets:
         """Return the initial offset of a queue. See `Offsets` for the errors."""
         if self._consume_from is not ConsumeFrom.LATEST:
             return await offsets.first(queue, self._consume_from, self._timestamp_ms)
-        if queue.topic in self._resumed:
-            return await offsets.minimum(queue)
         end = self._ends.get(queue)
         return await self._end_at_start(offsets, queue) if end is None else end
 

@@ -31,7 +31,7 @@ class Action(Enum):
     RETRY = "send it again to the same queue"
     MOVE = "select its queue again"
     SHRINK = "form batches of the size that the broker advises"
-    SPLIT = "send each item alone, so that only the refused ones fail"
+    SPLIT = "send it in halves, so that only the refused ones fail"
     FAIL = "fail its messages"
 
 

@@ -508,7 +508,7 @@ class BatchSender:
         if pauses:
             await asyncio.sleep(max(0.0, min(backoff_s(batch[0].attempts), deadline - now)))
         if action is Action.SPLIT:
-            return await self._one_by_one(queue, batch, may_leave=retries.may_leave)
+            return await self._in_halves(queue, batch, may_leave=retries.may_leave)
         if action is Action.FAIL:
             return self._fail(batch, error)
         return Outcome(again=batch, moves=True) if action is Action.MOVE else None
@@ -607,17 +607,17 @@ class BatchSender:
         self._sequences[queue] = first + count
         return first
 
-    async def _one_by_one(
+    async def _in_halves(
         self, queue: MessageQueue, batch: list[Pending], *, may_leave: bool
     ) -> Outcome:
-        """Send a refused batch item by item, so that only the invalid messages fail."""
-        total = Outcome()
-        for index, item in enumerate(batch):
-            part = await self.deliver(queue, [item], may_leave=may_leave)
+        """Send a refused batch in halves, repeatedly, so that only the invalid messages fail."""
+        total, middle = Outcome(), len(batch) // 2
+        for half, rest in ((batch[:middle], batch[middle:]), (batch[middle:], [])):
+            part = await self.deliver(queue, half, may_leave=may_leave)
             total.sent += part.sent
             total.done += part.done
             if part.again:
-                total.again = batch[index:]
+                total.again, total.count_max = part.again + rest, part.count_max
                 break
         return total
 

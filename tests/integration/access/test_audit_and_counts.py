@@ -120,3 +120,10 @@ def test_an_attribute_needs_the_permission_in_its_row(rights, monkeypatch):
         assert [each.attributes for each in admin.topic("made").values()] == [
             {"retention.ms": "3600000"}
         ]
+
+
+def test_the_attributes_of_a_dead_letter_topic_need_a_permission_on_its_group(rights):
+    with Admin(**rights.known["ann"]) as admin:
+        admin.create_topic("%DLQ%shop", backlog_messages_max=7)
+        [policy] = admin.retention().get("%DLQ%shop").values()
+    assert policy.backlog_messages_max == 7

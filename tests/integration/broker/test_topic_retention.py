@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from unittest import mock
 
 import pytest
 
@@ -333,3 +334,29 @@ async def test_a_retry_of_a_stored_send_is_neither_charged_nor_refused_by_a_quot
             for number in (0, 0, 1)
         ]
         assert [each.code for each in responses] == [0, 0, ResponseCode.SYSTEM_BUSY]
+
+
+async def test_one_oversized_message_costs_its_batch_few_requests():
+    async with AsyncLocalCluster(replicas=1) as cluster:
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            await admin.create_topic("t", queue_count=1, message_bytes_max=100)
+        async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+            with mock.patch.object(
+                producer._sender, "deliver", wraps=producer._sender.deliver
+            ) as deliver:
+                sends = [
+                    producer.send(Message("t", bytes(101 if n == 300 else 1))) for n in range(512)
+                ]
+                results = await asyncio.gather(*sends, return_exceptions=True)
+    del results[300]
+    assert [each.queue_offset for each in results] == list(range(511))
+    assert deliver.call_count < 30
+
+
+async def test_a_waiting_pull_does_not_stop_at_the_end_of_one_scan(tmp_path):
+    async with broker_with(tmp_path) as (broker, client, _):
+        pull = asyncio.ensure_future(client.pull("t", 0, expression="wanted", wait_ms=60_000))
+        await until(lambda: broker._services.context.long_poll_count, "the pull waits")
+        batch = [Message("t", b"", tags="other")] * 9000 + [Message("t", b"", tags="wanted")]
+        assert (await client.send("t", encode_batch(batch), batch=True)).code == 0
+        assert int((await asyncio.wait_for(pull, 30)).ext["nextBeginOffset"]) > 0
