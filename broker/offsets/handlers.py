@@ -14,7 +14,7 @@ from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.pull.admission import check_not_lite
-from broker.pull.latest_offset import end_offset_at, first_seen_ms
+from broker.pull.latest_offset import end_offset_at, first_seen_ms, reads_whole
 from broker.replicated.offset_resets import PendingResets, is_fenced, offset_epoch
 from broker.replicated.topic_generations import first_offset
 from broker.runtime.consumer_activity import GroupQueue
@@ -28,7 +28,6 @@ from dledger.codes import (
     EXT_ONLY,
     EXT_WALL_MS,
     ONLY_FIRST,
-    RETRY_PREFIX,
 )
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -83,7 +82,7 @@ class OffsetHandlers:
 
         If the consumer group has no stored offset, there are three fallbacks:
 
-        * In the group's retry topic, respond with the offset of the oldest message.
+        * In a retry or dead-letter topic, respond with the offset of the oldest message.
         * If the queue's first message is recent (see `BrokerConfig.young_queue_bytes`), respond
           with its offset, as RocketMQ's clients expect.
         * If the consumer group starts at the latest message, respond with the queue's end offset at
@@ -102,7 +101,7 @@ class OffsetHandlers:
         if offset is None:
             offset = store.consumer_offset(header.consumer_group, header.topic, header.queue_id)
         if offset is None and header.set_zero_if_not_found is not False:
-            if topic is not None and topic.name == RETRY_PREFIX + header.consumer_group:
+            if topic is not None and reads_whole(header.consumer_group, topic.name):
                 offset = store.queue_bounds(topic.topic_id, header.queue_id)[0]
             else:
                 offset = self._young_queue_start(header.topic, header.queue_id)

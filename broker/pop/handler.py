@@ -45,7 +45,7 @@ from broker.pull.admission import (
     readable_topic,
 )
 from broker.pull.expired_messages import ExpiredMessages
-from broker.pull.latest_offset import end_offset_at, first_seen_ms
+from broker.pull.latest_offset import end_offset_at, first_seen_ms, reads_whole
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.bindings import is_routed
@@ -60,7 +60,7 @@ from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import HistoryRecorder, filtering
-from dledger.codes import EXT_FORWARDED, RETRY_PREFIX, ResponseCode
+from dledger.codes import EXT_FORWARDED, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -225,9 +225,8 @@ class PopHandlers(Service):
         request = self._admit(connection, command, header)
         request.count_max = min(header.message_count_max, COUNT_MAX)
         request.invisible_ms = header.invisible_ms
-        # Every message in its retry topic is meant for the group, wherever it starts in others.
-        is_retries = header.topic == RETRY_PREFIX + header.consumer_group
-        request.from_newest = header.init_mode == _FROM_NEWEST and not is_retries
+        is_whole = reads_whole(header.consumer_group, header.topic)
+        request.from_newest = header.init_mode == _FROM_NEWEST and not is_whole
         if request.from_newest:
             here_ms = first_seen_ms(self._context, header.consumer_group, header.topic)
             # The group's members may be connected to other replicas.

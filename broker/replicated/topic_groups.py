@@ -13,7 +13,7 @@ each queue in which it has none, so that it does not skip what was kept for it.
 Rows in `pop`. One name is hashed, because two names can exceed the size of a key:
 
     "w", hash of the topic, group -> msgpack Sources
-    "W", hash of the group, topic -> empty: index by group
+    "W", hash of the group, topic -> index by group: the time of its subscription, or empty
     "w" -> the last key of the consumer offsets that `seed` has read; only while it is unfinished
 
 Requires `Level.DATA_IN_LOG`. The table is filled from the consumer offsets in steps: one for
@@ -54,11 +54,13 @@ class ChangeTopicGroups(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         added, removed: (topic, consumer group) pairs. A row ends with its last source.
         source: `HERE`, or the broker group that reported the change.
+        subscribed_ms: The leader's wall clock time, if the added groups have just subscribed.
     """
 
     added: list[tuple[_Name, _Name]]
     removed: list[tuple[_Name, _Name]] = []
     source: str = HERE
+    subscribed_ms: int = 0
 
 
 class ReleaseTopic(msgspec.Struct, frozen=True, array_like=True):
@@ -84,6 +86,12 @@ def sources_of(rows: Rows, topic: str, group: str) -> Sources:
     """Return why a topic waits for a consumer group; empty if it does not."""
     raw = rows.get(POP, _prefix(b"w", topic) + group.encode())
     return [] if raw is None else _decode(raw)
+
+
+def subscribed_ms(rows: Rows, topic: str, group: str) -> int | None:
+    """Return when a consumer group subscribed to a topic here, if it entered the table that way."""
+    raw = rows.get(POP, _prefix(b"W", group) + topic.encode())
+    return int.from_bytes(raw) if raw else None
 
 
 def enter(batch: WriteBatch, topic: str, group: str) -> None:
@@ -124,6 +132,9 @@ def apply_change(batch: WriteBatch, command: ChangeTopicGroups) -> None:
     rows = batch.rows
     for topic, group in command.added:
         _add(rows, topic, group, command.source)
+        index_key = _prefix(b"W", group) + topic.encode()
+        if command.subscribed_ms and rows.get(POP, index_key) == b"":
+            rows.put(POP, index_key, command.subscribed_ms.to_bytes(8))
         if command.source != HERE and (config := batch.topic(topic)) is not None:
             batch.put_consumer_offsets(
                 ConsumerOffset(group, topic, at, batch.queue_bounds(config.topic_id, at)[0])
@@ -164,7 +175,7 @@ def _put(rows: RowChanges, topic: str, group: str, sources: Sources) -> None:
     key, index_key = _prefix(b"w", topic) + group.encode(), _prefix(b"W", group) + topic.encode()
     if sources:
         rows.put(POP, key, _encode(sources))
-        rows.put(POP, index_key, b"")
+        rows.put(POP, index_key, bytes(rows.get(POP, index_key) or b""))
     else:
         rows.delete(POP, key)
         rows.delete(POP, index_key)

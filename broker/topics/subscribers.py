@@ -123,7 +123,10 @@ class Subscribers(Service):
             if context.store.group(group) is None and self._catalog.may_create_group(group):
                 self._catalog.ensure_group_soon(group)
         if added:
-            await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups(added)))
+            change = topic_groups.ChangeTopicGroups(
+                added, subscribed_ms=context.clock.wall_ms() - 1
+            )
+            await context.raft.submit(encode_entry(change))
 
     def _has_room(self, group: str) -> bool:
         """Return whether a group may get rows although it, or their topic, does not exist yet."""

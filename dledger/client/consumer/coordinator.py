@@ -85,7 +85,11 @@ class ConsumerCoordinator:
         )
         self._consume_from = consume_from
         self._initial_offsets = InitialOffsets(
-            session, group, consume_from, config.consume_timestamp_ms
+            session,
+            group,
+            consume_from,
+            config.consume_timestamp_ms,
+            is_shared=message_model is MessageModel.CLUSTERING,
         )
         self._config = config
         self._tracer = Tracer(session, group) if config.trace else None

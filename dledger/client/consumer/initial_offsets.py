@@ -7,6 +7,10 @@ the other policies it does the same, so that the broker knows the group's lag fr
 A queue may be unavailable at that point, because its topic does not exist yet or its broker group
 has no leader. The member then looks the offset up later by its own start time. It derives that time
 from the leader's clock, so that client clock skew has no effect.
+
+In a dead-letter topic, a group that shares its offsets starts at the oldest message instead. Each
+broker group creates its queue for its first dead letter, without asking the others for the topic's
+consumer groups. A missing offset therefore does not show that the group is new.
 """
 
 from __future__ import annotations
@@ -20,8 +24,9 @@ from typing import Final, NamedTuple
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.offset_requests import CommittedOffset, Offsets
+from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.tasks import run_concurrently
-from dledger.codes import ONLY_FIRST
+from dledger.codes import DEAD_LETTER_PREFIX, ONLY_FIRST
 from dledger.errors import DLedgerError, RequestTimeoutError
 from dledger.model import ConsumeFrom, MessageQueue
 
@@ -44,15 +49,24 @@ class InitialOffsets:
 
     Args:
         timestamp_ms: The time for `ConsumeFrom.TIMESTAMP`, in milliseconds since the epoch.
+        is_shared: Whether the members divide the messages, so that topics wait for the group.
     """
 
     def __init__(
-        self, session: ClientSession, group: str, consume_from: ConsumeFrom, timestamp_ms: int
+        self,
+        session: ClientSession,
+        group: str,
+        consume_from: ConsumeFrom,
+        timestamp_ms: int,
+        *,
+        is_shared: bool,
     ) -> None:
         self._session = session
         self._group = group
         self._consume_from = consume_from
         self._timestamp_ms = timestamp_ms
+        self._is_shared = is_shared
+        self._ignored = IgnoredOptions(group)
         self._started: _Moment | None = None
         self._subscribed: dict[str, _Moment] = {}  # topics subscribed after the start
         self._ends: dict[MessageQueue, int] = {}
@@ -119,8 +133,9 @@ class InitialOffsets:
 
     async def _record(self, offsets: Offsets, queue: MessageQueue) -> None:
         if await offsets.committed(self._group, queue) is None:
-            first = await offsets.first(queue, self._consume_from, self._timestamp_ms)
-            if self._consume_from is ConsumeFrom.LATEST:
+            policy = self._policy(queue.topic)
+            first = await offsets.first(queue, policy, self._timestamp_ms)
+            if policy is ConsumeFrom.LATEST:
                 self._ends[queue] = first
             await offsets.commit(self._group, queue, first, only=ONLY_FIRST)
 
@@ -180,10 +195,18 @@ class InitialOffsets:
 
     async def first(self, offsets: Offsets, queue: MessageQueue) -> int:
         """Return the initial offset of a queue. See `Offsets` for the errors."""
-        if self._consume_from is not ConsumeFrom.LATEST:
-            return await offsets.first(queue, self._consume_from, self._timestamp_ms)
+        if (policy := self._policy(queue.topic)) is not ConsumeFrom.LATEST:
+            return await offsets.first(queue, policy, self._timestamp_ms)
         end = self._ends.get(queue)
         return await self._end_at_start(offsets, queue) if end is None else end
+
+    def _policy(self, topic: str) -> ConsumeFrom:
+        is_latest = self._consume_from is ConsumeFrom.LATEST
+        if not (is_latest and self._is_shared and topic.startswith(DEAD_LETTER_PREFIX)):
+            return self._consume_from
+        reason = "a dead-letter topic starts at its oldest message; see `dledger consumer reset`"
+        self._ignored.warn("consume_from", reason, topic)
+        return ConsumeFrom.EARLIEST
 
     async def _end_at_start(self, offsets: Offsets, queue: MessageQueue) -> int:
         """Return the end offset of a queue at the time this member started or subscribed."""

@@ -49,7 +49,9 @@ class _FilteringReceiver(Receiver):
     ) -> None:
         super().__init__(popper, subscriptions, accept)
         self.offsets = Offsets(popper.session)
-        self.initial_offsets = InitialOffsets(popper.session, popper.group, consume_from, 0)
+        self.initial_offsets = InitialOffsets(
+            popper.session, popper.group, consume_from, 0, is_shared=True
+        )
         self._from_newest = consume_from is ConsumeFrom.LATEST
         self._skips = TaskSet()
 

@@ -6,15 +6,19 @@ A new consumer group receives every message sent after `start` returns, and no o
 import asyncio
 import time
 
+import msgspec
 import pytest
 
+from broker.replicated import topic_groups
 from dledger import (
     AsyncAdmin,
     AsyncProducer,
     AsyncPullConsumer,
     AsyncPushConsumer,
     AsyncSimpleConsumer,
+    GroupConfig,
     Message,
+    MessageQueue,
     PushConsumerConfig,
 )
 from dledger.codes import EXT_ONLY, ONLY_FIRST, ONLY_HIGHER, RequestCode, ResponseCode
@@ -336,8 +340,6 @@ async def test_a_subscriber_gets_the_first_dead_letter_of_each_broker_group(kind
             AsyncProducer(**place) as producer,
             AsyncSimpleConsumer("workers", subscriptions={"jobs": "*"}, **place) as worker,
         ):
-            async with Reader(cluster, kind, tmp_path, topic=letters):
-                pass  # it is offline whenever a dead letter arrives
             for count, queue in enumerate(await admin.queues("jobs"), 1):
                 body = queue.broker_name.encode()
                 await producer.send(Message("jobs", body), queue=queue)
@@ -352,3 +354,32 @@ async def test_a_subscriber_gets_the_first_dead_letter_of_each_broker_group(kind
                 await until(is_routed, "the dead letter has a route")
                 async with Reader(cluster, kind, tmp_path, topic=letters) as reader:
                     assert await reader.read_later(body) == [body]
+
+
+async def test_a_group_that_pops_starts_at_its_first_subscription_after_a_restart(tmp_path):
+    async with single_broker(tmp_path, young_queue_bytes=0) as (broker, client):
+        await client.create_topic("t", queues=1)
+        await client.send("t", b"old")
+        await wait_a_moment()
+        await client.heartbeat("c", "g", {"t": "*"})
+        await until(lambda: topic_groups.sources_of(broker.store.rows, "t", "g"), "it is recorded")
+        await client.send("t", b"new")
+        await wait_a_moment()
+        await client.call(RequestCode.UNREGISTER_CLIENT, {"clientID": "c", "consumerGroup": "g"})
+        assert broker._services.context.clients.consumer_group("g") is None
+        await client.heartbeat("c", "g", {"t": "*"})
+        assert [each.body for each, _ in await Popper(client, "t").pop(init_mode=1)] == [b"new"]
+
+
+async def test_a_replay_goes_to_a_broker_group_that_has_the_original_topic():
+    async with AsyncLocalCluster(replicas=1, groups=2) as cluster:
+        await cluster.create_topic("jobs", queue_count=1, groups=["broker-b"])
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            await admin.create_group(GroupConfig(name="g"))
+            await admin.create_topic("%DLQ%g", queue_count=1, broker_names=["broker-a"])
+            async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+                await producer.send(Message("%DLQ%g", b"moved here by a retirement"))
+            letters = admin.dead_letters()
+            [letter] = [each async for each in letters.read((await letters.queues("g"))[0])]
+            await letters.replay(msgspec.structs.replace(letter, original_topic="jobs"), "group")
+            assert await admin.offset_max(MessageQueue("%RETRY%g", "broker-b", 0)) == 1
