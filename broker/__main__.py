@@ -115,7 +115,7 @@ def _load(options: argparse.Namespace) -> BrokerConfig:
     return plan.config(
         replica,
         listen_host=listen_host(replica.host),
-        data_directory=options.data,
+        data_directory=options.data or plan.locate_data(replica),
         environ=os.environ,
     )
 

@@ -28,12 +28,14 @@ This module passes such keys through, so a new broker setting needs no change he
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Literal
 
 from broker.config import REPLICA_ID, BrokerConfig, check_variables, parse_address
+from broker.disk.join_marker import JOIN_FILE
 from dledger.config import build_config, change_config, config_keys, find_key, read_toml
 from dledger.errors import ConfigError
 from dledger.net.addresses import canonical_address, numeric_address
@@ -203,7 +205,7 @@ class ClusterPlan:
     def advice(self) -> list[str]:
         """Return warnings about choices that are valid but probably unintended."""
         sizes = {group["broker_name"]: len(group["replicas"]) for group in self.groups}
-        return [
+        even = [
             (
                 f"{name} has {size} replicas, which tolerate no more failures than "
                 f"{size - 1}: use 3 or 5"
@@ -211,6 +213,36 @@ class ClusterPlan:
             for name, size in sizes.items()
             if size % 2 == 0
         ]
+        return even + [
+            f"{each.id} has data in {found}, which takes precedence over its data_directory"
+            for each in self.replicas()
+            if (found := self._misplaced_data(each))
+        ]
+
+    def locate_data(self, replica: ReplicaEntry) -> Path:
+        """Return the directory that a replica uses on this host.
+
+        Raises:
+            ConfigError: Both its default directory and its own `data_directory` hold data.
+        """
+        own, found = self.config(replica).data_directory, self._misplaced_data(replica)
+        if found and os.path.isdir(own / "log"):
+            rule = (
+                f"holds data, and so does {found}: stop the replica, and move the directory "
+                "whose log has the older files away"
+            )
+            raise ConfigError(f"{replica.id}: data_directory", str(own), rule)
+        return found or own
+
+    def _misplaced_data(self, replica: ReplicaEntry) -> Path | None:
+        """Return a replica's default directory if that has data although the plan names another.
+
+        `dledger cluster start` of earlier releases always uses the default directory.
+        """
+        own, default = self.config(replica).data_directory, self.data_directory / replica.id
+        has_data = any(os.path.exists(default / name) for name in ("log", JOIN_FILE))
+        is_other = has_data and not (os.path.exists(own) and own.samefile(default))
+        return default if is_other else None
 
     @property
     def nameserver_addresses(self) -> str:

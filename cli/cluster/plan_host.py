@@ -153,21 +153,23 @@ class PlannedHost(HostServers):
             plan: The cluster plan.
             path: The cluster plan's file, which the brokers read themselves.
             hosts: The hosts that refer to this machine.
-            data: The data directory. Default: the cluster plan's.
+            data: The data directory of all processes. Default: those of the cluster plan.
             clock: The clock for timeouts and restarts.
         """
         super().__init__((data or plan.data_directory).absolute(), plan_layout(plan), clock)
         self.replica_ids = [entry.id for entry in plan.replicas() if entry.host in hosts]
-        self._cluster_plan = plan
+        self._data = {
+            name: (data / name if data else plan.locate_data(plan.replica(name))).absolute()
+            for name in self.replica_ids
+        }
         self._processes = [
             nameserver_process(self.directory / entry.id, listen_address(entry), tls_options(plan))
             for entry in plan.nameservers
             if entry.host in hosts
         ]
-        for name in self.replica_ids:
-            home = self.directory / name
-            source = ("--cluster", str(path), "--replica", name, "--data", str(home))
-            self._processes.append(broker_process(home, source))
+        for name, folder in self._data.items():
+            source = ("--cluster", str(path), "--replica", name, "--data", str(folder))
+            self._processes.append(broker_process(self.directory / name, source))
         self._pauses: dict[str, float] = {}
         self._began: dict[str, float] = {}  # times of the last restarts
         self._due: dict[str, float] = {}  # restart times of exited processes
@@ -214,7 +216,7 @@ class PlannedHost(HostServers):
                 shutil.chown(root, user, user)
         except (OSError, LookupError) as error:
             raise CommandError(f"{root}: {error}") from error
-        return self._cluster_plan.config(self._cluster_plan.replica(name)).data_directory
+        return self._data[name]
 
     def restart_exited(self, report: Callable[[str], None]) -> bool:
         """Restart exited processes with exponential backoff, and report each change to `report`.

@@ -379,7 +379,8 @@ def _configs(
             entries = [option for option in entries if option.host in here]
         if not entries:
             raise UsageError(f"no replica of {cluster} is on this host; name one with --replica")
-        yield from (planned.config(option) for option in entries)
+        for entry in entries:
+            yield planned.config(entry, data_directory=planned.locate_data(entry))
     else:
         home = data or DEFAULT_DATA
         layout = load_layout(home)

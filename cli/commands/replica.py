@@ -197,7 +197,8 @@ def _prepare(
     path, plan = load(cluster)
     entry = select_entry(list(plan.replicas()), replica, "REPLICA")
     start = "it can start now"
-    _join_again(plan.config(entry), str(path), start, nameserver, json_output=json_output)
+    settings = plan.config(entry, data_directory=plan.locate_data(entry))
+    _join_again(settings, str(path), start, nameserver, json_output=json_output)
 
 
 def _join_again(

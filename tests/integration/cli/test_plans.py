@@ -20,6 +20,7 @@ from cli.cluster.status import GroupStatus, ReplicaStatus
 from cli.errors import CommandError
 from cli.main import run
 from dledger.config import build_config, render_toml
+from dledger.errors import ConfigError
 from tests.support.clocks import ManualClock
 from tests.support.ports import free_port_base
 from tests.support.process_cluster import registered, wait_leader
@@ -139,14 +140,15 @@ def test_a_removed_replica_exits_with_a_permanent_failure(
     assert len(shown()) == 2
 
 
-def write_plan(directory: Path) -> Path:
+def write_plan(directory: Path, **own: str) -> Path:
     """Write a plan with a nameserver on 127.0.0.1 and a replica on 127.0.0.2."""
     port = free_port_base(3)
     addresses = {"address": f"127.0.0.2:{port + 1}", "raft_address": f"127.0.0.2:{port + 2}"}
+    replica = {"id": "broker-a-0", **addresses, **own}
     content = {
         "data_directory": str(directory),
         "nameservers": [{"id": "nameserver-0", "address": f"127.0.0.1:{port}"}],
-        "groups": [{"broker_name": "broker-a", "replicas": [{"id": "broker-a-0", **addresses}]}],
+        "groups": [{"broker_name": "broker-a", "replicas": [replica]}],
     }
     (directory / "plan.toml").write_text(render_toml(content))
     return directory / "plan.toml"
@@ -162,6 +164,39 @@ def test_a_partially_failed_start_of_a_plan_leaves_no_processes(tmp_path: Path) 
         assert not list(servers_in(tmp_path))
     finally:
         host.stop()
+
+
+def test_a_replica_of_a_plan_starts_in_its_own_data_directory(tmp_path: Path) -> None:
+    own = tmp_path / "disk" / "data"
+    path = write_plan(tmp_path, data_directory=str(own))
+    host = PlannedHost(load_plan(path), path, ["127.0.0.2"])
+    host.start()
+    try:
+        wait_until((own / "log").is_dir)
+        assert PlannedHost(load_plan(path), path, ["127.0.0.2"]).start() == []
+    finally:
+        host.stop()
+    assert not (tmp_path / "broker-a-0" / "log").exists()
+    assert load_plan(path).advice() == []
+
+
+def test_data_in_the_default_directory_stays_in_use(tmp_path: Path) -> None:
+    own, default = tmp_path / "disk", tmp_path / "broker-a-0"
+    path = write_plan(tmp_path, data_directory=str(own))
+    plan = load_plan(path)
+    (default / "log").mkdir(parents=True)
+    host = PlannedHost(plan, path, ["127.0.0.2"])
+    assert host.plans()[0].arguments[-1] == str(default)
+    assert host.prepare_data("broker-a-0") == default
+    [warning] = plan.advice()
+    assert f"broker-a-0 has data in {default}" in warning
+
+    own.symlink_to(default)
+    assert PlannedHost(plan, path, ["127.0.0.2"]).prepare_data("broker-a-0") == own
+    own.unlink()
+    (own / "log").mkdir(parents=True)
+    with pytest.raises(ConfigError, match=f"holds data, and so does {default}"):
+        PlannedHost(plan, path, ["127.0.0.2"])
 
 
 def test_a_process_of_a_plan_is_found_without_its_pid_file(tmp_path: Path) -> None:
