@@ -21,9 +21,12 @@ from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Counters, Statistics
 from broker.runtime.timer_bodies import TimerBodies
 from broker.runtime.topic_orders import TopicOrders
+from broker.system_topics import is_system_topic
 from broker.tasks import Tasks
 from dledger.access.policies import RequiredPermission
 from dledger.clock import Clock
+from dledger.errors import TopicNotFoundError
+from dledger.model import TopicConfig
 from dledger.net.addresses import join_address
 from dledger.raft.member_configuration import Member
 from dledger.remoting.commands import Command
@@ -99,6 +102,18 @@ class BrokerContext:
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
         self.fence = Fence(self.store.rows)
+
+    def existing_topic(self, name: str) -> TopicConfig:
+        """Return a topic's configuration, or raise `TopicNotFoundError`."""
+        topic = self.store.topic(name)
+        if topic is None:
+            raise TopicNotFoundError(f"topic {name} does not exist")
+        return topic
+
+    def is_system_topic(self, name: str) -> bool:
+        """Return whether a topic is reserved in this broker group."""
+        cluster_name, broker_name = self.config.cluster_name, self.config.broker_name
+        return is_system_topic(name, cluster_name=cluster_name, broker_name=broker_name)
 
     def require(self, command: Command, *required: RequiredPermission, named: str = "") -> None:
         """Check permissions that the handler could determine only from the request's contents.

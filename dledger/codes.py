@@ -334,6 +334,9 @@ PROBE_GROUP = "CLIENT_INNER_PRODUCER"
 # The group under which dead-letter replay stores its offset in each dead-letter topic.
 REPLAY_GROUP = "CID_RMQ_SYS_DLQ_REPLAY"
 RETRY_PREFIX = "%RETRY%"
+DEAD_LETTER_PREFIX = "%DLQ%"
+# The prefixes of the topics that brokers create for a consumer group.
+GROUP_TOPIC_PREFIXES = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 # The end of the name of a topic that holds the messages of a Celery exchange.
 EXCHANGE_SUFFIX = "%exchange"
 # The attribute of an exchange that names the broker groups that were down at its creation.
@@ -360,4 +363,3 @@ FENCED = "fenced"  # the value there of a broker group that was forgotten, and r
 DELAY_LEVELS_MS = tuple(
     1000 * seconds for seconds in (1, 5, 10, 30, *range(60, 601, 60), 1200, 1800, 3600, 7200)
 )
-DEAD_LETTER_PREFIX = "%DLQ%"

@@ -55,6 +55,11 @@ class TopicConfig(msgspec.Struct, frozen=True, kw_only=True):
     read_queue_goal: int = 0
 
     @property
+    def queue_count(self) -> int:
+        """Number of queues that consumers read or producers write."""
+        return max(self.read_queue_count, self.write_queue_count)
+
+    @property
     def has_priorities(self) -> bool:
         """Whether this is a priority topic, whose queue ids are priority levels."""
         return self.attributes.get("message.type", "").upper() == "PRIORITY"

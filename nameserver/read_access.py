@@ -20,12 +20,11 @@ from dledger.access.policies import (
     applies_to_source,
     decide,
 )
-from dledger.codes import AUTO_CREATE_TOPIC, DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import AUTO_CREATE_TOPIC, GROUP_TOPIC_PREFIXES
 from dledger.message.trace import TRACE_TOPIC
 from dledger.remoting.commands import Command
 
 SEE_ALL: Final = RequiredPermission(Kind.CLUSTER, "*", (Action.GET,))
-_GROUP_PREFIXES: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 _LAST: Final = chr(0x10FFFF)
 
 
@@ -243,7 +242,7 @@ def _of_topic(topic: str, action: Action) -> RequiredPermission:
     For a retry or dead-letter topic, this is a permission on the consumer group that owns the
     topic.
     """
-    for prefix in _GROUP_PREFIXES:
+    for prefix in GROUP_TOPIC_PREFIXES:
         if topic.startswith(prefix):
             return RequiredPermission(Kind.GROUP, topic[len(prefix) :], (action,))
     return RequiredPermission(Kind.TOPIC, topic, (action,))
@@ -257,10 +256,10 @@ def _named_by(resource: str, names: Sequence[str]) -> Iterator[int]:
     kind, _, name = resource.partition(":")
     if kind == Kind.TOPIC:
         for at in _matching_indexes(name, names):
-            if not names[at].startswith(_GROUP_PREFIXES):
+            if not names[at].startswith(GROUP_TOPIC_PREFIXES):
                 yield at
     elif kind == Kind.GROUP:
-        for prefix in _GROUP_PREFIXES:
+        for prefix in GROUP_TOPIC_PREFIXES:
             yield from _matching_indexes(prefix + name, names)
 
 

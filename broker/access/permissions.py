@@ -17,7 +17,11 @@ from typing import Final, NamedTuple
 
 from broker.system_topics import CARRIER_TOPICS
 from dledger.access.policies import Action, Kind, RequiredPermission
-from dledger.codes import DEAD_LETTER_PREFIX, PROBE_GROUP, REPLAY_GROUP, RETRY_PREFIX
+from dledger.codes import (
+    GROUP_TOPIC_PREFIXES,
+    PROBE_GROUP,
+    REPLAY_GROUP,
+)
 from dledger.codes import RequestCode as Code
 from dledger.message.trace import TRACE_TOPIC
 from dledger.remoting.bodies import decode_heartbeat, parse_lenient_json
@@ -181,7 +185,7 @@ def of_topic(name: str, actions: Actions) -> RequiredPermission:
     Retry and dead-letter topics require a permission on their consumer group. Topics that store
     messages of other topics require a permission on all topics.
     """
-    for prefix in (RETRY_PREFIX, DEAD_LETTER_PREFIX):
+    for prefix in GROUP_TOPIC_PREFIXES:
         if name.startswith(prefix):
             return _named(Kind.GROUP, name[len(prefix) :], SUB if actions == PUB else actions)
     return _named(Kind.TOPIC, "" if name in CARRIER_TOPICS else name, actions)

@@ -37,7 +37,7 @@ from broker.task_health import FATAL_ERRORS
 from dledger.codes import RETRY_PREFIX, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.dedup import check_dedup_id
-from dledger.errors import DLedgerError, RequestError, TopicNotFoundError
+from dledger.errors import DLedgerError, RequestError
 from dledger.message import (
     Property,
     decode_properties,
@@ -116,9 +116,7 @@ class AckAndSendHandlers:
         for output in request.outputs:
             validate_topic(output.topic)
             self._context.require(command, *needs_to_send(output.topic), named=output.topic)
-        topic = self._context.store.topic(name)
-        if topic is None:
-            raise TopicNotFoundError(f"topic {name} does not exist")
+        topic = self._context.existing_topic(name)
         [mark] = digests_of(f"consumer group {group}", [check_dedup_id(request.input_id).encode()])
         here = [output for output in request.outputs if not output.broker_name]
         origin = self._origin(topic, request)

@@ -17,7 +17,7 @@ from broker.send.deduplicated import Send
 from broker.send.encoding import Origin
 from broker.send.handler import SendHandlers, SendHeader, checked_queue
 from dledger.dedup import check_dedup_id
-from dledger.errors import DLedgerError, MessageRejectedError, TopicNotFoundError
+from dledger.errors import DLedgerError, MessageRejectedError
 from dledger.remoting.bodies.dedup import (
     AckAndSendResult,
     Action,
@@ -173,9 +173,7 @@ class OutputWriter:
 
     def _send(self, outputs: OutputSet, output: Output) -> Send:
         """Return the send of an output."""
-        topic = self._context.store.topic(output.topic)
-        if topic is None:
-            raise TopicNotFoundError(f"topic {output.topic} does not exist")
+        topic = self._context.existing_topic(output.topic)
         queue_id = checked_queue(topic, output.queue_id)
         ids = [check_dedup_id(output.dedup_id).encode()]
         origin = Origin.EXEMPT_OUTPUT if topic.name == outputs.input_topic else Origin.OUTPUT

@@ -25,8 +25,7 @@ from broker.task_health import FATAL_ERRORS
 from broker.topics.queue_changes import split_parent_error
 from broker.topics.topic_handlers import Clearance
 from dledger.codes import (
-    DEAD_LETTER_PREFIX,
-    RETRY_PREFIX,
+    GROUP_TOPIC_PREFIXES,
     ResponseCode,
 )
 from dledger.errors import DLedgerError, InvalidParameterError, RequestError, TopicNotFoundError
@@ -145,7 +144,7 @@ class CreationGuard:
 
     def _needs_check(self, name: str, is_lite: bool = False) -> bool:
         store, owners = self._context.store, self._owners
-        if store.topic(name) or name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+        if store.topic(name) or name.startswith(GROUP_TOPIC_PREFIXES):
             return False
         if store.level < Level.TOPIC_POLICIES or not self._context.config.nameservers:
             return False

@@ -11,7 +11,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.replicated import commands
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.codes import RequestCode as Code
-from dledger.errors import InvalidParameterError, TopicNotFoundError
+from dledger.errors import InvalidParameterError
 from dledger.remoting.admin_headers import DeleteDeadLettersHeader
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
@@ -33,9 +33,7 @@ class DeadLetterHandlers:
         """
         context, header = self._context, command.header(DeleteDeadLettersHeader)
         name = system_topics.dead_letter_topic(header.group)
-        topic = context.store.topic(name)
-        if topic is None:
-            raise TopicNotFoundError(f"topic[{name}] not exist")
+        topic = context.existing_topic(name)
         if not 0 <= header.queue_id < topic.read_queue_count:
             raise InvalidParameterError(
                 f"invalid queueId {header.queue_id}: expected 0 to {topic.read_queue_count - 1}"

@@ -110,7 +110,6 @@ class AssignmentHandlers:
         Durability: committed on a majority before the response.
         """
         body = decode_request_mode(command.body)
-        store = self._context.store
         if body.topic.startswith(RETRY_PREFIX):
             raise PermissionDeniedError("retry topic is not allowed to set mode")
         mode = MODES.get(body.mode)
@@ -121,15 +120,14 @@ class AssignmentHandlers:
                 f"invalid popShareQueueNum {body.share_queue_count} (the number of other "
                 "consumers whose queues a pop consumer shares): expected -1 to 2147483647"
             )
-        if store.topic(body.topic) is None:
-            raise TopicNotFoundError(f"topic[{body.topic}] not exist")
+        self._context.existing_topic(body.topic)
         self._context.gate.check()
         await self._ensure_group(body.group)
         is_set = await self._context.raft.submit(
             encode_entry(SetRequestMode(body.group, body.topic, mode, body.share_queue_count))
         )
         if not is_set:
-            raise TopicNotFoundError(f"topic[{body.topic}] not exist")
+            raise TopicNotFoundError(f"topic {body.topic} does not exist")
         self._on_mode_set(body.group)
         connection.reply(command)
 

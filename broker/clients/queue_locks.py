@@ -85,4 +85,4 @@ class LockHandlers:
 
     def _queue_count(self, topic: str) -> int:
         config = self._context.store.topic(topic)
-        return 0 if config is None else max(config.read_queue_count, config.write_queue_count)
+        return 0 if config is None else config.queue_count

@@ -8,7 +8,6 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence, Set
 from typing import Final, NamedTuple
 
-from broker import system_topics
 from broker.context import BrokerContext
 from broker.disk.queue_walk import Submit
 from broker.messages.retention_policy import policy_of
@@ -140,17 +139,10 @@ def _losses(
                 losses[topic.name, group] += minimum - position
                 event = OffsetEvent(EventKind.DELETED, context.clock.wall_ms(), position, minimum)
                 events.append((GroupQueue(group, topic.name, queue_id), event))
-        if not groups and not _is_system(context, topic):
+        if not groups and not context.is_system_topic(topic.name):
             low, _ = context.store.queue_bounds(topic_id, queue_id)
             losses[topic.name, NO_GROUP] += minimum - low
     return +losses, events  # without the zero counts
-
-
-def _is_system(context: BrokerContext, topic: TopicConfig) -> bool:
-    config = context.config
-    return system_topics.is_system_topic(
-        topic.name, cluster_name=config.cluster_name, broker_name=config.broker_name
-    )
 
 
 def _report(context: BrokerContext, losses: Losses, reason: str) -> None:

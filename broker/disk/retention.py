@@ -51,7 +51,7 @@ from broker.transactions.half_message_preservation import (
     preserve_half_messages,
 )
 from dledger.attribute_types import FOREVER_MS
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.errors import DiskFullError, DLedgerError, NotLeaderError
 from dledger.model import TopicConfig
 from store.state.index_buffer import Queue
@@ -474,7 +474,7 @@ class Retention:
         kept = (topic_id for topic_id, policy in policies.items() if policy.keep_until_consumed)
         holders = Counter[str]()
         for topic in filter(None, map(self._stores.store.topic_by_id, kept)):
-            is_failed = topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+            is_failed = topic.name.startswith(GROUP_TOPIC_PREFIXES)
             holders[FAILED if is_failed else topic.name] += sizes[topic.topic_id]
         return holders
 

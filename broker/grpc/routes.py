@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from broker import system_topics
 from broker.context import BrokerContext
 from broker.grpc.authorization import TOPIC_IN_USE
 from broker.grpc.heartbeats import OK
@@ -228,11 +227,8 @@ class GrpcRouteHandlers:
 
     def _auto_created_config(self, name: str) -> TopicConfig:
         """Return the configuration that a topic would get if a send created it."""
-        config = self._context.config
         template = self._catalog.template(AUTO_CREATE_TOPIC)
-        if template is None or system_topics.is_system_topic(
-            name, cluster_name=config.cluster_name, broker_name=config.broker_name
-        ):
+        if template is None or self._context.is_system_topic(name):
             raise TopicNotFoundError(f"topic {name} does not exist; create it first")
         count = template.write_queue_count
         return TopicConfig(

@@ -37,7 +37,7 @@ from broker.replicated.pop_leases import holder_of
 from broker.runtime.message_reader import MessageReader
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import RequestCode as Code
-from dledger.errors import GroupNotFoundError, InvalidParameterError, TopicNotFoundError
+from dledger.errors import GroupNotFoundError, InvalidParameterError
 from dledger.lite import BIND_TOPIC, WILDCARD, check_lite_name
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.lite_reports import (
@@ -294,9 +294,7 @@ class LiteTools:
         return [topic for topic in self._context.store.topics.values() if topic.is_lite]
 
     def _parent(self, name: str) -> TopicConfig:
-        topic = self._context.store.topic(name)
-        if topic is None:
-            raise TopicNotFoundError(f"topic {name} does not exist")
+        topic = self._context.existing_topic(name)
         if not topic.is_lite:
             raise InvalidParameterError(str(not_a_parent(name)))
         return topic

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.messages.retention_policy import policy_of
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.message import get_property, stored_properties
 from dledger.message.send_rules import TTL_NAME as TTL_NAME
 from dledger.message.send_rules import has_ttl as has_ttl
@@ -33,7 +33,7 @@ UNITS_PER_CHECK: Final = 8  # between checks of that limit
 
 def may_expire(topic: TopicConfig) -> bool:
     """Return whether a TTL has any effect in a topic."""
-    return not topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+    return not topic.name.startswith(GROUP_TOPIC_PREFIXES)
 
 
 def is_checked(topic: TopicConfig) -> bool:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from dledger import lite
 from dledger.attributes import ATTRIBUTES, TTL_MS, Owner, value_of
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, ResponseCode
+from dledger.codes import GROUP_TOPIC_PREFIXES, ResponseCode
 from dledger.errors import InvalidParameterError, MessageRejectedError, RequestError
 from dledger.message import Property, get_property, iter_batch
 from dledger.message.send_rules import check_lite_message
@@ -101,7 +101,7 @@ def check_parent(existing: TopicConfig | None, wanted: TopicConfig, level: int) 
         return
     if level < Level.TOPIC_POLICIES:
         raise LevelTooLowError("a parent of lite topics", Level.TOPIC_POLICIES, level)
-    if name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+    if name.startswith(GROUP_TOPIC_PREFIXES):
         raise InvalidParameterError(f"topic {name} belongs to a consumer group: it cannot be lite")
     if TTL_MS in attributes:
         raise InvalidParameterError("lite topics have no time to live: set a retention instead")
@@ -120,7 +120,7 @@ def lite_names(topic: TopicConfig, properties: str, batch: bytes) -> set[str]:
     """
     if not topic.is_lite and Property.LITE_TOPIC not in properties and LITE_TOPIC_NAME not in batch:
         return set()
-    if topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+    if topic.name.startswith(GROUP_TOPIC_PREFIXES):
         return set()  # failed messages keep their properties
     names = set()
     each = [raw for _, _, raw in iter_batch(batch)] or [properties.encode(errors="replace")]

@@ -16,7 +16,7 @@ from broker.replicated.bindings import unbound_queues
 from broker.replicated.dedup_table import id_count
 from broker.replicated.live_settings import stored_settings
 from broker.replicated.request_modes import request_modes
-from broker.system_topics import is_system_group, is_system_topic
+from broker.system_topics import is_system_group
 from broker.topics.consumption import Consumption
 from dledger.codes import RequestCode as Code
 from dledger.config import flatten_config
@@ -65,9 +65,7 @@ class MetadataHandlers:
             topics={
                 name: topic
                 for name, topic in store.topics.items()
-                if not is_system_topic(
-                    name, cluster_name=config.cluster_name, broker_name=config.broker_name
-                )
+                if not self._context.is_system_topic(name)
             },
             groups={name: g for name, g in store.groups.items() if not is_system_group(name)},
             consumers={topic: sorted(groups) for topic, groups in consumers.items()},

@@ -16,7 +16,7 @@ from broker.migration.kept_room import delayed_room_bytes
 from broker.replicated import pending_outputs
 from broker.replicated.bindings import queues_of
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, transactions_before
-from broker.system_topics import group_of_retry_topic, is_system_topic, is_tool_group
+from broker.system_topics import group_of_retry_topic, is_tool_group
 from broker.topics.consumption import Consumption
 from broker.topics.task_queues import TaskQueues
 from dledger.codes import REPLAY_GROUP
@@ -132,10 +132,8 @@ class RemainingMessagesHandlers:
 
 def holds_user_messages(context: BrokerContext, topic: str) -> bool:
     """Return whether a topic's messages must outlive the broker group."""
-    config = context.config
-    return topic in (GIVEN_UP_TOPIC, config.cluster_name) or not is_system_topic(
-        topic, cluster_name=config.cluster_name, broker_name=config.broker_name
-    )
+    shared = GIVEN_UP_TOPIC, context.config.cluster_name
+    return topic in shared or not context.is_system_topic(topic)
 
 
 def pending(store: StateStore, group: str, topic: TopicConfig, queue_id: int) -> range:

@@ -24,9 +24,9 @@ from broker.handler_registry import HandledBy, handles
 from broker.runtime.client_registry import GuardCounts
 from broker.runtime.message_reader import MessageReader, real_topic
 from dledger.codes import RequestCode as Code
-from dledger.errors import InvalidParameterError, NotFoundError, TopicNotFoundError
+from dledger.errors import InvalidParameterError, NotFoundError
 from dledger.message import Property, decode_properties, stored_properties
-from dledger.model import MessageQueue, TopicConfig
+from dledger.model import MessageQueue
 from dledger.remoting.admin_headers import (
     ConsumeTimeSpanHeader,
     LocateMessageHeader,
@@ -80,7 +80,7 @@ class InspectionHandlers:
     def time_spans(self, connection: Connection, command: Command) -> None:
         """Report the store times of each queue's oldest, newest and last consumed message."""
         header = command.header(ConsumeTimeSpanHeader)
-        topic = self._topic(header.topic)
+        topic = self._context.existing_topic(header.topic)
         store = self._context.store
         stored = store.consumer_offsets(header.group)
         now_ms = self._context.clock.wall_ms()
@@ -115,8 +115,8 @@ class InspectionHandlers:
         Each entry says whether it matches the given consumer group's tag filter.
         """
         header = command.header(QueryConsumeQueueHeader)
-        topic = self._topic(header.topic)
-        if not 0 <= header.queue_id < max(topic.read_queue_count, topic.write_queue_count):
+        topic = self._context.existing_topic(header.topic)
+        if not 0 <= header.queue_id < topic.queue_count:
             raise InvalidParameterError(f"queueId[{header.queue_id}] is illegal")
         low, high = self._context.store.queue_bounds(topic.topic_id, header.queue_id)
         wanted = None
@@ -218,9 +218,3 @@ class InspectionHandlers:
             is_leader=raft.is_serving,
         )
         connection.reply(command, 0, to_ext(response))
-
-    def _topic(self, name: str) -> TopicConfig:
-        topic = self._context.store.topic(name)
-        if topic is None:
-            raise TopicNotFoundError(f"topic[{name}] not exist")
-        return topic

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker import system_topics
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.runtime.message_reader import MessageReader
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.backlogs import TopicBacklog
 
@@ -19,12 +18,8 @@ def summarize_topic(
     context: BrokerContext, reader: MessageReader, topic: TopicConfig, *, is_consumed: bool
 ) -> TopicBacklog:
     """Describe a topic. Cost: one index read for each queue that has messages."""
-    store, config = context.store, context.config
-    is_internal = topic.name.startswith(
-        (RETRY_PREFIX, DEAD_LETTER_PREFIX)
-    ) or system_topics.is_system_topic(
-        topic.name, cluster_name=config.cluster_name, broker_name=config.broker_name
-    )
+    store = context.store
+    is_internal = topic.name.startswith(GROUP_TOPIC_PREFIXES) or context.is_system_topic(topic.name)
     messages = size_bytes = 0
     oldest: list[int] = []
     for queue_id in range(topic.read_queue_count):

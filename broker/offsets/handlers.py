@@ -37,7 +37,6 @@ from dledger.errors import (
     InvalidParameterError,
     NotFoundError,
     NotLeaderError,
-    TopicNotFoundError,
 )
 from dledger.model import ConsumeFrom, GroupConfig, TopicConfig
 from dledger.remoting.commands import Command
@@ -130,8 +129,8 @@ class OffsetHandlers:
             DLedgerError: The request was refused.
         """
         header = command.header(UpdateConsumerOffsetHeader)
-        topic = self._topic(header.topic)
-        _check_queue(topic, header.queue_id, max(topic.read_queue_count, topic.write_queue_count))
+        topic = self._context.existing_topic(header.topic)
+        _check_queue(topic, header.queue_id, topic.queue_count)
         check_not_lite(self._context, topic, header.consumer_group)
         if header.commit_offset < 0:
             raise InvalidParameterError(
@@ -239,7 +238,7 @@ class OffsetHandlers:
         known = self._commits.latest(self._context.store, group, topic, queue_id)
         if known is not None and offset <= known:
             return
-        config = self._topic(topic)
+        config = self._context.existing_topic(topic)
         if self._is_outdated(group, config, queue_id, offset):
             return
         if self._skips_future_messages(config, queue_id, offset):
@@ -293,7 +292,7 @@ class OffsetHandlers:
     def search_by_time(self, connection: Connection, command: Command) -> None:
         """Respond with the queue offset for a store timestamp."""
         header = command.header(SearchOffsetHeader)
-        topic = self._topic(header.topic)
+        topic = self._context.existing_topic(header.topic)
         _check_queue(topic, header.queue_id, topic.read_queue_count)
         upper = header.boundary_type.upper() == "UPPER"
         offset = self._reader.search_by_time(
@@ -306,7 +305,7 @@ class OffsetHandlers:
         """Respond with the store time of a queue's oldest message, or -1 if it is empty."""
         header = command.header(GetEarliestStoreTimeHeader)
         offset_min, _ = self._bounds(header.topic, header.queue_id)
-        topic = self._topic(header.topic)
+        topic = self._context.existing_topic(header.topic)
         time_ms = self._reader.store_timestamp(topic.topic_id, header.queue_id, offset_min)
         connection.reply(command, 0, {"timestamp": str(-1 if time_ms is None else time_ms)})
 
@@ -355,15 +354,9 @@ class OffsetHandlers:
         return end_offset_at(context, self._reader, topic, queue_id, at_ms)
 
     def _bounds(self, name: str, queue_id: int) -> tuple[int, int]:
-        topic = self._topic(name)
-        _check_queue(topic, queue_id, max(topic.read_queue_count, topic.write_queue_count))
+        topic = self._context.existing_topic(name)
+        _check_queue(topic, queue_id, topic.queue_count)
         return self._context.store.queue_bounds(topic.topic_id, queue_id)
-
-    def _topic(self, name: str) -> TopicConfig:
-        topic = self._context.store.topic(name)
-        if topic is None:
-            raise TopicNotFoundError(f"topic[{name}] not exist")
-        return topic
 
 
 def _check_queue(topic: TopicConfig, queue_id: int, limit: int) -> None:

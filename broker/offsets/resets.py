@@ -37,7 +37,6 @@ from dledger.errors import (
     FlowControlError,
     GroupNotFoundError,
     InvalidParameterError,
-    TopicNotFoundError,
 )
 from dledger.message import validate_group
 from dledger.model import MessageQueue, TopicConfig
@@ -92,9 +91,7 @@ class ResetHandlers:
         Durability: committed on a majority and applied here before the response.
         """
         header = command.header(ResetOffsetHeader)
-        topic = self._context.store.topic(header.topic)
-        if topic is None:
-            raise TopicNotFoundError(f"topic[{header.topic}] not exist")
+        topic = self._context.existing_topic(header.topic)
         self._check_group(header.group)
         queue_ids = list(range(topic.read_queue_count))
         if header.queue_id is not None and header.queue_id != -1:

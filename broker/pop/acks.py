@@ -49,7 +49,6 @@ from dledger.errors import (
     InvalidParameterError,
     InvariantError,
     RequestError,
-    TopicNotFoundError,
 )
 from dledger.message import NORMAL_MARK, ORDER_REVIVE_QUEUE, ReceiptHandle, decode_receipt
 from dledger.remoting.bodies.pop import BatchAckEntry, decode_batch_ack
@@ -288,8 +287,7 @@ class PopAckHandlers:
         return self._checked(entry.group, topic, entry.queue_id, key, bits)
 
     def _checked(self, group: str, topic: str, queue_id: int, key: RunKey, bits: bytes) -> Ack:
-        if self._context.store.topic(topic) is None:
-            raise TopicNotFoundError(f"topic {topic} does not exist")
+        self._context.existing_topic(topic)
         if not 0 < len(group.encode()) <= 255 or not 0 <= queue_id < 1 << 31:
             raise InvalidParameterError(
                 f"invalid consumer group {group[:64]!r} or queue ID {queue_id}: expected "
@@ -374,9 +372,7 @@ class PopDeadLetterHandlers:
     def _find(self, header: DeadLetterHeader) -> DeadLetterCandidate | None:
         """Return the message that a handle refers to, or None if it is already acknowledged."""
         store, offset = self._context.store, header.queue_offset
-        topic = store.topic(header.topic)
-        if topic is None:
-            raise TopicNotFoundError(f"topic {header.topic} does not exist")
+        topic = self._context.existing_topic(header.topic)
         handle = decode_receipt(header.handle, offset)
         key = RunKey(handle.start, handle.pop_ms)
         queue = queue_key(header.consumer_group, topic.topic_id, header.queue_id)

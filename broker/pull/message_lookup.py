@@ -15,7 +15,6 @@ from dledger.errors import (
     InvalidParameterError,
     NotFoundError,
     RequestError,
-    TopicNotFoundError,
 )
 from dledger.message import (
     stored_physical_offset,
@@ -55,9 +54,7 @@ class QueryHandlers:
             NotFoundError: No message matches.
         """
         header = command.header(QueryMessageHeader)
-        topic = self._context.store.topic(header.topic)
-        if topic is None:
-            raise TopicNotFoundError(f"topic[{header.topic}] not exist")
+        topic = self._context.existing_topic(header.topic)
         if not 0 < len(header.key) <= KEY_LENGTH_MAX:
             raise InvalidParameterError(f"key must have 1 to {KEY_LENGTH_MAX} characters")
         is_rocketmq_client = language_of(command) != LANGUAGE

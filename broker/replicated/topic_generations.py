@@ -82,7 +82,7 @@ def begin_generation(batch: WriteBatch, topic: TopicConfig) -> None:
     generation = generation_of(batch.rows, topic.name)
     if not generation.topic_id:
         return
-    count = max(topic.read_queue_count, topic.write_queue_count)
+    count = topic.queue_count
     for queue_id, start in enumerate(generation.starts[:count]):
         if start and batch.queue_bounds(topic.topic_id, queue_id) == (0, 0):
             batch.begin_queue(topic.topic_id, queue_id, start)

@@ -26,8 +26,8 @@ from broker.send.message_ttl import TtlTopics
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.attributes import MESSAGE_BYTES_MAX, SEND_LIMITS, value_of
 from dledger.codes import (
-    DEAD_LETTER_PREFIX,
     EXCHANGE_SUFFIX,
+    GROUP_TOPIC_PREFIXES,
     RETRY_PREFIX,
     Permission,
     ResponseCode,
@@ -37,7 +37,6 @@ from dledger.message import iter_batch
 from dledger.model import TopicConfig
 
 _WRITE: Final = int(Permission.WRITE)
-_CONSUMER_GROUP_PREFIXES: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
 
 class FencedError(DLedgerError):
@@ -67,7 +66,7 @@ def topic_refusal(
         return PermissionDeniedError(
             f"the broker[{context.config.broker_name}] sending message to topic {name} is forbidden"
         )
-    if context.fence.is_fenced and not name.startswith(_CONSUMER_GROUP_PREFIXES):
+    if context.fence.is_fenced and not name.startswith(GROUP_TOPIC_PREFIXES):
         return FencedError(context.config.broker_name)
     return None
 
@@ -75,7 +74,7 @@ def topic_refusal(
 def has_rules(topic: TopicConfig, context: BrokerContext) -> bool:
     """Return whether even a plain message for a topic needs the general handler."""
     name = topic.name
-    is_special = name.startswith(_CONSUMER_GROUP_PREFIXES) or name.endswith(EXCHANGE_SUFFIX)
+    is_special = name.startswith(GROUP_TOPIC_PREFIXES) or name.endswith(EXCHANGE_SUFFIX)
     if is_special or topic_refusal(name, topic, context):
         return True
     return bool(topic.attributes) and (
@@ -175,7 +174,7 @@ class SendAdmission:
         """Refuse a body that is too large for its topic, or for a queue that it is routed to."""
         topic = send.topic
         may_have_limit = topic.attributes or topic.name.endswith(EXCHANGE_SUFFIX)
-        if not may_have_limit or topic.name.startswith(_CONSUMER_GROUP_PREFIXES):
+        if not may_have_limit or topic.name.startswith(GROUP_TOPIC_PREFIXES):
             return
 
         def is_too_small(each: TopicConfig) -> bool:

@@ -33,7 +33,7 @@ from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.topics.owed_rows import owed_row_bytes
 from dledger.attributes import BACKLOG_BYTES_MAX, BACKLOG_MESSAGES_MAX
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Refusal
+from dledger.codes import GROUP_TOPIC_PREFIXES, Refusal
 from dledger.errors import DiskFullError, DLedgerError, FlowControlError
 from dledger.model import TopicConfig
 
@@ -49,7 +49,6 @@ _FIRST_STEPS: Final = 4  # at once for the first measurement, for which sends ma
 _COST_SHARE: Final = 20
 _LITE_MESSAGES_PER_MEASUREMENT: Final = 256  # each may be a new lite topic, which owes much more
 _NO_ROOM: Final = "the disk is nearly full, and unconsumed messages must stay"
-_EXEMPT: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 
 
 class BacklogFullError(FlowControlError):
@@ -154,7 +153,7 @@ class BacklogLimits:
             BacklogFullError: The send would exceed a limit.
         """
         policy = policy_of(topic)
-        if topic.name.startswith(_EXEMPT):
+        if topic.name.startswith(GROUP_TOPIC_PREFIXES):
             return None
         gate, is_output = self._context.gate, origin.is_output
         is_measured = topic.is_lite and self._count_lite_send(topic, count)
@@ -286,7 +285,7 @@ class BacklogLimits:
     def _upper_bound(self, topic: TopicConfig) -> Backlog:
         context = self._context
         context.raft.apply_deferred()
-        queue_ids = range(max(topic.read_queue_count, topic.write_queue_count))
+        queue_ids = range(topic.queue_count)
         bounds = (context.store.queue_bounds(topic.topic_id, queue_id) for queue_id in queue_ids)
         count = sum(high - low for low, high in bounds)
         return Backlog(count, context.log.size_bytes if count else 0, is_known=False)

@@ -44,6 +44,7 @@ from dledger.codes import (
     EXT_OUTPUT,
     EXT_PRODUCER_ID,
     EXT_SEQUENCE,
+    GROUP_TOPIC_PREFIXES,
     LANGUAGE,
     RETRY_PREFIX,
     Permission,
@@ -475,7 +476,7 @@ class SendHandlers:
                 reason = "the priority selects the queue; set only one of them"
                 self._warn_ignored("shard_key", topic.name, reason)
             return queue_of_priority(topic, header.properties, batch)
-        if has_priority and not topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+        if has_priority and not topic.name.startswith(GROUP_TOPIC_PREFIXES):
             reason = "the topic has no priorities; see `dledger topic create --priorities`"
             self._warn_ignored("priority", topic.name, reason)
         if header.queue_id >= 0:
@@ -507,10 +508,7 @@ class SendHandlers:
                 raise GroupNotFoundError(f"subscription group {group} does not exist")
             return system_topics.dead_letter_topic_config(group)
         template = self._catalog.template(header.default_topic)
-        settings = self._context.config
-        if template is None or system_topics.is_system_topic(
-            name, cluster_name=settings.cluster_name, broker_name=settings.broker_name
-        ):
+        if template is None or self._context.is_system_topic(name):
             raise TopicNotFoundError(f"topic[{name}] not exist, apply first please!")
         if _property_of(Property.LITE_TOPIC, header, batch):
             raise not_a_parent(name)
@@ -527,7 +525,7 @@ class SendHandlers:
 
 def checked_queue(topic: TopicConfig, wanted: int) -> int:
     """Return a queue ID, or raise `InvalidParameterError` if the topic has no such queue."""
-    limit = max(topic.write_queue_count, topic.read_queue_count)
+    limit = topic.queue_count
     if not 0 <= wanted < limit:
         raise InvalidParameterError(
             f"request queueId[{wanted}] is illegal, topic {topic.name} has {limit} queues"

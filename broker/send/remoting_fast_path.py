@@ -51,7 +51,7 @@ class _Destination:
         self.topic = topic
         self.topic_id = topic.topic_id
         self.template = template
-        self.queue_count = max(topic.write_queue_count, topic.read_queue_count)
+        self.queue_count = topic.queue_count
 
 
 class _Batch(SendBatch):

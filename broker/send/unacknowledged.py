@@ -106,7 +106,7 @@ class Survey:
 
     def advance(self, steps: int = 1) -> bool:
         """Read some more queues. Return whether the survey is complete."""
-        count = max(self._topic.read_queue_count, self._topic.write_queue_count)
+        count = self._topic.queue_count
         cost = max(1, len(self._groups)) + _POSITIONS_PER_SIZE * self._has_size
         stop = len(self._ends) + max(1, steps * POSITIONS_PER_STEP // cost)
         for queue_id in range(len(self._ends), min(stop, count)):

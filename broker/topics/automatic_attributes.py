@@ -9,12 +9,11 @@ from typing import Final
 
 import msgspec
 
-from broker import system_topics
 from broker.context import BrokerContext
 from broker.replicated import commands
 from broker.replicated.command_types import CommandType
 from dledger.attributes import KEEP_UNTIL_CONSUMED
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.errors import FlowControlError
 from dledger.model import TopicConfig
 
@@ -53,16 +52,13 @@ def is_undecided(context: BrokerContext, topic: TopicConfig) -> bool:
 
     One of the `named_topics` counts once it has messages, because a task queue may have its name.
     """
-    config = context.config
-    if topic.name in config.named_topics and KEEP_UNTIL_CONSUMED not in topic.attributes:
+    if topic.name in context.config.named_topics and KEEP_UNTIL_CONSUMED not in topic.attributes:
         bounds = partial(context.store.queue_bounds, topic.topic_id)
         return any(low < high for low, high in map(bounds, range(topic.read_queue_count)))
     return not (
         KEEP_UNTIL_CONSUMED in topic.attributes
-        or topic.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
-        or system_topics.is_system_topic(
-            topic.name, cluster_name=config.cluster_name, broker_name=config.broker_name
-        )
+        or topic.name.startswith(GROUP_TOPIC_PREFIXES)
+        or context.is_system_topic(topic.name)
     )
 
 

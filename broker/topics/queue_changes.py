@@ -251,7 +251,7 @@ class TopicChanges:
 
     def _is_stray(self, topic: TopicConfig, queue_id: int) -> bool:
         """Return whether a removed queue has messages that a consumer group has not consumed."""
-        if queue_id < max(topic.read_queue_count, topic.write_queue_count):
+        if queue_id < topic.queue_count:
             return False
         queue = (topic.topic_id, queue_id)
         low, high = self._context.store.queue_bounds(*queue)

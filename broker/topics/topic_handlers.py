@@ -178,7 +178,7 @@ class TopicHandlers:
     def _check_deletable(self, name: str) -> None:
         if not name:
             raise InvalidParameterError("the topic name is empty")
-        if self._is_system(name):
+        if self._context.is_system_topic(name):
             raise InvalidParameterError(f"the topic[{name}] is a system topic")
 
     async def _delete(self, name: str) -> None:
@@ -245,7 +245,7 @@ class TopicHandlers:
         """Respond with the offset range and latest store time of each queue of a topic."""
         topic = self._topic(command.header(GetTopicStatsHeader).topic)
         offsets: dict[MessageQueue, TopicOffset] = {}
-        for queue_id in range(max(topic.write_queue_count, topic.read_queue_count)):
+        for queue_id in range(topic.queue_count):
             low, high = self._context.store.queue_bounds(topic.topic_id, queue_id)
             newest = self._reader.store_timestamp(topic.topic_id, queue_id, high - 1)
             queue = MessageQueue(topic.name, self._context.config.broker_name, queue_id)
@@ -350,12 +350,6 @@ class TopicHandlers:
             raise TopicNotFoundError(f"No topic in this broker. topic: {name}")
         return topic
 
-    def _is_system(self, name: str) -> bool:
-        config = self._context.config
-        return names.is_system_topic(
-            name, cluster_name=config.cluster_name, broker_name=config.broker_name
-        )
-
     async def _all_checked(self, headers: list[CreateTopicHeader]) -> list[TopicConfig]:
         """Validate requests. A new broker group serves shortly before it raises its level."""
         for _ in range(_LEVEL_POLLS):
@@ -379,7 +373,7 @@ class TopicHandlers:
 
     def _checked(self, header: CreateTopicHeader) -> TopicConfig:
         validate_topic(header.topic)
-        if self._is_system(header.topic):
+        if self._context.is_system_topic(header.topic):
             return self._opened_or_closed(header)
         limit = self._context.config.limits.queue_count_max
         for field, count in (

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from cli.diagnosis.causes import At, Cause, Reason, State, because, unknown
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, TTL_PROPERTY
+from dledger.codes import GROUP_TOPIC_PREFIXES, TTL_PROPERTY
 from dledger.errors import DLedgerError
 from dledger.message import trim
 from dledger.offset_history import EventKind, OffsetEvent, passages
@@ -87,7 +87,7 @@ def matches(message: ReceivedMessage, expression: str, *, is_sql: bool) -> bool:
 
 def is_copy(message: ReceivedMessage) -> bool:
     """Return whether a message is a retry or a dead letter."""
-    return message.topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+    return message.topic.startswith(GROUP_TOPIC_PREFIXES)
 
 
 def _of_event(message: ReceivedMessage, event: OffsetEvent, now_ms: int) -> Reason:

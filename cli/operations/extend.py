@@ -17,7 +17,11 @@ from broker.system_topics import is_system_group, is_system_topic
 from cli.diagnosis.agreement import FINDINGS_MAX, compare_groups, outdated, split_parents
 from cli.diagnosis.checks import Level
 from cli.errors import CommandError, UsageError
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
+from dledger.codes import (
+    GROUP_TOPIC_PREFIXES,
+    Permission,
+    ResponseCode,
+)
 from dledger.errors import BrokerResponseError
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.migration import Metadata
@@ -27,7 +31,6 @@ if TYPE_CHECKING:
 
 Report = Callable[[str], None]
 
-MADE_BY_BROKERS: Final = (RETRY_PREFIX, DEAD_LETTER_PREFIX)  # with the first member or dead letter
 _TOPICS_PER_REPORT: Final = 500
 
 
@@ -125,7 +128,7 @@ async def extend(
     chosen = names or [
         name
         for name, config in found.items()
-        if not (name.startswith(MADE_BY_BROKERS) or config.is_lite)
+        if not (name.startswith(GROUP_TOPIC_PREFIXES) or config.is_lite)
     ]
     # Create consumer groups first: consumers may connect as soon as a topic exists.
     await copy_consumer_groups(admin, sources, broker_name, report)

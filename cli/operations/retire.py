@@ -24,7 +24,6 @@ from cli.diagnosis.agreement import split_parents
 from cli.diagnosis.causes import plural
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.operations.extend import (
-    MADE_BY_BROKERS,
     Report,
     consumers_of,
     copy_consumer_groups,
@@ -32,7 +31,7 @@ from cli.operations.extend import (
     is_writable,
 )
 from cli.shell_quoting import command_line
-from dledger.codes import Permission, ResponseCode
+from dledger.codes import GROUP_TOPIC_PREFIXES, Permission, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import CopyIds
@@ -147,7 +146,7 @@ class Succession:
         return None
 
     def _topics(self) -> list[TopicConfig]:
-        return [t for t in self.own.topics.values() if not t.name.startswith(MADE_BY_BROKERS)]
+        return [t for t in self.own.topics.values() if not t.name.startswith(GROUP_TOPIC_PREFIXES)]
 
     def _holders(self, topic: str) -> dict[str, bool]:
         """Return the staying broker groups that have a topic, and whether it is writable there."""

@@ -14,7 +14,7 @@ import hashlib
 import re
 from typing import Final
 
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.errors import InvalidParameterError
 from dledger.message import Property, ReceivedMessage, inflate
 from dledger.message.records import before_hooks
@@ -54,7 +54,7 @@ def row_id(message: ReceivedMessage, scope: str, key: str | None) -> str:
 
 
 def _original_topic(message: ReceivedMessage) -> str:
-    if message.topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+    if message.topic.startswith(GROUP_TOPIC_PREFIXES):
         return message.properties.get(Property.RETRY_TOPIC, message.topic)
     return message.topic
 

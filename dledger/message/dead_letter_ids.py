@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import DEAD_LETTER_PREFIX, GROUP_TOPIC_PREFIXES
 from dledger.message.properties import Property
 from dledger.message.records import ReceivedMessage
 
@@ -42,7 +42,7 @@ def retry_properties(message: ReceivedMessage, stored_topic: str) -> dict[str, s
     `stored_topic` is empty and thus unknown.
     """
     properties = with_dead_letter_id(message)
-    if stored_topic and not stored_topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+    if stored_topic and not stored_topic.startswith(GROUP_TOPIC_PREFIXES):
         for name in (Property.RETRY_TOPIC, Property.ORIGIN_MESSAGE_ID, Property.DEAD_LETTER_ID):
             properties.pop(name, None)
     return properties

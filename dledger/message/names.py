@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 
 from dledger.codes import (
-    DEAD_LETTER_PREFIX,
     GROUP_LENGTH_MAX,
-    RETRY_PREFIX,
+    GROUP_TOPIC_PREFIXES,
     TOPIC_LENGTH_MAX,
     TOPIC_LENGTH_MAX_SYSTEM,
 )
@@ -23,7 +22,7 @@ def validate_topic(name: str) -> None:
         InvalidParameterError: The name is not a string, is empty or too long, or has characters
             outside `%|a-zA-Z0-9_-`.
     """
-    system = isinstance(name, str) and name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+    system = isinstance(name, str) and name.startswith(GROUP_TOPIC_PREFIXES)
     _validate("topic", name, TOPIC_LENGTH_MAX_SYSTEM if system else TOPIC_LENGTH_MAX)
 
 

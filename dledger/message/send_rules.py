@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, TTL_PROPERTY
+from dledger.codes import GROUP_TOPIC_PREFIXES, TTL_PROPERTY
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.lite import check_lite_name
 from dledger.message.properties import get_property
@@ -70,7 +70,7 @@ def delay_number(named: Mapping[str, str], name: str) -> int | None:
 
 def check_accepts_ids(topic: str) -> None:
     """Raise `MessageRejectedError` if a topic takes no messages with deduplication ids."""
-    if topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)):
+    if topic.startswith(GROUP_TOPIC_PREFIXES):
         raise MessageRejectedError(
             f"topic {topic} is a retry or dead-letter topic: send without a deduplication id or "
             "an outbox"

@@ -25,7 +25,7 @@ from cli.web.overview import Overview, TopicRow
 from cli.web.pages.home import group_listing
 from cli.web.sessions import Session
 from dledger.attributes import QUOTA_BYTES, QUOTA_MESSAGES
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission
+from dledger.codes import GROUP_TOPIC_PREFIXES, Permission
 from dledger.errors import BrokerResponseError, InvalidParameterError
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ async def topic_rows(admin: AsyncAdmin, overview: Overview) -> list[TopicRow]:
     rows: dict[str, TopicRow] = {}
     for each in await admin.describe_topics():
         cluster = brokers[each.broker_name].cluster if each.broker_name in brokers else ""
-        is_internal = each.name.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX)) or is_system_topic(
+        is_internal = each.name.startswith(GROUP_TOPIC_PREFIXES) or is_system_topic(
             each.name, cluster_name=cluster, broker_name=each.broker_name
         )
         row = rows.get(each.name, TopicRow(name=each.name, is_internal=is_internal))
