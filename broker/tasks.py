@@ -1,15 +1,27 @@
-"""Supervision of a broker's background tasks."""
+"""Supervision of a broker's background tasks, and waiting for callbacks in them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 from broker.task_health import TaskHealth
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+async def await_callback(start: Callable[[Callable[[T], None]], object]) -> T:
+    """Call `start` with a callback, and return the first value that the callback receives.
+
+    Cancellation ends only the wait. The operation continues.
+    """
+    future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+    start(lambda value: None if future.done() else future.set_result(value))
+    return await future
 
 
 class Tasks:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
@@ -16,6 +15,7 @@ from broker.replicated.pending_outputs import CompleteInput
 from broker.send.deduplicated import Send
 from broker.send.encoding import Origin
 from broker.send.handler import SendHandlers, SendHeader, checked_queue
+from broker.tasks import await_callback
 from dledger.dedup import check_dedup_id
 from dledger.errors import DLedgerError, MessageRejectedError
 from dledger.remoting.bodies.dedup import (
@@ -64,14 +64,7 @@ class OutputWriter:
 
     async def is_completed(self, mark: bytes) -> bool:
         """Return whether an input has its outputs already."""
-        found: Found = {}
-
-        def proceed(known: Found, done: _Callback) -> None:
-            found.update(known)
-            done(None)
-
-        await self._look_up([], [mark], proceed)
-        return mark in found
+        return mark in await self._look_up([], [mark], lambda _found, done: done(None))
 
     async def complete(
         self, outputs: OutputSet, born_host: bytes, commands: Callable[[], list[AttachedCommand]]
@@ -82,12 +75,10 @@ class OutputWriter:
         """
         writer, marks = self._writer, [outputs.mark]
         sends = [self._send(outputs, output) for output in outputs.outputs]
-        found: Found = {}
         is_proposed = False
 
-        def proceed(known: Found, done: _Callback) -> None:
+        def proceed(found: Found, done: _Callback) -> None:
             nonlocal is_proposed
-            found.update(known)
             if outputs.mark not in found:
                 attached = commands()
                 is_proposed = writer.append(
@@ -96,7 +87,7 @@ class OutputWriter:
             if not is_proposed:
                 done(None)
 
-        await self._look_up(sends, marks, proceed)
+        found = await self._look_up(sends, marks, proceed)
         if is_proposed:
             return AckAndSendResult([*writer.results(sends, found)], is_acknowledged=True)
         return AckAndSendResult(_locations(sends, found), is_acknowledged=False)
@@ -112,10 +103,8 @@ class OutputWriter:
         if action is Action.STORE:
             for send in sends:
                 send.origin = Origin.PENDING_OUTPUT
-        found: Found = {}
 
-        def proceed(known: Found, done: _Callback) -> None:
-            found.update(known)
+        def proceed(found: Found, done: _Callback) -> None:
             if action is not Action.FIND and None in _locations(sends, found):
                 self._context.gate.check()
                 size_bytes = sum(len(send.body) for send in sends)
@@ -126,25 +115,28 @@ class OutputWriter:
             ):
                 done(None)
 
-        await self._look_up(sends, [], proceed)
+        found = await self._look_up(sends, [], proceed)
         if action is Action.STORE:
             return [*writer.results(sends, found)]
         return _locations(sends, found)
 
     async def _look_up(
         self, sends: list[Send], marks: list[bytes], proceed: Callable[[Found, _Callback], None]
-    ) -> None:
-        """Look the ids up, and wait until `proceed` has called its second argument."""
-        outcome: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
+    ) -> Found:
+        """Look the ids up, and return the result once `proceed` has called its second argument."""
+        found: Found = {}
 
-        def done(error: DLedgerError | None) -> None:
-            if not outcome.cancelled():
-                outcome.set_result(error)
+        def start(done: _Callback) -> None:
+            def looked_up(known: Found) -> None:
+                found.update(known)
+                proceed(found, done)
+
+            self._writer.look_up(sends, looked_up, done, marks)
 
         self._sends.fast_path.flush()
-        self._writer.look_up(sends, lambda found: proceed(found, done), done, marks)
-        if error := await outcome:
+        if error := await await_callback(start):
             raise error
+        return found
 
     def _propose_alone(
         self, commands: list[AttachedCommand], marks: list[bytes], done: _Callback

@@ -50,6 +50,7 @@ from broker.replicated.messages_command import (
     SendIdentity,
     SingleMessages,
 )
+from broker.tasks import await_callback
 from dledger.clock import Clock
 from dledger.errors import (
     ConfigError,
@@ -349,6 +350,20 @@ class Appender:
         self._pending_bytes += batch.size_bytes - before
         self._schedule_flush()
         return False
+
+    async def append_and_wait(
+        self,
+        topic: TopicConfig,
+        queue_id: int,
+        messages: Messages,
+        attached: AttachedCommand | None = None,
+    ) -> DLedgerError | None:
+        """Call `append`, and return the error that its callback receives."""
+        return await await_callback(
+            lambda done: self.append(
+                topic, queue_id, messages, lambda _, __, error: done(error), attached=attached
+            )
+        )
 
     def append_together(self, items: Sequence[Attached]) -> None:
         """Append messages for several queues, with their commands, in the same log entry.

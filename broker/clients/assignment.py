@@ -11,10 +11,10 @@ settings (MACHINE_ROOM, CONFIG) are treated as unknown: the consumer keeps its a
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from broker.access.permissions import ASSIGNMENT_IN_BODY, MODE_IN_BODY
@@ -22,20 +22,19 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.request_modes import MODES, PULL, ModeRow, SetRequestMode, request_mode
-from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.catalog import Catalog, await_created
 from broker.topics.remote_topics import topic_route
 from dledger.allocation import strategy
 from dledger.codes import RETRY_PREFIX, Permission
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
-    DLedgerError,
     GroupNotFoundError,
     InvalidParameterError,
     PermissionDeniedError,
     TopicNotFoundError,
 )
 from dledger.message import validate_group
-from dledger.model import GroupConfig, MessageQueue
+from dledger.model import MessageQueue
 from dledger.remoting.bodies import TopicRouteData
 from dledger.remoting.bodies.pop import (
     decode_query_assignment,
@@ -137,17 +136,7 @@ class AssignmentHandlers:
             return
         if not self._catalog.may_create_group(name):
             raise GroupNotFoundError("subscription group does not exist")
-        made: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
-
-        def done(group: GroupConfig | None, error: DLedgerError | None) -> None:
-            if not made.done():
-                failed = None if group is not None else definite_failure(error, f"group {name}")
-                made.set_result(failed)
-
-        self._catalog.ensure_group(name, done)
-        failure = await made
-        if failure is not None:
-            raise failure
+        await await_created(partial(self._catalog.ensure_group, name), f"group {name}")
 
     # --- routes ---------------------------------------------------------------------------------
 

@@ -287,13 +287,6 @@ class ExchangeRouter(Service):
             )
             copies.append(copy)
         bits = pack_bits(sum(1 << message.offset - run.key.start for message in messages))
-        outcome: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
-
-        def appended(_first: int, _offsets: object, error: DLedgerError | None) -> None:
-            if not outcome.done():
-                outcome.set_result(error)
-
         ack = attached_ack(msgspec.structs.replace(run, bits=bits))
-        self._context.appender.append(target, queue_id, copies, appended, attached=ack)
-        if (error := await outcome) is not None:
+        if error := await self._context.appender.append_and_wait(target, queue_id, copies, ack):
             raise error

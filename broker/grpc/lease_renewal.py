@@ -13,6 +13,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from broker.context import BrokerContext
@@ -31,9 +32,10 @@ from broker.replicated.pop_leases import (
     leased_row,
 )
 from broker.replicated.pop_table import runs_of_holder
+from broker.tasks import await_callback
 from dledger.codes import EXT_NO_FORWARD, ResponseCode
 from dledger.codes import RequestCode as Code
-from dledger.errors import DLedgerError, LeadershipLostError, NotLeaderError
+from dledger.errors import LeadershipLostError, NotLeaderError
 from dledger.remoting.client import RemotingClient
 
 _TASK: Final = "grpc-consumers"
@@ -291,15 +293,7 @@ class LeaseReporter:
     async def _send(self, report: ConsumerReport) -> None:
         raft = self._context.raft
         if raft.is_serving:
-            taken: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
-
-            def done(error: DLedgerError | None) -> None:
-                if not taken.done():
-                    taken.set_result(error)
-
-            self._leases.take(report, done)
-            error = await taken
-            if error is not None:
+            if error := await await_callback(partial(self._leases.take, report)):
                 raise error
             return
         leader_id = raft.leader_id

@@ -9,7 +9,6 @@ from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
 from broker.grpc.message_conversion import encode_message, milliseconds
 from broker.grpc.receive import filter_language, poll_time_s
-from broker.grpc.remoting_requests import RemotingResponse
 from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.statuses import CallRefusedError
 from dledger.codes import PullFlag, RequestCode, ResponseCode
@@ -61,14 +60,7 @@ class GrpcOffsetHandlers:
             subscription=request.filter_expression.expression or "*",
             expression_type=filter_language(request.filter_expression),
         )
-        future: asyncio.Future[RemotingResponse] = loop.create_future()
-
-        def done(response: RemotingResponse) -> None:
-            if not future.done():
-                future.set_result(response)
-
-        call.submit(RequestCode.PULL_MESSAGE, header, done=done)
-        response = await future
+        response = await call.exchange(RequestCode.PULL_MESSAGE, header)
         next_offset = int(response.ext.get("nextBeginOffset", request.offset))
         if response.code == ResponseCode.SUCCESS:
             call.write(pb.PullMessageResponse(status=pb.Status(code=Code.OK)))

@@ -20,7 +20,7 @@ from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.remoting_requests import RemotingResponse, Request, ResponseCallback, new_request
 from broker.grpc.statuses import CallRefusedError, status_of
 from broker.task_health import FATAL_ERRORS
-from broker.tasks import Tasks
+from broker.tasks import Tasks, await_callback
 from dledger.access.policies import RequiredPermission
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError, LeadershipLostError, invariant
@@ -189,22 +189,21 @@ class ServiceCall:
         self._handle(cast("Connection", self.client), request)
         return request
 
+    async def exchange(
+        self, code: RequestCode, fields: msgspec.Struct, body: bytes = b""
+    ) -> RemotingResponse:
+        """Dispatch a remoting request like `submit`, and return the response, whatever its code."""
+        return await await_callback(lambda done: self.submit(code, fields, body, done=done))
+
     async def request(
         self, code: RequestCode, fields: msgspec.Struct, body: bytes = b""
     ) -> RemotingResponse:
-        """Dispatch a remoting request like `submit`, and wait for the response.
+        """Return the successful response of `exchange`.
 
         Raises:
             BrokerResponseError: The response code is not SUCCESS.
         """
-        future: asyncio.Future[RemotingResponse] = asyncio.get_running_loop().create_future()
-
-        def done(response: RemotingResponse) -> None:
-            if not future.done():  # the waiter may have been cancelled
-                future.set_result(response)
-
-        self.submit(code, fields, body, done=done)
-        response = await future
+        response = await self.exchange(code, fields, body)
         if response.code != ResponseCode.SUCCESS:
             raise response.error
         return response

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from contextlib import suppress
+from functools import partial
 
 from broker.access.permissions import SERVERS
 from broker.context import BrokerContext
@@ -20,12 +21,11 @@ from broker.runtime.message_reader import real_topic
 from broker.send.admission import FencedError
 from broker.send.message_ttl import TtlTopics
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
-from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.catalog import Catalog, await_created
 from broker.topics.consumption import Consumption
 from dledger.codes import DEAD_LETTER_PREFIX, TTL_PROPERTY
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
-    DLedgerError,
     InvalidParameterError,
     MessageRejectedError,
     RequestError,
@@ -175,14 +175,8 @@ class ImportHandlers:
         return raw
 
     async def _append(self, topic: str, queue_id: int, messages: list[EncodedMessage]) -> None:
-        outcome: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
-        self._context.appender.append(
-            self._existing(topic),
-            queue_id,
-            messages,
-            lambda _first, _offsets, error: outcome.set_result(error),
-        )
-        if (error := await asyncio.shield(outcome)) is not None:
+        config = self._existing(topic)
+        if error := await self._context.appender.append_and_wait(config, queue_id, messages):
             raise error
 
     async def _ensure_topic(self, config: TopicConfig) -> None:
@@ -195,7 +189,4 @@ class ImportHandlers:
             raise InvalidParameterError(
                 f"topic {config.name} must not be reserved and must have 1 to {limit} queues"
             )
-        outcome: asyncio.Future[DLedgerError | None] = asyncio.get_running_loop().create_future()
-        self._catalog.ensure_topic(config, lambda _topic, error: outcome.set_result(error))
-        if (error := await asyncio.shield(outcome)) is not None:
-            raise definite_failure(error, f"topic {config.name}")
+        await await_created(partial(self._catalog.ensure_topic, config), f"topic {config.name}")

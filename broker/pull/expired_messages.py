@@ -6,8 +6,8 @@ repeated, for example after a fail-over, stores them again.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final
 
 from broker import system_topics
@@ -18,7 +18,7 @@ from broker.messages.expiry import DEAD_LETTER_BYTES_MAX, ExpiryFilter, is_check
 from broker.messages.retention_policy import policy_of
 from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.consumer_activity import GroupQueue
-from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.catalog import Catalog, await_created, definite_failure
 from broker.topics.consumption import admit_failed_copies
 from dledger.errors import DLedgerError
 from dledger.message import decode_stored, encode_properties, pack_host
@@ -74,7 +74,8 @@ class ExpiredMessages:
         Durability: committed on a majority on return.
         """
         self._context.gate.check()
-        letters = await self._topic_of(group)
+        ensure = partial(self._catalog.ensure_topic, system_topics.dead_letter_topic_config(group))
+        letters = await await_created(ensure, "the dead-letter topic")
         copies = [self._copy(group, *place) for place in expired]
         health, instance = self._context.tasks.health, f"consumer group {group}"
         try:
@@ -98,31 +99,8 @@ class ExpiredMessages:
         admit_failed_copies(self._context, size_bytes, oldest_of=queues)
         # Only a scan of very large messages needs more than one request.
         for part in [copies] if size_bytes <= REQUEST_BYTES else [[copy] for copy in copies]:
-            if error := await self._append(letters, part):
+            if error := await self._context.appender.append_and_wait(letters, 0, list(part)):
                 raise definite_failure(error, "the dead letter of an expired message")
-
-    async def _topic_of(self, group: str) -> TopicConfig:
-        created: asyncio.Future[tuple[TopicConfig | None, DLedgerError | None]] = asyncio.Future()
-        self._catalog.ensure_topic(
-            system_topics.dead_letter_topic_config(group),
-            lambda topic, error: None if created.done() else created.set_result((topic, error)),
-        )
-        topic, error = await created
-        if topic is None:
-            raise definite_failure(error, "the dead-letter topic")
-        return topic
-
-    def _append(
-        self, letters: TopicConfig, copies: Sequence[EncodedMessage]
-    ) -> asyncio.Future[DLedgerError | None]:
-        outcome: asyncio.Future[DLedgerError | None] = asyncio.Future()
-
-        def appended(_first: int, _offsets: list[int], error: DLedgerError | None) -> None:
-            if not outcome.done():
-                outcome.set_result(error)
-
-        self._context.appender.append(letters, 0, list(copies), appended)
-        return outcome
 
     def _copy(self, group: str, physical_offset: int, size_bytes: int) -> EncodedMessage:
         stored = bytes(self._context.log.read(physical_offset, size_bytes))

@@ -18,6 +18,7 @@ from broker.interfaces import RaftView
 from broker.replicated import commands, topic_groups
 from broker.replicated.topic_generations import generation_of
 from broker.runtime.client_registry import ClientRegistry
+from broker.tasks import await_callback
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from dledger.codes import RETRY_PREFIX, Permission, ResponseCode
 from dledger.errors import DLedgerError, FlowControlError, InvariantError, RequestError
@@ -59,6 +60,17 @@ def definite_failure(error: DLedgerError | None, what: str) -> DLedgerError:
     if error is not None and error.definite:
         return error
     return NotCreatedYetError(f"{what} is not created yet: {error}; try again")
+
+
+async def await_created(ensure: Callable[[Created[T]], None], what: str) -> T:
+    """Wait for `Catalog.ensure_topic` or `ensure_group`. Raise its error as `definite_failure`."""
+    outcome: tuple[T | None, DLedgerError | None] = await await_callback(
+        lambda done: ensure(lambda config, error: done((config, error)))
+    )
+    config, error = outcome
+    if config is None:
+        raise definite_failure(error, what)
+    return config
 
 
 class _Creations(Generic[T]):

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -30,7 +31,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
-from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.catalog import Catalog, await_created, definite_failure
 from broker.transactions.check_answers import CheckAnswers
 from broker.transactions.half_message_preservation import COPY_AMPLIFICATION
 from dledger.codes import MessageFlag, Permission, RequestCode, ResponseCode
@@ -574,18 +575,9 @@ class TransactionService(Service):
         )
 
     async def _given_up_topic(self) -> TopicConfig:
-        future: asyncio.Future[TopicConfig] = asyncio.get_running_loop().create_future()
-
-        def made(topic: TopicConfig | None, error: DLedgerError | None) -> None:
-            if future.done():
-                return
-            if topic is None:
-                future.set_exception(definite_failure(error, f"topic {GIVEN_UP_TOPIC}"))
-            else:
-                future.set_result(topic)
-
-        self._catalog.ensure_topic(_topic_config(GIVEN_UP_TOPIC, int(Permission.READ)), made)
-        return await future
+        config = _topic_config(GIVEN_UP_TOPIC, int(Permission.READ))
+        ensure = partial(self._catalog.ensure_topic, config)
+        return await await_created(ensure, f"topic {GIVEN_UP_TOPIC}")
 
     # --- events -------------------------------------------------------------------------------
 
