@@ -1,4 +1,4 @@
-"""Atomic replacement of small files that also works on a full disk.
+"""Small files with a CRC-32, and their atomic replacement, which also works on a full disk.
 
 New content is written to a preallocated spare file, which is then renamed over the old file. A
 replica with a full disk can therefore still vote, become leader and serve reads.
@@ -8,12 +8,18 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
-from dledger.errors import DiskFailureError
+from dledger.errors import Corruption, CorruptRecordError, DiskFailureError
 from store.filesystem import FileSystem
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_CORRECTED_BYTES_MAX = 11 * 1024
 
 
 def read_file(fs: FileSystem, path: Path, bytes_max: int) -> bytes | None:
@@ -25,6 +31,50 @@ def read_file(fs: FileSystem, path: Path, bytes_max: int) -> bytes | None:
         return fs.read(file, 0, bytes_max)
     finally:
         fs.close(file)
+
+
+def load_file(
+    fs: FileSystem,
+    path: Path,
+    size_bytes: int,
+    decode: Callable[[bytes], T | Corruption],
+    encode: Callable[[T], bytes],
+) -> T | None:
+    """Return a file's content, or None if it does not exist. Repair one flipped bit.
+
+    Raises:
+        CorruptRecordError: The file has more damage. A crash cannot cause this, because the file is
+            replaced atomically.
+    """
+    data = read_file(fs, path, size_bytes)
+    if data is None:
+        return None
+    found = decode(data)
+    if isinstance(found, Corruption):
+        found = _correct_one_bit(data, decode)
+        if isinstance(found, Corruption):
+            raise CorruptRecordError(str(path), 0, found)
+        logger.warning("corrected a flipped bit; check this disk: file=%s", path)
+        replace_file(fs, path, encode(found), size_bytes)
+    return found
+
+
+def _correct_one_bit(data: bytes, decode: Callable[[bytes], T | Corruption]) -> T | Corruption:
+    """Return the content that `data` has after the flip of one bit, or its kind of corruption.
+
+    Up to 11 KiB, two contents with valid checksums differ in at least four bits. One flipped bit
+    therefore has exactly one correction, and two flipped bits have none.
+    """
+    candidate = bytearray(data[:_CORRECTED_BYTES_MAX])
+    # The padding is not searched. A flip may have cleared the last byte of the content.
+    for position in range(min(len(candidate), len(candidate.rstrip(b"\0")) + 1)):
+        for bit in range(8):
+            candidate[position] ^= 1 << bit
+            found = decode(bytes(candidate))
+            if not isinstance(found, Corruption):
+                return found
+            candidate[position] ^= 1 << bit
+    return decode(data)
 
 
 def replace_file(fs: FileSystem, path: Path, data: bytes, capacity_bytes: int) -> None:

@@ -6,17 +6,13 @@ scanning the log. The file is replaced atomically, like the vote file.
 
 from __future__ import annotations
 
-import logging
 import struct
 import zlib
 from pathlib import Path
 
-from dledger.errors import Corruption, CorruptRecordError, invariant
+from dledger.errors import Corruption, invariant
 from store.filesystem import FileSystem
-from store.log.atomic_file import read_file, repair_file, replace_file
-from store.log.bit_correction import correct_one_bit
-
-logger = logging.getLogger(__name__)
+from store.log.atomic_file import load_file, repair_file, replace_file
 
 FILE_NAME = "members"
 _FILE_BYTES = 32 * 1024
@@ -63,20 +59,10 @@ def load_members(fs: FileSystem, directory: Path) -> bytes | None:
     """Return the stored content, or None if the file does not exist. Repair one flipped bit.
 
     Raises:
-        CorruptRecordError: The file has more damage. A crash cannot cause this, because the file is
-            replaced atomically. A replica that has lost its identity must not vote.
+        CorruptRecordError: The file has more damage. A replica that has lost its identity
+            must not vote.
     """
-    data = read_file(fs, directory / FILE_NAME, _FILE_BYTES)
-    if data is None:
-        return None
-    found = decode_members(data)
-    if isinstance(found, Corruption):
-        found = correct_one_bit(data, decode_members)
-        if isinstance(found, Corruption):
-            raise CorruptRecordError(str(directory / FILE_NAME), 0, found)
-        logger.warning("corrected a flipped bit; check this disk: file=%s", directory / FILE_NAME)
-        save_members(fs, directory, found)
-    return found
+    return load_file(fs, directory / FILE_NAME, _FILE_BYTES, decode_members, encode_members)
 
 
 def save_members(fs: FileSystem, directory: Path, content: bytes) -> None:

@@ -8,10 +8,9 @@ import zlib
 from pathlib import Path
 from typing import NamedTuple
 
-from dledger.errors import Corruption, CorruptRecordError, invariant
+from dledger.errors import Corruption, invariant
 from store.filesystem import FileSystem
-from store.log.atomic_file import read_file, repair_file, replace_file
-from store.log.bit_correction import correct_one_bit
+from store.log.atomic_file import load_file, repair_file, replace_file
 
 logger = logging.getLogger(__name__)
 
@@ -74,20 +73,10 @@ def load_vote(fs: FileSystem, directory: Path) -> Vote | None:
     """Return the stored vote, or None if the file does not exist. Repair one flipped bit.
 
     Raises:
-        CorruptRecordError: The file has more damage. A crash cannot cause this, because the file is
-            replaced atomically. A replica that has lost its vote could vote twice in a term.
+        CorruptRecordError: The file has more damage. A replica that has lost its vote could
+            vote twice in a term.
     """
-    data = read_file(fs, directory / FILE_NAME, _FILE_BYTES)
-    if data is None:
-        return None
-    found = decode_vote(data)
-    if isinstance(found, Corruption):
-        found = correct_one_bit(data, decode_vote)
-        if isinstance(found, Corruption):
-            raise CorruptRecordError(str(directory / FILE_NAME), 0, found)
-        logger.warning("corrected a flipped bit; check this disk: file=%s", directory / FILE_NAME)
-        save_vote(fs, directory, found)
-    return found
+    return load_file(fs, directory / FILE_NAME, _FILE_BYTES, decode_vote, encode_vote)
 
 
 def recover_vote(fs: FileSystem, directory: Path, stored: Vote | None, last_term: int) -> Vote:
