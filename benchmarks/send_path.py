@@ -39,7 +39,7 @@ from dledger.access.signing import sign, sign_login
 from dledger.codes import RequestCode
 from dledger.config import build_config
 from dledger.model import TopicConfig
-from dledger.remoting.commands import Command, decode_command, decode_frames, encode_request
+from dledger.remoting.commands import Command, FrameDecoder, decode_command, encode_request
 from dledger.remoting.server import Connection
 
 READ_BYTES = 256 * 1024  # size of one socket read by the event loop
@@ -136,7 +136,9 @@ async def send_request(
     connection.data_received(encode_request(code, 1, fields, data))
     while not transport.last:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
-    [response] = map(decode_command, decode_frames(transport.last))
+    decoder = FrameDecoder()
+    decoder.receive_data(transport.last)
+    [response] = map(decode_command, iter(decoder.next_frame, None))
     if response.code:
         raise RuntimeError(response.remark)
     return response

@@ -188,20 +188,6 @@ def encode_frames(headers: Iterable[bytes]) -> list[bytes]:
     return [pack(4 + len(each), len(each)) + each for each in headers]
 
 
-def decode_frames(data: bytes, frame_bytes_max: int = FRAME_BYTES_MAX) -> Iterable[Frame]:
-    """Yield the frames of a buffer that contains only complete frames.
-
-    Raises:
-        RemoteProtocolError: A frame is malformed, or there are trailing bytes.
-    """
-    decoder = FrameDecoder(frame_bytes_max)
-    decoder.receive_data(data)
-    while (frame := decoder.next_frame()) is not None:
-        yield frame
-    if decoder.buffered_bytes:
-        raise RemoteProtocolError(f"{decoder.buffered_bytes} bytes after the last whole frame")
-
-
 T = TypeVar("T", bound=msgspec.Struct)
 
 Ext = Mapping[str, object] | msgspec.Struct | None
@@ -395,17 +381,6 @@ def encode_request(
     return encode_frame(header, body)
 
 
-def encode_response(
-    code: int, opaque: int, ext: Ext = None, remark: str | None = None, body: bytes = b""
-) -> bytes:
-    """Return the frame of a response.
-
-    Raises:
-        LocalProtocolError: The frame would be too large, or a field cannot be encoded.
-    """
-    return encode_frame(_json_header(code, opaque, _RESPONSE, encode_ext(ext), remark), body)
-
-
 def encode_head(
     code: int,
     opaque: int,
@@ -450,34 +425,6 @@ def encode_ext(ext: Ext) -> bytes:
         return msgspec.json.encode(fields)
     except (UnicodeEncodeError, TypeError, msgspec.EncodeError) as exc:
         raise LocalProtocolError(f"extension fields cannot be encoded: {exc}") from exc
-
-
-def encode_binary(
-    code: int,
-    opaque: int,
-    ext: Ext = None,
-    body: bytes = b"",
-    *,
-    flag: int = 0,
-    remark: str = "",
-    language: str = LANGUAGE,
-    version: int = PROTOCOL_VERSION,
-) -> bytes:
-    """Encode a frame with a binary header. Some clients send these; dledger does not."""
-    pieces = [
-        _BINARY_HEAD.pack(
-            ((code & 0xFFFF) ^ 0x8000) - 0x8000, LANGUAGES.index(language), version, opaque, flag
-        )
-    ]
-    text = remark.encode()
-    pieces += (_I32.pack(len(text)), text)
-    fields = msgspec.json.decode(encode_ext(ext) or b"{}", type=dict[str, str])
-    table = b"".join(
-        b"".join((_I16.pack(len(key)), key, _I32.pack(len(item)), item))
-        for key, item in ((key.encode(), item.encode()) for key, item in fields.items())
-    )
-    pieces += (_I32.pack(len(table)), table)
-    return encode_frame(b"".join(pieces), body, header_type=HEADER_BINARY)
 
 
 def _json_header(

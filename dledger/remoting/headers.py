@@ -297,14 +297,6 @@ class GetTopicConfigHeader(Struct, kw_only=True):
     topic: str
 
 
-class GetAllTopicConfigHeader(Struct, kw_only=True):
-    """GET_ALL_TOPIC_CONFIG. The fields request pagination, which a broker may ignore."""
-
-    topic_sequence: Int32 = field(name="topicSeq", default=0)
-    topic_count_max: Int32 = field(name="maxTopicNum", default=0)
-    data_version: str = field(name="dataVersion", default="")
-
-
 class GetTopicStatsHeader(Struct, kw_only=True):
     """Header of the GET_TOPIC_STATS_INFO request."""
 

@@ -42,11 +42,6 @@ class Dialer:
             files = [tls.ca, tls.certificate, tls.key]
             self._renewed = ReloadingContext(partial(client_context, tls), files)
 
-    @property
-    def speaks_tls(self) -> bool:
-        """Whether TLS is attempted."""
-        return self._renewed is not None
-
     async def connect(
         self, make: Callable[[], P], host: str, port: int
     ) -> tuple[asyncio.Transport, P]:

@@ -21,10 +21,10 @@ from broker.send.handler import SendHandlers
 from dledger.errors import FlowControlError, LeadershipLostError, MessageRejectedError
 from dledger.message import pack_host
 from dledger.model import GroupConfig, TopicConfig
-from dledger.remoting.commands import decode_frames
 from dledger.remoting.server import RemotingServer, ServerConfig
 from store.state.producer_state import DuplicateStatus
 from tests.support.clocks import ManualClock
+from tests.support.wire import decode_frames
 
 TOPICS = (
     TopicConfig(name="t", topic_id=1, read_queue_count=4, write_queue_count=2),

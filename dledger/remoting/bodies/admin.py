@@ -190,11 +190,6 @@ def encode_broker_statistics(statistics: BrokerStatistics) -> bytes:
     return msgspec.json.encode(statistics)
 
 
-def decode_broker_statistics(data: bytes) -> BrokerStatistics:
-    """Decode the response body of VIEW_BROKER_STATS_DATA."""
-    return decode_json(data, BrokerStatistics)
-
-
 def encode_broker_consume_stats(
     address: str, groups: Mapping[str, Sequence[ConsumeStats]]
 ) -> bytes:
@@ -352,11 +347,6 @@ def decode_running_info(data: bytes) -> RunningInfo:
 def encode_direct_result(result: DirectResult) -> bytes:
     """Encode a client's response to CONSUME_MESSAGE_DIRECTLY."""
     return encode_without_nulls(result)
-
-
-def decode_direct_result(data: bytes) -> DirectResult:
-    """Decode a client's response to CONSUME_MESSAGE_DIRECTLY."""
-    return decode_json(data, DirectResult)
 
 
 def encode_differences(differences: SubscriptionDifferences) -> bytes:

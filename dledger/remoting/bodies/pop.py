@@ -136,11 +136,6 @@ def encode_assignments(queues: Sequence[MessageQueue] | None, mode: str) -> byte
     return msgspec.json.encode(Assignments(assignments=entries))
 
 
-def decode_assignments(data: bytes) -> Assignments:
-    """Decode the response body of QUERY_ASSIGNMENT."""
-    return decode_json(data, Assignments)
-
-
 def decode_request_mode(data: bytes) -> RequestMode:
     """Decode SET_MESSAGE_REQUEST_MODE."""
     return decode_json(data, RequestMode)

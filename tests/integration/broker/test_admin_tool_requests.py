@@ -19,14 +19,11 @@ from dledger.remoting.bodies import (
     encode_group_config,
     parse_lenient_json,
 )
-from dledger.remoting.bodies.admin import (
-    decode_broker_statistics,
-    decode_differences,
-    encode_client_offsets,
-)
+from dledger.remoting.bodies.admin import decode_differences, encode_client_offsets
 from tests.support.brokers import TestClient, broker_group, serving_leader, single_broker
 from tests.support.clocks import FreezableClock
 from tests.support.waiting import until
+from tests.support.wire import decode_broker_statistics
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 

@@ -5,9 +5,10 @@ import json
 import pytest
 
 from dledger.codes import RequestCode
-from dledger.remoting.bodies.pop import RequestMode, decode_assignments, encode_request_mode
+from dledger.remoting.bodies.pop import RequestMode, encode_request_mode
 from tests.support.brokers import TestClient, single_broker
 from tests.support.waiting import until
+from tests.support.wire import decode_assignments
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 

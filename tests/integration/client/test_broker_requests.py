@@ -10,10 +10,11 @@ from dledger.codes import RequestCode, ResponseCode
 from dledger.message import decode_stored
 from dledger.model import MessageQueue
 from dledger.remoting.bodies import parse_lenient_json
-from dledger.remoting.bodies.admin import decode_direct_result, decode_running_info
+from dledger.remoting.bodies.admin import decode_running_info
 from tests.support.brokers import TestClient
 from tests.support.cluster import cluster
 from tests.support.waiting import until
+from tests.support.wire import decode_direct_result
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 

@@ -10,7 +10,7 @@ from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType, Code, FilterType, MessageType, TransactionResolution
 from dledger.message import iter_stored
 from dledger.remoting.bodies import decode_connection_list
-from dledger.remoting.bodies.admin import decode_direct_result, decode_running_info
+from dledger.remoting.bodies.admin import decode_running_info
 from tests.support.brokers import TestClient, serving_leader
 from tests.support.grpc_clients import (
     address_of,
@@ -20,6 +20,7 @@ from tests.support.grpc_clients import (
     grpc_group,
     message,
 )
+from tests.support.wire import decode_direct_result
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 

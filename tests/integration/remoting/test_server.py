@@ -17,11 +17,12 @@ from dledger.errors import (
     RequestTimeoutError,
 )
 from dledger.net.descriptors import is_reserved
-from dledger.remoting.commands import encode_binary, encode_request, encode_response
+from dledger.remoting.commands import encode_request
 from dledger.remoting.nameserver_headers import GetRouteHeader
 from dledger.remoting.server import RemotingServer, ServerConfig
 from tests.support.remoting_peers import ScriptedHandler, echo, raw_peer, run, serving
 from tests.support.waiting import until
+from tests.support.wire import encode_binary, encode_response
 
 pytestmark = pytest.mark.usefixtures("steady_time")
 

@@ -9,8 +9,9 @@ from typing import Any
 
 from broker.append.validation import MessageEncoder
 from dledger.message import encode_batch_element
-from dledger.remoting.commands import encode_binary, encode_frame
+from dledger.remoting.commands import encode_frame
 from tests.support.send_path import TOPICS, Side, make_encoder
+from tests.support.wire import encode_binary
 
 SEEDS = 400
 _PIECES = (

@@ -13,10 +13,10 @@ from dledger.remoting.commands import (
     Frame,
     FrameDecoder,
     decode_command,
-    encode_binary,
     encode_frame,
     encode_request,
 )
+from tests.support.wire import encode_binary
 
 repeatable = settings(derandomize=True, deadline=None)
 FRAMES = st.lists(

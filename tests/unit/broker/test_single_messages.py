@@ -14,9 +14,10 @@ from broker.replicated.messages_command import (
     decode_messages,
 )
 from dledger.errors import InvariantError
-from dledger.remoting.commands import decode_frames, encode_frame
+from dledger.remoting.commands import encode_frame
 from store.state import keys
 from tests.support.send_path import Side, Transport, make_encoder
+from tests.support.wire import decode_frames
 
 NOW = 1_700_000_000_000
 

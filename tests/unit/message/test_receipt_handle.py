@@ -14,13 +14,13 @@ from dledger.message import (
 )
 from dledger.remoting.bodies.pop import (
     BatchAckEntry,
-    decode_assignments,
     decode_batch_ack,
     decode_query_assignment,
     decode_request_mode,
     encode_assignments,
     encode_batch_ack,
 )
+from tests.support.wire import decode_assignments
 
 HANDLE = ReceiptHandle(100, 1_700_000_000_000, 60_000, 0, "0", "broker-a", 3, 105)
 TEXT = "100 1700000000000 60000 0 0 broker-a 3 105"

@@ -20,17 +20,14 @@ from dledger.errors import (
 from dledger.remoting import admin_headers, pop_headers
 from dledger.remoting import headers as h
 from dledger.remoting import nameserver_headers as nh
-from dledger.remoting.commands import (
-    Command,
-    Frame,
-    decode_command,
+from dledger.remoting.commands import Command, Frame, decode_command, encode_ext, encode_request
+from dledger.remoting.error_responses import error_to_response, response_error
+from tests.support.wire import (
+    GetAllTopicConfigHeader,
     decode_frames,
     encode_binary,
-    encode_ext,
-    encode_request,
     encode_response,
 )
-from dledger.remoting.error_responses import error_to_response, response_error
 
 JSON_REQUEST = bytes.fromhex(
     """
@@ -225,7 +222,7 @@ def test_ext_values_are_coerced_to_strings():
 def test_no_ext(ext):
     command = of_ext(ext)
     assert command.ext == {}
-    assert command.header(h.GetAllTopicConfigHeader) == h.GetAllTopicConfigHeader()
+    assert command.header(GetAllTopicConfigHeader) == GetAllTopicConfigHeader()
     with pytest.raises(InvalidParameterError, match="topic"):
         command.header(nh.GetRouteHeader)
 

@@ -9,9 +9,10 @@ import pytest
 
 from dledger.errors import InvariantError
 from dledger.remoting.client import ClientConnection, RemotingClient
-from dledger.remoting.commands import Command, decode_frames, encode_request
+from dledger.remoting.commands import Command, encode_request
 from dledger.remoting.server import Connection, RemotingServer, ServerConfig
 from tests.support.remoting_peers import ScriptedHandler, echo, run
+from tests.support.wire import decode_frames
 
 
 class RecordingTransport(asyncio.Transport):

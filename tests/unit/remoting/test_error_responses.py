@@ -6,8 +6,9 @@ import pytest
 
 from dledger.codes import Refusal
 from dledger.errors import MessageRejectedError
-from dledger.remoting.commands import decode_command, decode_frames, encode_response
+from dledger.remoting.commands import decode_command
 from dledger.remoting.error_responses import error_to_response, response_error
+from tests.support.wire import decode_frames, encode_response
 
 BACKLOG = "[BACKLOG] topic t refuses sends: "
 

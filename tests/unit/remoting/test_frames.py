@@ -8,7 +8,8 @@ import tracemalloc
 import pytest
 
 from dledger.errors import FrameTooLargeError, LocalProtocolError, RemoteProtocolError
-from dledger.remoting.commands import Frame, FrameDecoder, decode_frames, encode_frame
+from dledger.remoting.commands import Frame, FrameDecoder, encode_frame
+from tests.support.wire import decode_frames
 
 
 def frame(header: bytes = b"{}", body: bytes = b"", type_: int = 0) -> bytes:
