@@ -10,8 +10,8 @@ from typing import Final
 from broker.context import BrokerContext
 from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, InvalidParameterError, NotAdmittedError, RequestError
-from dledger.remoting.bodies import decode_cluster_info
 from dledger.remoting.bodies.migration import encode_body
+from dledger.remoting.bodies.routes import decode_cluster_info
 from dledger.remoting.broker_groups import remembered_groups, tombstones
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext

@@ -21,8 +21,20 @@ from dledger.errors import (
     TopicNotFoundError,
 )
 from dledger.model import TopicConfig
-from dledger.remoting import bodies
 from dledger.remoting import nameserver_headers as headers
+from dledger.remoting.bodies import config_tables
+from dledger.remoting.bodies.lists import encode_topic_list
+from dledger.remoting.bodies.registration import decode_register_broker
+from dledger.remoting.bodies.routes import (
+    BrokerData,
+    ClusterInfo,
+    QueueData,
+    TopicRouteData,
+    decode_topic_route,
+    encode_broker_member_group,
+    encode_cluster_info,
+    encode_topic_route,
+)
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
@@ -59,7 +71,7 @@ def check_address(address: str) -> None:
         raise InvalidParameterError(f"brokerAddr must be host:port, not {address[:80]!r}")
 
 
-def to_version(version: bodies.DataVersion) -> DataVersion:
+def to_version(version: config_tables.DataVersion) -> DataVersion:
     """Convert a data version from the wire format to the route table's type."""
     return DataVersion(
         state_version=version.state_version,
@@ -68,14 +80,14 @@ def to_version(version: bodies.DataVersion) -> DataVersion:
     )
 
 
-def broker_data(group: GroupRoute) -> bodies.BrokerData:
+def broker_data(group: GroupRoute) -> BrokerData:
     """Convert a broker group to the wire format."""
-    return bodies.BrokerData(
+    return BrokerData(
         cluster=group.cluster, broker_name=group.broker_name, addresses=dict(group.addresses)
     )
 
 
-def topic_configs(topic: str, queues: Sequence[bodies.QueueData]) -> dict[str, TopicConfig]:
+def topic_configs(topic: str, queues: Sequence[QueueData]) -> dict[str, TopicConfig]:
     """Convert a route's queue data to topic settings, indexed by broker name."""
     return {
         queue.broker_name: TopicConfig(
@@ -220,7 +232,7 @@ class NameserverHandlers:
             raise BodyChecksumError(
                 "bodyCrc32 does not match the body of the broker's registration; register again"
             )
-        body = bodies.decode_register_broker(command.body, compressed=header.compressed)
+        body = decode_register_broker(command.body, compressed=header.compressed)
         outcome = self._routes.register(
             Registration(
                 cluster=header.cluster_name,
@@ -304,7 +316,7 @@ class NameserverHandlers:
 
     def _query_data_version(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.QueryDataVersionHeader)
-        requested = to_version(bodies.decode_data_version(command.body or b"{}"))
+        requested = to_version(config_tables.decode_data_version(command.body or b"{}"))
         known = self._routes.data_version(header.broker_name, header.broker_address)
         self._routes.heartbeat(
             header.broker_name, header.broker_address, connection.id, self._now_ms()
@@ -312,8 +324,8 @@ class NameserverHandlers:
         ext = to_ext(headers.QueryDataVersionResponse(changed=known != requested))
         if known is None:
             return ext, b""
-        return ext, bodies.encode_data_version(
-            bodies.DataVersion(
+        return ext, config_tables.encode_data_version(
+            config_tables.DataVersion(
                 counter=known.counter,
                 state_version=known.state_version,
                 timestamp_ms=known.timestamp_ms,
@@ -351,11 +363,11 @@ class NameserverHandlers:
             raise TopicNotFoundError(f"No topic route info in name server for the topic: {topic}")
         names = {group.broker_name for group in groups}
         order = self._key_values.order_of(topic)
-        return None, bodies.encode_topic_route(
-            bodies.TopicRouteData(
+        return None, encode_topic_route(
+            TopicRouteData(
                 broker_datas=[broker_data(group) for group in groups],
                 queue_datas=[
-                    bodies.QueueData(
+                    QueueData(
                         broker_name=name,
                         read_queue_count=config.read_queue_count,
                         write_queue_count=config.write_queue_count,
@@ -406,8 +418,8 @@ class NameserverHandlers:
     def _cluster_info(self, connection: Connection, command: Command) -> Reply:
         # RocketMQ's tools match these addresses against the addresses in topic routes.
         groups = self._routes.groups(own_addresses=command.language == LANGUAGE)
-        return None, bodies.encode_cluster_info(
-            bodies.ClusterInfo(
+        return None, encode_cluster_info(
+            ClusterInfo(
                 brokers={group.broker_name: broker_data(group) for group in groups},
                 clusters=self._routes.clusters(),
             )
@@ -420,14 +432,14 @@ class NameserverHandlers:
             group = GroupRoute(
                 cluster=header.cluster_name, broker_name=header.broker_name, addresses={}
             )
-        return None, bodies.encode_broker_member_group(broker_data(group))
+        return None, encode_broker_member_group(broker_data(group))
 
     def _all_topics(self, connection: Connection, command: Command) -> Reply:
-        return None, bodies.encode_topic_list(self._topics(command))
+        return None, encode_topic_list(self._topics(command))
 
     def _topics_by_cluster(self, connection: Connection, command: Command) -> Reply:
         header = command.header(headers.GetTopicsByClusterHeader)
-        return None, bodies.encode_topic_list(self._topics(command, header.cluster))
+        return None, encode_topic_list(self._topics(command, header.cluster))
 
     def _topics(self, command: Command, cluster: str | None = None) -> list[str]:
         principal = principal_of(command)
@@ -440,7 +452,7 @@ class NameserverHandlers:
         names = [*clusters, *(name for names in clusters.values() for name in names)]
         groups = self._routes.groups()
         address = next(iter(groups[0].addresses.values())) if groups else None
-        return None, bodies.encode_topic_list(names, address)
+        return None, encode_topic_list(names, address)
 
     # --- administration -------------------------------------------------------------------------
 
@@ -461,7 +473,7 @@ class NameserverHandlers:
     def _put_topic(self, connection: Connection, command: Command) -> Reply:
         topic = command.header(headers.GetRouteHeader).topic
         check_name("topic", topic)
-        route = bodies.decode_topic_route(command.body)
+        route = decode_topic_route(command.body)
         self._routes.put_topic(topic, topic_configs(topic, route.queue_datas))
         return DONE
 

@@ -15,8 +15,8 @@ from dledger.codes import (
     WRITE_WIPED_NAMESPACE,
 )
 from dledger.errors import DLedgerError, NotFoundError
-from dledger.remoting import bodies
 from dledger.remoting import nameserver_headers as headers
+from dledger.remoting.bodies.lists import encode_kv_table
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
@@ -88,7 +88,7 @@ class KeyValueHandlers:
         namespace = command.header(headers.GetKvListHeader).namespace
         if namespace != ORDER_TOPIC_NAMESPACE:
             self._require_namespace(connection, command, namespace)
-            return None, bodies.encode_kv_table(self._table.namespace(namespace))
+            return None, encode_kv_table(self._table.namespace(namespace))
         principal = principal_of(command)
         if self._authorizer is not None:
             principal = self._authorizer.shown_to(principal)
@@ -97,7 +97,7 @@ class KeyValueHandlers:
         found = {topic: value for topic, value in orders.items() if principal.has_permission(topic)}
         if not found:
             raise NotFoundError(f"No config item, Namespace: {namespace}")
-        return None, bodies.encode_kv_table(found)
+        return None, encode_kv_table(found)
 
     def _require_namespace(self, connection: Connection, command: Command, name: str) -> None:
         principal = principal_of(command)
@@ -126,7 +126,7 @@ class KeyValueHandlers:
     def order_topics(self) -> bytes:
         """Encode every ordered topic's queue counts per broker group; b"" if there are none."""
         table = self._table.tables().get(ORDER_TOPIC_NAMESPACE)
-        return bodies.encode_kv_table(table) if table else b""
+        return encode_kv_table(table) if table else b""
 
     def order_of(self, topic: str) -> str:
         """Return a topic's `orderTopicConf`, or "" if none is stored.

@@ -24,8 +24,7 @@ from dledger.codes import (
 )
 from dledger.codes import RequestCode as Code
 from dledger.message.trace import TRACE_TOPIC
-from dledger.remoting.bodies import decode_heartbeat, parse_lenient_json
-from dledger.remoting.bodies.clients import decode_lock_batch
+from dledger.remoting.bodies.clients import decode_heartbeat, decode_lock_batch
 from dledger.remoting.bodies.config_tables import (
     decode_deleted_groups,
     decode_deleted_topics,
@@ -40,6 +39,7 @@ from dledger.remoting.bodies.pop import (
     decode_request_mode,
 )
 from dledger.remoting.commands import Command
+from dledger.remoting.lenient_json import parse_lenient_json
 
 PUB: Final = (Action.PUB,)
 SUB: Final = (Action.SUB,)

@@ -15,9 +15,9 @@ from broker.ack_and_send.writer import Locations, header_of
 from broker.dedup.table import digests_of
 from broker.other_groups import OtherGroups, TargetUnavailableError
 from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
-from dledger.remoting.bodies import TopicRouteData
 from dledger.remoting.bodies.dedup import FoundIds, OutputSet, StoredSend, join_ids
 from dledger.remoting.bodies.migration import decode_body
+from dledger.remoting.bodies.routes import TopicRouteData
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error

@@ -7,9 +7,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from dledger.codes import Permission
-from dledger.remoting.bodies import TopicRouteData
 from dledger.remoting.bodies.dedup import OutputSet
-from dledger.remoting.bodies.routes import parse_order
+from dledger.remoting.bodies.routes import TopicRouteData, parse_order
 
 
 class Target(NamedTuple):

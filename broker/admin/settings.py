@@ -16,7 +16,7 @@ from dledger.codes import AUTO_CREATE_TOPIC
 from dledger.codes import RequestCode as Code
 from dledger.config import flatten_config
 from dledger.errors import InvalidParameterError
-from dledger.remoting.bodies import DataVersion, encode_data_version
+from dledger.remoting.bodies.config_tables import DataVersion, encode_data_version
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 

@@ -35,12 +35,12 @@ from dledger.errors import (
 )
 from dledger.message import validate_group
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import TopicRouteData
 from dledger.remoting.bodies.pop import (
     decode_query_assignment,
     decode_request_mode,
     encode_assignments,
 )
+from dledger.remoting.bodies.routes import TopicRouteData
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection

@@ -8,7 +8,7 @@ from broker.clients.replica_fan_out import OtherReplicas
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from dledger.codes import RequestCode as Code
-from dledger.remoting.bodies import (
+from dledger.remoting.bodies.clients import (
     ConnectionList,
     SubscriptionData,
     decode_connection_list,

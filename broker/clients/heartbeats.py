@@ -37,20 +37,20 @@ from dledger.errors import (
 )
 from dledger.message import validate_group
 from dledger.model import GroupConfig, MessageModel
-from dledger.remoting.bodies import (
+from dledger.remoting.bodies.clients import (
     ConnectionInfo,
     ConsumerData,
     HeartbeatData,
     SubscriptionData,
     decode_heartbeat,
-    encode_consumer_ids,
-    parse_lenient_json,
 )
+from dledger.remoting.bodies.lists import encode_consumer_ids
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import (
     GetConsumerListHeader,
     UnregisterClientHeader,
 )
+from dledger.remoting.lenient_json import parse_lenient_json
 from dledger.remoting.server import Connection
 from store.state.feature_tables import LOCKS
 from store.state.keys import group_prefix

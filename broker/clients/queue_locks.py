@@ -11,7 +11,7 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError, InvariantError
 from dledger.message import validate_group
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import LockBatchBody, decode_lock_batch, encode_locked_queues
+from dledger.remoting.bodies.clients import LockBatchBody, decode_lock_batch, encode_locked_queues
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 

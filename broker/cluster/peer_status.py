@@ -11,7 +11,7 @@ from broker.append.disk_space import DISK_REPORT_FIELD, EXT_DISK_ONLY, DiskRepor
 from dledger.clock import Clock
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError
-from dledger.remoting.bodies import decode_kv_table
+from dledger.remoting.bodies.lists import decode_kv_table
 from dledger.remoting.client import RemotingClient
 
 REQUEST_TIMEOUT_S = 0.5

@@ -35,12 +35,9 @@ from dledger.access.user_sync import SharedUser, encode_users
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
-from dledger.remoting.bodies import (
-    DataVersion,
-    RegisterBrokerBody,
-    decode_kv_table,
-    encode_register_broker,
-)
+from dledger.remoting.bodies.config_tables import DataVersion, RegisterBrokerBody
+from dledger.remoting.bodies.lists import decode_kv_table
+from dledger.remoting.bodies.registration import encode_register_broker
 from dledger.remoting.client import ClientConnection, RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error

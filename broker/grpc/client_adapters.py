@@ -17,7 +17,7 @@ from dledger.codes import ResponseCode
 from dledger.errors import ConnectFailedError, FlowControlError
 from dledger.grpc.calls import Call
 from dledger.net.addresses import split_address
-from dledger.remoting.bodies import HeartbeatData
+from dledger.remoting.bodies.clients import HeartbeatData
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.connection import Body
 from dledger.remoting.error_responses import error_to_response

@@ -27,7 +27,7 @@ from dledger.codes import PROTOCOL_VERSION
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType, Code, FilterType
 from dledger.net.addresses import join_address
-from dledger.remoting.bodies import ConsumerData, HeartbeatData, SubscriptionData
+from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, SubscriptionData
 from dledger.remoting.commands import LANGUAGES
 from dledger.remoting.server import Connection
 

@@ -37,7 +37,7 @@ from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import AddressScheme, QueuePermission
 from dledger.model import TopicConfig
 from dledger.net.addresses import split_address
-from dledger.remoting.bodies import decode_topic_config
+from dledger.remoting.bodies.config_tables import decode_topic_config
 from dledger.remoting.headers import GetTopicConfigHeader
 
 # Clients that support several addresses, by the language name in their calls.

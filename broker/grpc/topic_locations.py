@@ -17,13 +17,9 @@ from broker.context import BrokerContext
 from dledger.codes import Permission, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, NotFoundError
 from dledger.model import TopicConfig
-from dledger.remoting.bodies import (
-    TopicRouteData,
-    decode_kv_table,
-    decode_topic_config,
-    decode_topic_route,
-)
-from dledger.remoting.bodies.routes import parse_order
+from dledger.remoting.bodies.config_tables import decode_topic_config
+from dledger.remoting.bodies.lists import decode_kv_table
+from dledger.remoting.bodies.routes import TopicRouteData, decode_topic_route, parse_order
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error

@@ -17,13 +17,13 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import RequestError
 from dledger.model import MessageQueue, TopicConfig
 from dledger.remoting.admin_headers import ViewStatisticsHeader
-from dledger.remoting.bodies import ConsumeStats, OffsetWrapper, encode_consume_stats
 from dledger.remoting.bodies.admin import (
     BrokerStatistics,
     StatisticsWindow,
     encode_broker_consume_stats,
     encode_broker_statistics,
 )
+from dledger.remoting.bodies.queue_stats import ConsumeStats, OffsetWrapper, encode_consume_stats
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import GetConsumeStatsHeader
 from dledger.remoting.server import Connection

@@ -36,7 +36,6 @@ from dledger.remoting.admin_headers import (
     QueryTopicsOfGroupHeader,
     SubscriptionDifferencesHeader,
 )
-from dledger.remoting.bodies import SubscriptionData, encode_topic_list
 from dledger.remoting.bodies.admin import (
     MemberSubscription,
     QueueTimeSpan,
@@ -48,6 +47,8 @@ from dledger.remoting.bodies.admin import (
     encode_subscription,
     encode_time_spans,
 )
+from dledger.remoting.bodies.clients import SubscriptionData
+from dledger.remoting.bodies.lists import encode_topic_list
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection

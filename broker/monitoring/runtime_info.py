@@ -26,7 +26,7 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import CorruptRecordError
 from dledger.model import Role
 from dledger.raft.member_configuration import Member
-from dledger.remoting.bodies import encode_kv_table
+from dledger.remoting.bodies.lists import encode_kv_table
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 from dledger.tls.expiry import days_left

@@ -42,7 +42,7 @@ from dledger.message import validate_group
 from dledger.model import MessageQueue, TopicConfig
 from dledger.offset_history import EventKind, OffsetEvent
 from dledger.remoting.admin_headers import CloneGroupOffsetHeader, ResetOffsetHeader
-from dledger.remoting.bodies import encode_offset_table
+from dledger.remoting.bodies.queue_stats import encode_offset_table
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 

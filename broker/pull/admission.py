@@ -18,7 +18,7 @@ from dledger.errors import (
 )
 from dledger.message import validate_group
 from dledger.model import GroupConfig, TopicConfig
-from dledger.remoting.bodies import SubscriptionData
+from dledger.remoting.bodies.clients import SubscriptionData
 
 _READ = int(Permission.READ)
 

@@ -54,7 +54,7 @@ from dledger.errors import (
 from dledger.message import stored_properties
 from dledger.model import TopicConfig
 from dledger.offset_history import SKIP_REMARK
-from dledger.remoting.bodies import SubscriptionData
+from dledger.remoting.bodies.clients import SubscriptionData
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import PullMessageHeader
 from dledger.remoting.server import Connection

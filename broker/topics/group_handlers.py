@@ -33,15 +33,15 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
 from dledger.message import validate_group
 from dledger.model import GroupConfig
-from dledger.remoting.bodies import (
+from dledger.remoting.bodies.config_tables import (
     DataVersion,
     GroupTable,
+    decode_deleted_groups,
     decode_group_config,
     decode_group_configs,
     encode_group_config,
     encode_group_table,
 )
-from dledger.remoting.bodies.config_tables import decode_deleted_groups
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import (
     DeleteGroupHeader,

@@ -18,7 +18,7 @@ from dledger.codes import OWN_GROUP_DECIDED, REPLAY_GROUP
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
 from dledger.message import validate_group, validate_topic
-from dledger.remoting.bodies import encode_group_list
+from dledger.remoting.bodies.lists import encode_group_list
 from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import QueryTopicConsumersHeader

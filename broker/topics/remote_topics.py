@@ -9,12 +9,8 @@ from typing import Final
 
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError
-from dledger.remoting.bodies import (
-    BrokerData,
-    TopicRouteData,
-    decode_group_list,
-    decode_topic_route,
-)
+from dledger.remoting.bodies.lists import decode_group_list
+from dledger.remoting.bodies.routes import BrokerData, TopicRouteData, decode_topic_route
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.headers import QueryTopicConsumersHeader, to_ext
 from dledger.remoting.nameserver_headers import GetRouteHeader

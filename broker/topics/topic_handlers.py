@@ -57,19 +57,16 @@ from dledger.errors import (
 from dledger.message import validate_topic
 from dledger.model import MessageQueue, TopicConfig
 from dledger.remoting.admin_headers import topic_header
-from dledger.remoting.bodies import (
+from dledger.remoting.bodies.config_tables import (
     DataVersion,
-    TopicOffset,
-    TopicStats,
     TopicTable,
+    decode_deleted_topics,
     decode_topic_configs,
-    encode_group_list,
     encode_topic_config,
-    encode_topic_list,
-    encode_topic_stats,
     encode_topic_table,
 )
-from dledger.remoting.bodies.config_tables import decode_deleted_topics
+from dledger.remoting.bodies.lists import encode_group_list, encode_topic_list
+from dledger.remoting.bodies.queue_stats import TopicOffset, TopicStats, encode_topic_stats
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import (
     CreateTopicHeader,

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.results import QueueBounds, TopicDescription
     from dledger.model import TopicConfig
-    from dledger.remoting.bodies import ClusterInfo
+    from dledger.remoting.bodies.routes import ClusterInfo
 
 PERMISSIONS = {"rw": 6, "r": 4, "w": 2}
 app = typer.Typer(help="Create, change, show and delete topics.", no_args_is_help=True)

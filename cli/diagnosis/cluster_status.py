@@ -33,10 +33,11 @@ from dledger.codes import (
     ResponseCode,
 )
 from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
-from dledger.remoting.bodies import decode_cluster_info, decode_kv_table
 from dledger.remoting.bodies.admin import decode_differences
+from dledger.remoting.bodies.lists import decode_kv_table
 from dledger.remoting.bodies.migration import Metadata, decode_body
 from dledger.remoting.bodies.retention import RetentionRisks, decode_retention_risks
+from dledger.remoting.bodies.routes import decode_cluster_info
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error

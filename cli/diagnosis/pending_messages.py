@@ -13,9 +13,9 @@ from dledger.remoting.bodies.admin import PROP_ORDERED, PROP_PAUSED, PROP_REBALA
 
 if TYPE_CHECKING:
     from dledger.client.admin.backlogs import GroupStanding
-    from dledger.remoting.bodies import SubscriptionData
     from dledger.remoting.bodies.admin import ProcessQueueInfo, QueueReport, RunningInfo
     from dledger.remoting.bodies.backlogs import LiteMessage, QueueBacklog, UnackedRange
+    from dledger.remoting.bodies.clients import SubscriptionData
 
 SILENT_MS: Final = 45_000  # heartbeats come every 30 s
 REFUSAL_RECENT_MS: Final = 10_000  # a refused consumer tries again within this time

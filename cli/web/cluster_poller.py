@@ -29,7 +29,7 @@ from dledger.errors import (
     NotAdmittedError,
     NotPermittedError,
 )
-from dledger.remoting.bodies import decode_cluster_info
+from dledger.remoting.bodies.routes import decode_cluster_info
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.error_responses import response_error
 from dledger.runtime.lifecycle import start_task

@@ -29,7 +29,7 @@ from dledger.client.retry import backoff_s
 from dledger.errors import DLedgerError, OffsetOutOfRangeError, PermissionDeniedError
 from dledger.message import ReceivedMessage
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import SubscriptionData
+from dledger.remoting.bodies.clients import SubscriptionData
 
 logger = logging.getLogger(__name__)
 

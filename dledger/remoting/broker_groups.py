@@ -11,7 +11,7 @@ from dledger.codes import (
     ResponseCode,
 )
 from dledger.errors import BrokerResponseError
-from dledger.remoting.bodies import decode_kv_table
+from dledger.remoting.bodies.lists import decode_kv_table
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.headers import to_ext
 from dledger.remoting.nameserver_headers import GetKvListHeader

@@ -15,7 +15,7 @@ from typing import Any
 
 from dledger.codes import PullFlag, RequestCode
 from dledger.errors import DLedgerError
-from dledger.remoting.bodies import decode_offset_table
+from dledger.remoting.bodies.queue_stats import decode_offset_table
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from jepsen_tests.sim.broker_client import PORT, TOPIC, Client, Clients

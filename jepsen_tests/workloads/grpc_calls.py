@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 from dledger.codes import RequestCode
 from dledger.errors import ConnectFailedError, DLedgerError
 from dledger.net.addresses import split_address
-from dledger.remoting.bodies import decode_kv_table
+from dledger.remoting.bodies.lists import decode_kv_table
 from dledger.remoting.client import RemotingClient
 from jepsen_tests.grpc_client import ClientConnection, connect
 from jepsen_tests.workloads.plan import WorkerPlan

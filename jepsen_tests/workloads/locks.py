@@ -16,7 +16,7 @@ from dledger.clock import SystemClock
 from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import LockBatchBody, decode_locked_queues, encode_lock_batch
+from dledger.remoting.bodies.clients import LockBatchBody, decode_locked_queues, encode_lock_batch
 from dledger.remoting.error_responses import response_error
 from jepsen_tests.history import Call
 from jepsen_tests.workloads.log_client import session_config

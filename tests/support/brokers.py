@@ -10,7 +10,7 @@ from dledger.codes import RequestCode
 from dledger.config import build_config
 from dledger.errors import ReplicationError
 from dledger.message import encode_properties
-from dledger.remoting.bodies import (
+from dledger.remoting.bodies.clients import (
     ConsumerData,
     HeartbeatData,
     SubscriptionData,

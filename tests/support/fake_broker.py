@@ -38,20 +38,23 @@ from dledger.message import (
     tag_hash,
 )
 from dledger.model import GroupConfig, MessageQueue, TopicConfig
-from dledger.remoting.bodies import (
-    ConsumeStats,
-    OffsetWrapper,
-    TopicTable,
+from dledger.remoting.bodies.clients import (
     decode_heartbeat,
     decode_lock_batch,
-    encode_consume_stats,
-    encode_consumer_ids,
-    encode_group_config,
-    encode_kv_table,
     encode_locked_queues,
-    encode_offset_table,
+)
+from dledger.remoting.bodies.config_tables import (
+    TopicTable,
+    encode_group_config,
     encode_topic_config,
     encode_topic_table,
+)
+from dledger.remoting.bodies.lists import encode_consumer_ids, encode_kv_table
+from dledger.remoting.bodies.queue_stats import (
+    ConsumeStats,
+    OffsetWrapper,
+    encode_consume_stats,
+    encode_offset_table,
 )
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import (

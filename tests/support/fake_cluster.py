@@ -9,13 +9,13 @@ from dledger.codes import (
     ResponseCode,
 )
 from dledger.model import TopicConfig
-from dledger.remoting.bodies import (
+from dledger.remoting.bodies.lists import encode_topic_list
+from dledger.remoting.bodies.routes import (
     BrokerData,
     ClusterInfo,
     QueueData,
     TopicRouteData,
     encode_cluster_info,
-    encode_topic_list,
     encode_topic_route,
 )
 from dledger.remoting.commands import Command

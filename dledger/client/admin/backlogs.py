@@ -27,7 +27,6 @@ from dledger.remoting.admin_headers import (
     GetRunningInfoHeader,
     ListTimersHeader,
 )
-from dledger.remoting.bodies import ConnectionList
 from dledger.remoting.bodies.admin import RunningInfo, decode_running_info
 from dledger.remoting.bodies.backlogs import (
     Backlog,
@@ -40,6 +39,7 @@ from dledger.remoting.bodies.backlogs import (
     decode_half_list,
     decode_timers,
 )
+from dledger.remoting.bodies.clients import ConnectionList
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.headers import to_ext
 

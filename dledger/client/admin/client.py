@@ -61,21 +61,18 @@ from dledger.message import (
 )
 from dledger.model import ConsumeFrom, GroupConfig, MessageQueue, TopicConfig
 from dledger.remoting.admin_headers import CloneGroupOffsetHeader, topic_header
-from dledger.remoting.bodies import (
-    ClusterInfo,
-    ConnectionList,
-    decode_connection_list,
-    decode_consume_stats,
-    decode_group_list,
+from dledger.remoting.bodies.clients import ConnectionList, decode_connection_list
+from dledger.remoting.bodies.config_tables import (
     decode_group_table,
-    decode_kv_table,
     decode_topic_config,
-    decode_topic_list,
     decode_topic_table,
     encode_group_config,
 )
+from dledger.remoting.bodies.lists import decode_group_list, decode_kv_table, decode_topic_list
 from dledger.remoting.bodies.lite_reports import LiteTopicList
 from dledger.remoting.bodies.membership import GroupConfiguration, decode_group_configuration
+from dledger.remoting.bodies.queue_stats import decode_consume_stats
+from dledger.remoting.bodies.routes import ClusterInfo
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import (

@@ -8,9 +8,7 @@ from dledger.errors import (
     BrokerResponseError,
 )
 from dledger.model import GroupConfig
-from dledger.remoting.bodies import (
-    decode_group_config,
-)
+from dledger.remoting.bodies.config_tables import decode_group_config
 from dledger.remoting.headers import (
     GetGroupConfigHeader,
 )

@@ -22,8 +22,8 @@ from dledger.errors import (
 from dledger.message import ReceivedMessage
 from dledger.model import GroupConfig
 from dledger.remoting.admin_headers import LocateMessageHeader, LocateMessageResponse
-from dledger.remoting.bodies import encode_group_config
 from dledger.remoting.bodies.backlogs import TimerInfo
+from dledger.remoting.bodies.config_tables import encode_group_config
 from dledger.remoting.headers import QueryMessageHeader, to_ext
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue
 from dledger.remoting.admin_headers import ResetOffsetHeader
-from dledger.remoting.bodies import decode_offset_table
+from dledger.remoting.bodies.queue_stats import decode_offset_table
 from dledger.remoting.headers import GetConsumerConnectionsHeader, to_ext
 
 _EARLIEST, _LATEST = 0, -1  # sentinel timestamps

@@ -25,7 +25,7 @@ from dledger.errors import (
     NotAdmittedError,
     PartlyDoneError,
 )
-from dledger.remoting.bodies import ClusterInfo
+from dledger.remoting.bodies.routes import ClusterInfo
 from dledger.remoting.nameserver_headers import DeleteKvConfigHeader
 
 _ELECTION_WAIT_S = 5.0  # an election takes about 1 s

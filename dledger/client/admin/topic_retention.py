@@ -16,7 +16,7 @@ from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError, TopicNotFoundError
-from dledger.remoting.bodies import decode_group_list
+from dledger.remoting.bodies.lists import decode_group_list
 from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
 from dledger.remoting.headers import QueryTopicConsumersHeader
 from dledger.retention import RetentionPolicy

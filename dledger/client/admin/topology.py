@@ -14,7 +14,11 @@ from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterEr
 from dledger.message import validate_topic
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.admin_headers import topic_header
-from dledger.remoting.bodies import decode_group_table, decode_topic_table, encode_group_config
+from dledger.remoting.bodies.config_tables import (
+    decode_group_table,
+    decode_topic_table,
+    encode_group_config,
+)
 from dledger.remoting.headers import CreateTopicHeader, DeleteTopicHeader
 from dledger.remoting.nameserver_headers import (
     DeleteKvConfigHeader,

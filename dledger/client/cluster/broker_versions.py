@@ -5,7 +5,7 @@ from __future__ import annotations
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import PROBE_GROUP, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError
-from dledger.remoting.bodies import decode_kv_table
+from dledger.remoting.bodies.lists import decode_kv_table
 from dledger.remoting.headers import GetConsumerListHeader
 
 _OLD = ("V3", "V4")

@@ -21,7 +21,7 @@ from dledger.client.cluster.denials import DenialLog
 from dledger.client.cluster.routes import RouteCache
 from dledger.codes import RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
-from dledger.remoting.bodies import ConsumerData, HeartbeatData, encode_heartbeat
+from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import UnregisterClientHeader, to_ext

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 
 from dledger.codes import Permission
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import TopicRouteData
+from dledger.remoting.bodies.routes import TopicRouteData
 from dledger.remoting.bodies.routes import parse_order as parse_order
 
 FAILED_FOR_MS = 1_000  # how long hints for a failed address are ignored

@@ -54,12 +54,8 @@ from dledger.errors import (
 )
 from dledger.net.dns import NAMES
 from dledger.remoting.authentication import CredentialsSource
-from dledger.remoting.bodies import (
-    ClusterInfo,
-    ConsumerData,
-    decode_cluster_info,
-    decode_topic_route,
-)
+from dledger.remoting.bodies.clients import ConsumerData
+from dledger.remoting.bodies.routes import ClusterInfo, decode_cluster_info, decode_topic_route
 from dledger.remoting.broker_groups import remembered_groups
 from dledger.remoting.client import ClientConfig, ClientConnection, RemotingClient
 from dledger.remoting.commands import Command, Ext

@@ -20,7 +20,6 @@ from dledger.remoting.admin_headers import (
     GetConsumerStatusHeader,
     GetRunningInfoHeader,
 )
-from dledger.remoting.bodies import SubscriptionData
 from dledger.remoting.bodies.admin import (
     PROP_ORDERED,
     DirectResult,
@@ -31,6 +30,7 @@ from dledger.remoting.bodies.admin import (
     encode_direct_result,
     encode_running_info,
 )
+from dledger.remoting.bodies.clients import SubscriptionData
 from dledger.remoting.client import ClientConnection
 from dledger.remoting.commands import Command
 

@@ -38,7 +38,8 @@ from dledger.client.tracing import Tracer
 from dledger.codes import RETRY_PREFIX, RequestCode
 from dledger.errors import DLedgerError, NotPermittedError
 from dledger.model import ConsumeFrom, MessageModel, MessageQueue
-from dledger.remoting.bodies import ConsumerData, decode_offset_table
+from dledger.remoting.bodies.clients import ConsumerData
+from dledger.remoting.bodies.queue_stats import decode_offset_table
 from dledger.remoting.client import ClientConnection
 from dledger.remoting.commands import Command
 

@@ -23,7 +23,7 @@ from dledger.client.consumer.process_queue import ProcessQueue
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import LockBatchBody, decode_locked_queues, encode_lock_batch
+from dledger.remoting.bodies.clients import LockBatchBody, decode_locked_queues, encode_lock_batch
 from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)

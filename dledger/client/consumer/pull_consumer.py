@@ -30,7 +30,7 @@ from dledger.errors import (
 )
 from dledger.message import ReceivedMessage, validate_group
 from dledger.model import ConsumeFrom, MessageQueue, PullStatus
-from dledger.remoting.bodies import ConsumerData, SubscriptionData
+from dledger.remoting.bodies.clients import ConsumerData, SubscriptionData
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
 

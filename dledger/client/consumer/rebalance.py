@@ -16,7 +16,7 @@ from dledger.client.tasks import log_failure, run_concurrently
 from dledger.codes import RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError, RouteNotFoundError
 from dledger.model import MessageModel, MessageQueue
-from dledger.remoting.bodies import decode_consumer_ids
+from dledger.remoting.bodies.lists import decode_consumer_ids
 from dledger.remoting.headers import GetConsumerListHeader
 from dledger.runtime.lifecycle import start_task
 

@@ -31,7 +31,7 @@ from dledger.errors import (
 from dledger.message import ReceivedMessage
 from dledger.message.dead_letter_ids import restore_dead_letter_topic
 from dledger.model import ConsumeFrom
-from dledger.remoting.bodies import ConsumerData
+from dledger.remoting.bodies.clients import ConsumerData
 from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from dledger.errors import (
     NotPermittedError,
     RouteNotFoundError,
 )
-from dledger.remoting.bodies import SubscriptionData
+from dledger.remoting.bodies.clients import SubscriptionData
 
 logger = logging.getLogger(__name__)
 

@@ -45,7 +45,7 @@ from dledger.message import (
 )
 from dledger.message.delivery_state import DeliveryState
 from dledger.model import ConsumeFrom, MessageQueue
-from dledger.remoting.bodies import ConsumerData
+from dledger.remoting.bodies.clients import ConsumerData
 from dledger.remoting.bodies.lite import EXT_EVICTED, PopLiteHeader
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error

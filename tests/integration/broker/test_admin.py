@@ -8,20 +8,21 @@ import pytest
 from dledger.codes import RequestCode, ResponseCode
 from dledger.message import iter_stored, parse_offset_message_id
 from dledger.model import GroupConfig, MessageQueue
-from dledger.remoting.bodies import (
-    decode_connection_list,
-    decode_consume_stats,
-    decode_consumer_ids,
+from dledger.remoting.bodies.clients import decode_connection_list
+from dledger.remoting.bodies.config_tables import (
     decode_group_config,
-    decode_group_list,
     decode_group_table,
-    decode_kv_table,
     decode_topic_config,
-    decode_topic_list,
-    decode_topic_stats,
     decode_topic_table,
     encode_group_config,
 )
+from dledger.remoting.bodies.lists import (
+    decode_consumer_ids,
+    decode_group_list,
+    decode_kv_table,
+    decode_topic_list,
+)
+from dledger.remoting.bodies.queue_stats import decode_consume_stats, decode_topic_stats
 from dledger.remoting.headers import PullMessageHeader
 from tests.support.brokers import TestClient, single_broker
 from tests.support.foreign_client import call_as

@@ -6,7 +6,8 @@ import pytest
 
 from dledger.codes import RequestCode, ResponseCode
 from dledger.message import iter_stored
-from dledger.remoting.bodies import decode_kv_table, decode_topic_route
+from dledger.remoting.bodies.lists import decode_kv_table
+from dledger.remoting.bodies.routes import decode_topic_route
 from nameserver.server import NameserverConfig, NameserverServer
 from tests.support.brokers import (
     InspectableBroker,

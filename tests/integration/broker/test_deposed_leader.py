@@ -9,7 +9,7 @@ from broker.pop.leases import ConsumerReport, DisconnectedConsumer, encode_repor
 from broker.replicated.feature_levels import NEWEST
 from dledger.codes import RequestCode
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import LockBatchBody, decode_locked_queues, encode_lock_batch
+from dledger.remoting.bodies.clients import LockBatchBody, decode_locked_queues, encode_lock_batch
 from tests.support.brokers import TestClient, broker_group, serving_leader
 from tests.support.foreign_client import call_as
 from tests.support.waiting import until

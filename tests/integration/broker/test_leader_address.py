@@ -10,12 +10,9 @@ from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError
 from dledger.message import decode_stored
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import (
-    LockBatchBody,
-    decode_consumer_ids,
-    decode_topic_route,
-    encode_lock_batch,
-)
+from dledger.remoting.bodies.clients import LockBatchBody, encode_lock_batch
+from dledger.remoting.bodies.lists import decode_consumer_ids
+from dledger.remoting.bodies.routes import decode_topic_route
 from tests.support.brokers import TestClient
 from tests.support.cluster import cluster
 from tests.support.foreign_client import JAVA_5_3_3, call_as

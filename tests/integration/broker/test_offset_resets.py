@@ -9,7 +9,7 @@ from dledger import AsyncAdmin, ConsumeFrom, Message
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import decode_offset_table
+from dledger.remoting.bodies.queue_stats import decode_offset_table
 from tests.support.brokers import TestClient, broker_group, make_leader, ready_leader, single_broker
 from tests.support.cluster import cluster
 from tests.support.waiting import until

@@ -10,7 +10,7 @@ from dledger.client.consumer import ordering
 from dledger.codes import RequestCode
 from dledger.errors import RequestTimeoutError
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import LockBatchBody, decode_locked_queues, encode_lock_batch
+from dledger.remoting.bodies.clients import LockBatchBody, decode_locked_queues, encode_lock_batch
 from tests.support.brokers import TestClient, single_broker
 from tests.support.cluster import cluster
 from tests.support.waiting import until

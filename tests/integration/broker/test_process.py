@@ -17,7 +17,7 @@ from dledger.codes import RequestCode
 from dledger.config import render_toml
 from dledger.errors import DiskFailureError
 from dledger.message import iter_stored
-from dledger.remoting.bodies import decode_kv_table
+from dledger.remoting.bodies.lists import decode_kv_table
 from store.filesystem import OsFileSystem
 from tests.support.brokers import TestClient, config_for, replica_entries
 from tests.support.ports import free_ports

@@ -3,8 +3,8 @@
 import pytest
 
 from dledger.codes import RequestCode
-from dledger.remoting.bodies import decode_connection_list
 from dledger.remoting.bodies.admin import RunningInfo, decode_running_info, encode_running_info
+from dledger.remoting.bodies.clients import decode_connection_list
 from tests.support.brokers import TestClient, broker_group, serving_leader
 
 pytestmark = pytest.mark.usefixtures("steady_time")

@@ -8,7 +8,7 @@ import pytest
 from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.message import iter_stored
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import decode_consume_stats
+from dledger.remoting.bodies.queue_stats import decode_consume_stats
 from store.state.clean_shutdown import CleanMark, write_mark
 from tests.support.brokers import (
     InspectableBroker,

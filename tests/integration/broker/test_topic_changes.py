@@ -22,7 +22,8 @@ from dledger.codes import REPLAY_GROUP, RequestCode, ResponseCode
 from dledger.errors import NotLeaderError
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.admin_headers import ResetOffsetHeader
-from dledger.remoting.bodies import decode_consume_stats, decode_topic_config
+from dledger.remoting.bodies.config_tables import decode_topic_config
+from dledger.remoting.bodies.queue_stats import decode_consume_stats
 from dledger.remoting.headers import CreateTopicHeader
 from dledger.testing import AsyncLocalCluster
 from tests.support.brokers import single_broker

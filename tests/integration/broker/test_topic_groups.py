@@ -13,7 +13,7 @@ from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
 from dledger.message import Message, encode_batch, iter_stored
 from dledger.message.binding_rules import BindingRule
-from dledger.remoting.bodies import decode_group_list
+from dledger.remoting.bodies.lists import decode_group_list
 from tests.integration.broker.test_topic_retention import broker_with, commit, configure
 from tests.support.brokers import TestClient as Client
 from tests.support.grpc_clients import followers, grpc_group

@@ -9,8 +9,8 @@ from dledger import Message
 from dledger.codes import RequestCode, ResponseCode
 from dledger.message import decode_stored
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import parse_lenient_json
 from dledger.remoting.bodies.admin import decode_running_info
+from dledger.remoting.lenient_json import parse_lenient_json
 from tests.support.brokers import TestClient
 from tests.support.cluster import cluster
 from tests.support.waiting import until

@@ -24,7 +24,7 @@ from dledger.errors import BrokerResponseError, RouteNotFoundError
 from dledger.message import Property, java_hash
 from dledger.message.trace import TRACE_TOPIC
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import decode_topic_config
+from dledger.remoting.bodies.config_tables import decode_topic_config
 from dledger.remoting.headers import GetTopicConfigHeader
 from tests.support import consuming_ways, sending_ways
 from tests.support.realistic_cluster import APPLICATION, PRIORITIES, RealisticCluster

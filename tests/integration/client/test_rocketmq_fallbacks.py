@@ -23,7 +23,7 @@ from dledger.errors import (
 )
 from dledger.message import Message
 from dledger.model import ConsumeFrom, MessageQueue
-from dledger.remoting.bodies import encode_kv_table
+from dledger.remoting.bodies.lists import encode_kv_table
 from tests.support.fake_cluster import FakeCluster
 
 pytestmark = pytest.mark.usefixtures("steady_time")

@@ -9,8 +9,8 @@ from dledger.codes import RequestCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType, Code, FilterType, MessageType, TransactionResolution
 from dledger.message import iter_stored
-from dledger.remoting.bodies import decode_connection_list
 from dledger.remoting.bodies.admin import decode_running_info
+from dledger.remoting.bodies.clients import decode_connection_list
 from tests.support.brokers import TestClient, serving_leader
 from tests.support.grpc_clients import (
     address_of,

@@ -16,7 +16,8 @@ from dledger.codes import BROKER_GROUPS_NAMESPACE, ORDER_TOPIC_NAMESPACE, Respon
 from dledger.codes import RequestCode as Code
 from dledger.errors import PermissionDeniedError
 from dledger.model import TopicConfig
-from dledger.remoting.bodies import RegisterBrokerBody, encode_register_broker
+from dledger.remoting.bodies.config_tables import RegisterBrokerBody
+from dledger.remoting.bodies.registration import encode_register_broker
 from dledger.remoting.client import RemotingClient
 from nameserver import handlers
 from nameserver.authorizer import REQUIREMENTS

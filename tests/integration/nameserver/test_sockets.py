@@ -20,14 +20,16 @@ import pytest
 from dledger.codes import BROKER_GROUPS_NAMESPACE, RequestCode, ResponseCode
 from dledger.errors import ConfigError
 from dledger.model import TopicConfig
-from dledger.remoting.bodies import (
+from dledger.remoting.bodies.config_tables import (
     DataVersion,
-    QueueData,
     RegisterBrokerBody,
+    encode_data_version,
+)
+from dledger.remoting.bodies.registration import encode_register_broker
+from dledger.remoting.bodies.routes import (
+    QueueData,
     TopicRouteData,
     decode_topic_route,
-    encode_data_version,
-    encode_register_broker,
     encode_topic_route,
 )
 from dledger.remoting.client import RemotingClient

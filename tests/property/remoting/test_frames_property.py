@@ -8,7 +8,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dledger.errors import MalformedBodyError, RemoteProtocolError
-from dledger.remoting.bodies import parse_lenient_json
 from dledger.remoting.commands import (
     Frame,
     FrameDecoder,
@@ -16,6 +15,7 @@ from dledger.remoting.commands import (
     encode_frame,
     encode_request,
 )
+from dledger.remoting.lenient_json import parse_lenient_json
 from tests.support.wire import encode_binary
 
 repeatable = settings(derandomize=True, deadline=None)

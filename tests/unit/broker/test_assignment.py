@@ -5,7 +5,7 @@ import pytest
 from broker.clients.assignment import queues_of, share
 from broker.replicated.request_modes import ModeRow
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import QueueData, TopicRouteData
+from dledger.remoting.bodies.routes import QueueData, TopicRouteData
 
 QUEUES = [MessageQueue("t", broker, n) for broker in ("a", "b") for n in range(3)]
 

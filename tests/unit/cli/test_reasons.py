@@ -11,7 +11,6 @@ from dledger.client.admin.inspector import GroupView
 from dledger.message import ReceivedMessage
 from dledger.model import GroupConfig, MessageQueue
 from dledger.offset_history import EVENTS_MAX, EventKind, OffsetEvent, appended, passages
-from dledger.remoting.bodies import ConnectionInfo, ConnectionList, SubscriptionData
 from dledger.remoting.bodies.admin import Failure, ProcessQueueInfo, QueueReport, RunningInfo
 from dledger.remoting.bodies.backlogs import (
     Backlog,
@@ -22,6 +21,7 @@ from dledger.remoting.bodies.backlogs import (
     TimerList,
     UnackedRange,
 )
+from dledger.remoting.bodies.clients import ConnectionInfo, ConnectionList, SubscriptionData
 
 NOW = 10_000_000
 LONG_AGO = NOW - 600_000

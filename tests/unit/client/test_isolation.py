@@ -7,7 +7,7 @@ from dledger.client.producer.accumulator import QueueBuffer, TopicAccumulator
 from dledger.client.producer.sender import NO_RESPONSE_S, Isolation, isolation_s
 from dledger.errors import RemoteProtocolError
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import BrokerData, QueueData, TopicRouteData
+from dledger.remoting.bodies.routes import BrokerData, QueueData, TopicRouteData
 
 
 def route(order="", groups=("broker-a", "broker-b")):

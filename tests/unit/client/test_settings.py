@@ -20,7 +20,7 @@ from dledger.client.producer.accumulator import PublishList, queue_of_key
 from dledger.errors import ConfigError, InvalidParameterError, MessageRejectedError
 from dledger.message import Message, java_hash, message_properties
 from dledger.model import MessageQueue
-from dledger.remoting.bodies import BrokerData, QueueData, TopicRouteData
+from dledger.remoting.bodies.routes import BrokerData, QueueData, TopicRouteData
 
 
 @pytest.mark.parametrize(

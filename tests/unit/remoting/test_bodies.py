@@ -9,9 +9,76 @@ import pytest
 
 from dledger.errors import MalformedBodyError
 from dledger.model import GroupConfig, MessageQueue, TopicConfig
-from dledger.remoting import bodies as b
 from dledger.remoting.bodies import admin
+from dledger.remoting.bodies.clients import (
+    ConnectionInfo,
+    ConnectionList,
+    ConsumerData,
+    HeartbeatData,
+    LockBatchBody,
+    SubscriptionData,
+    decode_connection_list,
+    decode_heartbeat,
+    decode_lock_batch,
+    decode_locked_queues,
+    encode_connection_list,
+    encode_heartbeat,
+    encode_lock_batch,
+    encode_locked_queues,
+)
+from dledger.remoting.bodies.config_tables import (
+    DataVersion,
+    GroupTable,
+    RegisterBrokerBody,
+    TopicTable,
+    decode_data_version,
+    decode_group_config,
+    decode_group_table,
+    decode_topic_config,
+    decode_topic_table,
+    encode_data_version,
+    encode_group_config,
+    encode_group_table,
+    encode_topic_config,
+    encode_topic_table,
+)
+from dledger.remoting.bodies.lists import (
+    TopicList,
+    decode_consumer_ids,
+    decode_group_list,
+    decode_kv_table,
+    decode_topic_list,
+    encode_consumer_ids,
+    encode_group_list,
+    encode_kv_table,
+    encode_topic_list,
+)
 from dledger.remoting.bodies.pop import decode_request_mode
+from dledger.remoting.bodies.queue_stats import (
+    ConsumeStats,
+    OffsetWrapper,
+    TopicOffset,
+    TopicStats,
+    decode_consume_stats,
+    decode_offset_table,
+    decode_topic_stats,
+    encode_consume_stats,
+    encode_offset_table,
+    encode_topic_stats,
+)
+from dledger.remoting.bodies.registration import decode_register_broker, encode_register_broker
+from dledger.remoting.bodies.routes import (
+    BrokerData,
+    QueueData,
+    TopicRouteData,
+    decode_broker_member_group,
+    decode_cluster_info,
+    decode_topic_route,
+    encode_broker_member_group,
+    encode_cluster_info,
+    encode_topic_route,
+)
+from dledger.remoting.lenient_json import parse_lenient_json
 
 # --- lenient JSON -------------------------------------------------------------------
 
@@ -31,7 +98,7 @@ from dledger.remoting.bodies.pop import decode_request_mode
     ],
 )  # fmt: skip
 def test_keys_may_be_unquoted(text, value):
-    assert b.parse_lenient_json(text.encode()) == value
+    assert parse_lenient_json(text.encode()) == value
 
 
 @pytest.mark.parametrize(
@@ -44,13 +111,13 @@ def test_keys_may_be_unquoted(text, value):
 )  # fmt: skip
 def test_invalid_json_is_rejected(text):
     with pytest.raises(MalformedBodyError):
-        b.parse_lenient_json(text.encode())
+        parse_lenient_json(text.encode())
 
 
 @pytest.mark.parametrize("opening", [b"[", b"{1:", b"{", b"{{1:", b'{"a":['])
 def test_deep_nesting_is_rejected(opening):
     with pytest.raises(MalformedBodyError):
-        b.parse_lenient_json(opening * 100_000)
+        parse_lenient_json(opening * 100_000)
 
 
 @pytest.mark.parametrize(
@@ -63,10 +130,10 @@ def test_deep_nesting_is_rejected(opening):
     ],
 )
 def test_invalid_characters_are_replaced(written, read):
-    assert b.parse_lenient_json(b'{"a":"%b"}' % written) == {"a": read}
-    heartbeat = b.decode_heartbeat(b'{"clientID":"%b"}' % written)
+    assert parse_lenient_json(b'{"a":"%b"}' % written) == {"a": read}
+    heartbeat = decode_heartbeat(b'{"clientID":"%b"}' % written)
     assert heartbeat.client_id == read
-    assert b.decode_consumer_ids(b.encode_consumer_ids([heartbeat.client_id])) == [read]
+    assert decode_consumer_ids(encode_consumer_ids([heartbeat.client_id])) == [read]
 
 
 # --- heartbeat ----------------------------------------------------------------------------------
@@ -81,7 +148,7 @@ HEARTBEAT = b"""{"clientID":"10.0.0.9@4711#88","heartbeatFingerprint":0,"without
 
 
 def test_cpp_heartbeats_use_numeric_enums():
-    heartbeat = b.decode_heartbeat(
+    heartbeat = decode_heartbeat(
         b'{"clientID":"c","consumerDataSet":[{"groupName":"g","consumeType":1,"messageModel":1,'
         b'"consumeFromWhere":4,"subscriptionDataSet":[{"topic":"T","subString":"*"}]}]}'
     )
@@ -92,29 +159,25 @@ def test_cpp_heartbeats_use_numeric_enums():
         "CONSUME_FROM_FIRST_OFFSET",
     )
     with pytest.raises(MalformedBodyError, match="messageModel has no value 7"):
-        b.decode_heartbeat(
-            b'{"clientID":"c","consumerDataSet":[{"groupName":"g","messageModel":7}]}'
-        )
+        decode_heartbeat(b'{"clientID":"c","consumerDataSet":[{"groupName":"g","messageModel":7}]}')
 
 
 def test_other_enumerations_may_be_numbers_too():
     assert decode_request_mode(b'{"consumerGroup":"g","topic":"t","mode":1}').mode == "POP"
     assert admin.decode_direct_result(b'{"consumeResult":1}').result == "CR_LATER"
-    assert (
-        b.decode_topic_config(b'{"topicName":"t","topicFilterType":1}').filter_type == "MULTI_TAG"
-    )
+    assert decode_topic_config(b'{"topicName":"t","topicFilterType":1}').filter_type == "MULTI_TAG"
 
 
 def test_heartbeat():
-    heartbeat = b.decode_heartbeat(HEARTBEAT)
-    assert heartbeat == b.HeartbeatData(
+    heartbeat = decode_heartbeat(HEARTBEAT)
+    assert heartbeat == HeartbeatData(
         client_id="10.0.0.9@4711#88",
         producers=["pg"],
         consumers=[
-            b.ConsumerData(
+            ConsumerData(
                 group="cg",
                 subscriptions=[
-                    b.SubscriptionData(
+                    SubscriptionData(
                         topic="T",
                         expression="TagA || TagB",
                         tags=["TagA", "TagB"],
@@ -125,18 +188,18 @@ def test_heartbeat():
             )
         ],
     )
-    assert json.loads(b.encode_heartbeat(heartbeat)) == json.loads(HEARTBEAT)
+    assert json.loads(encode_heartbeat(heartbeat)) == json.loads(HEARTBEAT)
 
 
 def test_heartbeat_of_an_old_client():
-    heartbeat = b.decode_heartbeat(
+    heartbeat = decode_heartbeat(
         b'{"clientID":"c","producerDataSet":null,"consumerDataSet":[{"groupName":"g",'
         b'"subscriptionDataSet":[{"topic":"T","subString":"*","tagsSet":null,"codeSet":null,'
         b'"subVersion":"5","expressionType":null}]}]}'
     )
     [consumer] = heartbeat.consumers
     assert heartbeat.producers == []
-    assert consumer.subscriptions == [b.SubscriptionData(topic="T", version=5)]
+    assert consumer.subscriptions == [SubscriptionData(topic="T", version=5)]
 
 
 @pytest.mark.parametrize(
@@ -144,24 +207,24 @@ def test_heartbeat_of_an_old_client():
 )
 def test_bad_heartbeats(data):
     with pytest.raises(MalformedBodyError) as caught:
-        b.decode_heartbeat(data)
+        decode_heartbeat(data)
     assert caught.value.definite
 
 
 # --- routes -------------------------------------------------------------------------------------
 
-ROUTE = b.TopicRouteData(
+ROUTE = TopicRouteData(
     broker_datas=[
-        b.BrokerData(
+        BrokerData(
             cluster="C", broker_name="broker-a", addresses={0: "10.0.0.1:1", 2: "10.0.0.2:1"}
         )
     ],
-    queue_datas=[b.QueueData(broker_name="broker-a", topic_flags=1)],
+    queue_datas=[QueueData(broker_name="broker-a", topic_flags=1)],
 )
 
 
 def test_route_encoding_is_compatible_with_all_clients():
-    assert json.loads(b.encode_topic_route(ROUTE)) == {
+    assert json.loads(encode_topic_route(ROUTE)) == {
         "brokerDatas": [
             {
                 "brokerAddrs": {"0": "10.0.0.1:1", "2": "10.0.0.2:1"},
@@ -182,17 +245,17 @@ def test_route_encoding_is_compatible_with_all_clients():
             }
         ],
     }
-    assert b.decode_topic_route(b.encode_topic_route(ROUTE)) == ROUTE
+    assert decode_topic_route(encode_topic_route(ROUTE)) == ROUTE
 
 
 def test_order_configuration_of_a_route():
-    route = b.TopicRouteData(order_topic_conf="broker-a:4")
-    assert b"orderTopicConf" in b.encode_topic_route(route)
-    assert b.decode_topic_route(b.encode_topic_route(route)) == route
+    route = TopicRouteData(order_topic_conf="broker-a:4")
+    assert b"orderTopicConf" in encode_topic_route(route)
+    assert decode_topic_route(encode_topic_route(route)) == route
 
 
 def test_route_from_a_rocketmq_nameserver():
-    route = b.decode_topic_route(
+    route = decode_topic_route(
         b'{"brokerDatas":[{"brokerAddrs":{0:"10.0.0.1:1",2:"10.0.0.2:1"},"brokerName":"broker-a",'
         b'"cluster":"C","zoneName":null}],"filterServerTable":{},"orderTopicConf":null,'
         b'"queueDatas":[{"brokerName":"broker-a","perm":6,"readQueueNums":4,"writeQueueNums":4,'
@@ -206,17 +269,17 @@ def test_cluster_info():
         b'{"brokerAddrTable":{"broker-a":{"brokerAddrs":{0:"a:1"},"brokerName":"broker-a",'
         b'"cluster":"C"}},"clusterAddrTable":{"C":["broker-a"]}}'
     )
-    info = b.decode_cluster_info(data)
+    info = decode_cluster_info(data)
     assert info.brokers["broker-a"].addresses == {0: "a:1"}
     assert info.clusters == {"C": ["broker-a"]}
-    assert b.decode_cluster_info(b.encode_cluster_info(info)) == info
-    assert b'"0":"a:1"' in b.encode_cluster_info(info)
+    assert decode_cluster_info(encode_cluster_info(info)) == info
+    assert b'"0":"a:1"' in encode_cluster_info(info)
 
 
 def test_broker_member_group():
-    group = b.BrokerData(cluster="C", broker_name="b", addresses={1: "a:1"})
-    assert b.decode_broker_member_group(b.encode_broker_member_group(group)) == group
-    assert b.decode_broker_member_group(b"{}") is None
+    group = BrokerData(cluster="C", broker_name="b", addresses={1: "a:1"})
+    assert decode_broker_member_group(encode_broker_member_group(group)) == group
+    assert decode_broker_member_group(b"{}") is None
 
 
 # --- tables -------------------------------------------------------------------------------------
@@ -228,40 +291,40 @@ REGISTRATION = b"""{"filterServerList":[],"topicConfigSerializeWrapper":{
  "mappingDataVersion":{"counter":0},"topicQueueMappingDetailMap":{},
  "topicQueueMappingInfoMap":{"x":{1:{"y":2}}}}}"""
 
-BODY = b.RegisterBrokerBody(
+BODY = RegisterBrokerBody(
     topics={"T": TopicConfig(name="T")},
-    data_version=b.DataVersion(counter=1, timestamp_ms=1700000000000),
+    data_version=DataVersion(counter=1, timestamp_ms=1700000000000),
 )
 
 
 def test_registration_from_a_rocketmq_broker():
-    assert b.decode_register_broker(REGISTRATION) == BODY
+    assert decode_register_broker(REGISTRATION) == BODY
 
 
 def test_registration_without_body():
-    assert b.decode_register_broker(b"") == b.RegisterBrokerBody()
-    assert b.decode_register_broker(b"{}") == b.RegisterBrokerBody()
+    assert decode_register_broker(b"") == RegisterBrokerBody()
+    assert decode_register_broker(b"{}") == RegisterBrokerBody()
 
 
 def test_registration_with_large_or_null_version_counter():
     data = REGISTRATION.replace(b'"counter":1', b'"counter":99999999999')
-    assert b.decode_register_broker(data).data_version.counter == 99999999999
+    assert decode_register_broker(data).data_version.counter == 99999999999
     data = REGISTRATION.replace(b'"counter":1', b'"counter":null')
-    assert b.decode_register_broker(data).data_version.counter == 0
+    assert decode_register_broker(data).data_version.counter == 0
 
 
 @pytest.mark.parametrize("compressed", [False, True])
 def test_registration_round_trips(compressed):
-    body = b.RegisterBrokerBody(
+    body = RegisterBrokerBody(
         topics={
             "T": TopicConfig(name="T", permission=7, attributes={"+message.type": "FIFO x"}),
             "U": TopicConfig(name="U", read_queue_count=1, write_queue_count=2),
         },
-        data_version=b.DataVersion(counter=2, state_version=3, timestamp_ms=4),
+        data_version=DataVersion(counter=2, state_version=3, timestamp_ms=4),
         filter_servers=["f:1"],
     )
-    data = b.encode_register_broker(body, compressed=compressed)
-    assert b.decode_register_broker(data, compressed=compressed) == body
+    data = encode_register_broker(body, compressed=compressed)
+    assert decode_register_broker(data, compressed=compressed) == body
 
 
 def compressed_registration(line: bytes) -> bytes:
@@ -279,7 +342,7 @@ def compressed_registration(line: bytes) -> bytes:
 @pytest.mark.parametrize("end", [b"", bytes(4)])
 def test_compressed_registration_from_a_rocketmq_broker(end):
     data = zlib.compress(compressed_registration(b"T 4 4 6 SINGLE_TAG {}") + end)
-    assert b.decode_register_broker(data, compressed=True) == BODY
+    assert decode_register_broker(data, compressed=True) == BODY
 
 
 @pytest.mark.parametrize(
@@ -287,40 +350,40 @@ def test_compressed_registration_from_a_rocketmq_broker(end):
 )
 def test_bad_topic_lines(line):
     with pytest.raises(MalformedBodyError):
-        b.decode_register_broker(zlib.compress(compressed_registration(line)), compressed=True)
+        decode_register_broker(zlib.compress(compressed_registration(line)), compressed=True)
 
 
 def test_truncated_compressed_registrations_are_rejected():
     whole = compressed_registration(b"T 4 4 6 SINGLE_TAG {}")
     for cut in range(len(whole)):
         with pytest.raises(MalformedBodyError):
-            b.decode_register_broker(zlib.compress(whole[:cut]), compressed=True)
+            decode_register_broker(zlib.compress(whole[:cut]), compressed=True)
     with pytest.raises(MalformedBodyError):
-        b.decode_register_broker(zlib.compress(whole)[:-3], compressed=True)
+        decode_register_broker(zlib.compress(whole)[:-3], compressed=True)
     with pytest.raises(MalformedBodyError):
-        b.decode_register_broker(b"garbage", compressed=True)
+        decode_register_broker(b"garbage", compressed=True)
     with pytest.raises(MalformedBodyError):
-        b.decode_register_broker(zlib.compress(b"\xff" * 40), compressed=True)
+        decode_register_broker(zlib.compress(b"\xff" * 40), compressed=True)
 
 
 def test_a_registration_may_not_inflate_without_limit():
     with pytest.raises(MalformedBodyError, match="bytes when decompressed"):
-        b.decode_register_broker(zlib.compress(bytes(40_000_000)), compressed=True)
+        decode_register_broker(zlib.compress(bytes(40_000_000)), compressed=True)
 
 
 def test_topic_and_group_tables():
-    topics = b.TopicTable(topics={"T": TopicConfig(name="T", order=True)})
-    assert b.decode_topic_table(b.encode_topic_table(topics)) == topics
+    topics = TopicTable(topics={"T": TopicConfig(name="T", order=True)})
+    assert decode_topic_table(encode_topic_table(topics)) == topics
     topic = TopicConfig(name="T", attributes={"a": "b"})
-    assert b.decode_topic_config(b.encode_topic_config(topic)) == topic
+    assert decode_topic_config(encode_topic_config(topic)) == topic
     group = GroupConfig(name="g", retry_max=3, consume_enable=False)
-    assert b.decode_group_config(b.encode_group_config(group)) == group
-    groups = b.GroupTable(groups={"g": group})
-    assert b.decode_group_table(b.encode_group_table(groups)) == groups
+    assert decode_group_config(encode_group_config(group)) == group
+    groups = GroupTable(groups={"g": group})
+    assert decode_group_table(encode_group_table(groups)) == groups
 
 
 def test_consumer_group_config_from_a_rocketmq_tool():
-    group = b.decode_group_config(
+    group = decode_group_config(
         b'{"groupName":"g","consumeEnable":true,"retryMaxTimes":5,"brokerId":0,'
         b'"groupRetryPolicy":{"type":"CUSTOMIZED"},"subscriptionDataSet":null,"attributes":null}'
     )
@@ -328,57 +391,57 @@ def test_consumer_group_config_from_a_rocketmq_tool():
 
 
 def test_data_version():
-    version = b.DataVersion(counter=1, state_version=2, timestamp_ms=3)
-    assert b.decode_data_version(b.encode_data_version(version)) == version
+    version = DataVersion(counter=1, state_version=2, timestamp_ms=3)
+    assert decode_data_version(encode_data_version(version)) == version
 
 
 # --- lists, connections, locks, stats -----------------------------------------------------------
 
 
 def test_lists():
-    assert b.encode_consumer_ids(["a"]) == b'{"consumerIdList":["a"]}'
-    assert b.decode_consumer_ids(b'{"consumerIdList":["a"]}') == ["a"]
-    assert b.decode_consumer_ids(b'{"consumerIdList":null}') == []
-    assert b.encode_topic_list(["T"]) == b'{"topicList":["T"]}'
-    assert b.decode_topic_list(b.encode_topic_list(["T"], "a:1")) == b.TopicList(
+    assert encode_consumer_ids(["a"]) == b'{"consumerIdList":["a"]}'
+    assert decode_consumer_ids(b'{"consumerIdList":["a"]}') == ["a"]
+    assert decode_consumer_ids(b'{"consumerIdList":null}') == []
+    assert encode_topic_list(["T"]) == b'{"topicList":["T"]}'
+    assert decode_topic_list(encode_topic_list(["T"], "a:1")) == TopicList(
         topics=["T"], broker_address="a:1"
     )
-    assert b.decode_group_list(b.encode_group_list(["g"])) == ["g"]
-    assert b.decode_kv_table(b.encode_kv_table({"a": "b"})) == {"a": "b"}
+    assert decode_group_list(encode_group_list(["g"])) == ["g"]
+    assert decode_kv_table(encode_kv_table({"a": "b"})) == {"a": "b"}
 
 
 def test_connection_lists():
-    producers = b.ConnectionList(
+    producers = ConnectionList(
         connections=[
-            b.ConnectionInfo(client_id="c", client_address="a:1", language="JAVA", version=477)
+            ConnectionInfo(client_id="c", client_address="a:1", language="JAVA", version=477)
         ]
     )
-    assert json.loads(b.encode_connection_list(producers)) == {
+    assert json.loads(encode_connection_list(producers)) == {
         "connectionSet": [
             {"clientId": "c", "clientAddr": "a:1", "language": "JAVA", "version": 477}
         ],
         "subscriptionTable": {},
     }
-    consumers = b.ConnectionList(
+    consumers = ConnectionList(
         consume_type="CONSUME_PASSIVELY",
         message_model="CLUSTERING",
         consume_from="CONSUME_FROM_LAST_OFFSET",
-        subscriptions={"T": b.SubscriptionData(topic="T")},
+        subscriptions={"T": SubscriptionData(topic="T")},
     )
-    assert b.decode_connection_list(b.encode_connection_list(consumers)) == consumers
+    assert decode_connection_list(encode_connection_list(consumers)) == consumers
 
 
 def test_locks_echo_queues():
     queue = MessageQueue("T", "broker-a", 1)
-    body = b.LockBatchBody(consumer_group="g", client_id="c", queues=[queue])
-    assert json.loads(b.encode_lock_batch(body)) == {
+    body = LockBatchBody(consumer_group="g", client_id="c", queues=[queue])
+    assert json.loads(encode_lock_batch(body)) == {
         "consumerGroup": "g",
         "clientId": "c",
         "mqSet": [{"topic": "T", "brokerName": "broker-a", "queueId": 1}],
         "onlyThisBroker": False,
     }
-    assert b.decode_lock_batch(b.encode_lock_batch(body)) == body
-    assert b.decode_locked_queues(b.encode_locked_queues([queue])) == [queue]
+    assert decode_lock_batch(encode_lock_batch(body)) == body
+    assert decode_locked_queues(encode_locked_queues([queue])) == [queue]
 
 
 QUEUE = MessageQueue("T", "broker-a", 1)
@@ -389,23 +452,23 @@ QUEUE_KEY = b'{"brokerName":"broker-a","queueId":1,"topic":"T"}'
     ("encode", "decode", "value"),
     [
         (
-            b.encode_consume_stats,
-            b.decode_consume_stats,
-            b.ConsumeStats(offsets={QUEUE: b.OffsetWrapper(broker_offset=5, consumer_offset=3)}),
+            encode_consume_stats,
+            decode_consume_stats,
+            ConsumeStats(offsets={QUEUE: OffsetWrapper(broker_offset=5, consumer_offset=3)}),
         ),
         (
-            b.encode_topic_stats,
-            b.decode_topic_stats,
-            b.TopicStats(offsets={QUEUE: b.TopicOffset(offset_min=1, offset_max=2)}),
+            encode_topic_stats,
+            decode_topic_stats,
+            TopicStats(offsets={QUEUE: TopicOffset(offset_min=1, offset_max=2)}),
         ),
-        (b.encode_offset_table, b.decode_offset_table, {QUEUE: 7}),
+        (encode_offset_table, decode_offset_table, {QUEUE: 7}),
         (admin.encode_client_offsets, admin.decode_client_offsets, {QUEUE: 7}),
         (
             admin.encode_running_info,
             admin.decode_running_info,
             admin.RunningInfo(
                 queues={QUEUE: admin.ProcessQueueInfo(commit_offset=3)},
-                subscriptions=[b.SubscriptionData(topic="T")],
+                subscriptions=[SubscriptionData(topic="T")],
                 stacks="at",
             ),
         ),
@@ -424,17 +487,17 @@ def test_consumer_status_and_consume_stats_use_queue_keys():
     assert admin.encode_consumer_status({"c1": {QUEUE: 7}}) == (
         b'{"consumerTable":{"c1":{%b:7}},"messageQueueTable":{}}' % QUEUE_KEY
     )
-    stats = b.ConsumeStats(offsets={QUEUE: b.OffsetWrapper(broker_offset=5, consumer_offset=3)})
+    stats = ConsumeStats(offsets={QUEUE: OffsetWrapper(broker_offset=5, consumer_offset=3)})
     assert QUEUE_KEY + b":" in admin.encode_broker_consume_stats("h:1", {"g": [stats]})
 
 
 def test_stats_from_a_rocketmq_broker():
-    stats = b.decode_topic_stats(
+    stats = decode_topic_stats(
         b'{"offsetTable":{{"brokerName":"broker-a","queueId":1,"topic":"T"}:{"lastUpdateTimestamp":9,'
         b'"maxOffset":2,"minOffset":1}},"topicPutTps":0.0}'
     )
     assert stats.offsets == {
-        MessageQueue("T", "broker-a", 1): b.TopicOffset(
+        MessageQueue("T", "broker-a", 1): TopicOffset(
             offset_min=1, offset_max=2, last_update_timestamp_ms=9
         )
     }
@@ -443,4 +506,4 @@ def test_stats_from_a_rocketmq_broker():
 @pytest.mark.parametrize("key", ["x", "{}", '{"topic":"T"}', "5"])
 def test_bad_queue_keys(key):
     with pytest.raises(MalformedBodyError):
-        b.decode_consume_stats(json.dumps({"offsetTable": {key: {}}}).encode())
+        decode_consume_stats(json.dumps({"offsetTable": {key: {}}}).encode())
