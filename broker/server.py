@@ -34,8 +34,7 @@ from broker.handler_registry import routes_of
 from broker.monitoring.metrics_server import OPEN_ACCESS, MetricsServer, metrics_access_of
 from broker.monitoring.readiness import Health
 from broker.offsets.commit_batcher import OffsetCommits
-from broker.repair.released_head import remove_released_head
-from broker.repair.repairer import Repairer
+from broker.repair.repairer import Repairer, remove_released_head
 from broker.repair.scrubber import Scrubber
 from broker.repair.startup import repair_closed_log
 from broker.replicated.applied_effects import AppliedEffects

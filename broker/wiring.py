@@ -55,9 +55,8 @@ from broker.lite.sweeper import LiteSweeper
 from broker.lite.tools import LiteTools
 from broker.migration.export import ExportHandlers
 from broker.migration.imports import ImportHandlers
-from broker.migration.metadata import MetadataHandlers
+from broker.migration.metadata import MetadataHandlers, UserCopyHandlers
 from broker.migration.remaining import RemainingMessagesHandlers
-from broker.migration.users import UserCopyHandlers
 from broker.monitoring.consume_stats import StatisticsHandlers
 from broker.monitoring.consumer_status import ConsumerStatusHandlers
 from broker.monitoring.inspection import InspectionHandlers

@@ -36,7 +36,6 @@ from cli.commands.console import console
 from cli.commands.consume import consume
 from cli.commands.demo import demo
 from cli.commands.doctor import doctor
-from cli.commands.lite_topics import lite
 from cli.commands.message import explain, trace, waiting
 from cli.commands.produce import produce
 from cli.commands.servers import broker_app, nameserver_app
@@ -118,7 +117,7 @@ def add_commands(name: str, commands: typer.Typer) -> None:
     app.add_typer(commands, name=name, cls=CommandGroup)
 
 
-topic.app.command("lite")(lite)
+topic.app.command("lite")(topic.lite)
 topic.app.command("quota")(quota.topic_quota)
 consumer.app.command("quota")(quota.group_quota)
 consumer.app.command("guard")(quota.group_guard)

@@ -19,7 +19,7 @@ all retries and dead letters.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED
@@ -71,3 +71,25 @@ class KeptShare:
 
     def _exceeds(self, share: float, added_bytes: int = 0) -> bool:
         return self.total_bytes + added_bytes > max(0, share * self.usable_bytes)
+
+
+def room_bytes(kept: KeptShare) -> int:
+    """Return what is left of the producers' share, for messages from another broker group.
+
+    They get no allowance, because they are safe where they are.
+    """
+    return max(0, int(SHARE * kept.usable_bytes) - kept.total_bytes)
+
+
+def delayed_room_bytes(size_bytes: int) -> int:
+    """Return the room that delayed messages take. The space for their delivery is not usable."""
+    return size_bytes + int(SHARE * size_bytes)
+
+
+def grown(kept: KeptShare, stored_bytes: int, delayed_bytes: int) -> KeptShare:
+    """Return the measurement as it would be with these messages."""
+    return replace(
+        kept,
+        usable_bytes=kept.usable_bytes - delayed_bytes,
+        total_bytes=kept.total_bytes + stored_bytes + delayed_bytes,
+    )

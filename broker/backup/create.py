@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -34,6 +35,7 @@ from broker.backup.files import (
 )
 from broker.backup.manifest import (
     NAME,
+    Cut,
     Manifest,
     SnapshotFacts,
     SourceFile,
@@ -41,9 +43,11 @@ from broker.backup.manifest import (
     write_manifest,
 )
 from broker.backup.thinning import retentions_in_force, snapshots_to_keep
+from broker.cluster.raft_setup import describe
 from broker.config import BrokerConfig
 from broker.disk.join_marker import STAGING
 from dledger.errors import Corruption, CorruptRecordError, DataDirectoryLockedError
+from dledger.raft.membership import stored_configuration
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.runtime.private_files import make_folder, make_private
 from store.durable_io import make_directory, sync_directory, sync_file
@@ -52,6 +56,7 @@ from store.log import recovery
 from store.log.commit_log import LOCK_NAME
 from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
+from store.log.members_file import load_members
 from store.log.segment import parse_segment_name, segment_name
 from store.state.lmdb_env import DATA_FILE, store_errors
 from store.state.snapshots import MANIFEST, SnapshotInfo, Snapshots, decode_manifest
@@ -455,3 +460,42 @@ def _continues(target: Path, log: _LogCopy, previous: Manifest) -> bool:
             if new.read(len(data)) != data:
                 return False
     return True
+
+
+def back_up_survivor(
+    config: BrokerConfig, target: Path, *, progress: Progress | None = None
+) -> Manifest:
+    """Back up a running or stopped replica whose broker group has permanently lost its quorum.
+
+    The backup contains the replica's whole log. Acknowledged entries that only the lost replicas
+    had are missing, and entries that were never acknowledged may be included.
+
+    Args:
+        config: The replica's configuration.
+        target: The broker group's backup directory.
+        progress: Called after each segment.
+
+    Raises:
+        BackupError: The replica has no data, or the directory holds other data.
+        StoreError: A disk is full or has failed, or the data is corrupt.
+
+    Durability: synced on return.
+    """
+    log = config.data_directory / "log"
+    members = load_members(OsFileSystem(), log) if log.is_dir() else None
+    if members is None:
+        raise BackupError(f"{config.data_directory} holds no replica's data")
+    found = describe(stored_configuration(members))
+    taken_ms = int(time.time() * 1000)
+    manifest = take_backup(
+        config, target, found, taken_ms=taken_ms, is_retention_known=False, progress=progress
+    )
+    return amend_manifest(target, manifest, cut=Cut(taken_ms, manifest.last_index, []))
+
+
+def last_written_s(config: BrokerConfig) -> float:
+    """Return the time of a replica's last log write, in seconds since the epoch."""
+    with os.scandir(config.data_directory / "log") as entries:
+        return max(
+            (entry.stat().st_mtime for entry in entries if entry.name.isdigit()), default=0.0
+        )

@@ -18,9 +18,8 @@ from typing import Final, cast
 from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.lite.admission import admit_consumer
 from broker.lite.ready_topics import EVERYONE, ReadyTopics
-from broker.lite.subscriptions import LiteSubscriptions
+from broker.lite.subscriptions import LiteSubscriptions, admit_consumer
 from broker.messages.dead_letters import deliveries_max
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import BYTES_MAX, COUNT_MAX, check_lease, poll_time_ms, redelivered

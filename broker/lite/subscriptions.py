@@ -14,10 +14,15 @@ from typing import Final
 from broker.access.permissions import LITE_SUBSCRIPTIONS_IN_BODY
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.lite.admission import admit_consumer
-from broker.messages.lite_rules import GroupRules, TooManySubscriptionsError
-from broker.pull.admission import check_group_may_consume
+from broker.messages.lite_rules import (
+    GroupRules,
+    TooManySubscriptionsError,
+    group_rules,
+    not_a_parent,
+)
+from broker.pull.admission import check_group_may_consume, readable_topic
 from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
 from broker.replicated.lite_commands import ChangeSubscriptions
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, Subscription
 from broker.replicated.pop_leases import holder_of
@@ -27,6 +32,8 @@ from broker.topics.catalog import Catalog
 from dledger import lite
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
+from dledger.lite import BIND_TOPIC
+from dledger.model import TopicConfig
 from dledger.remoting.bodies.lite import (
     EXT_EVICTED,
     POLICY_LAST,
@@ -51,6 +58,7 @@ CHANGES_MAX: Final = 64
 # Consuming needs subscriptions, but they must not take the room for acknowledgements.
 _COUNT_ON_A_FULL_DISK: Final = 1000  # of one parent
 _DISK_BYTES: Final = 1000  # of one, in the state and its snapshots
+CLIENT_ID_LENGTH_MAX: Final = 1024
 
 
 class LiteSubscriptions(Service):
@@ -271,3 +279,25 @@ def _difference(
         for name, each in known.items()
         if name not in listed and (each.is_evicted or now_ms - each.since_ms > RENEWAL_RACE_MS)
     ]
+
+
+def admit_consumer(
+    context: BrokerContext, topic_name: str, group: str, client_id: str
+) -> tuple[TopicConfig, GroupRules]:
+    """Check any request of a lite consumer. Return the parent topic and the group's rules.
+
+    Raises:
+        DLedgerError: The client may not consume these lite topics.
+    """
+    topic = readable_topic(context, topic_name, QUEUE_ID)
+    if not topic.is_lite or context.store.level < Level.TOPIC_POLICIES:
+        raise InvalidParameterError(str(not_a_parent(topic.name)))
+    if not 0 < len(client_id) <= CLIENT_ID_LENGTH_MAX:
+        raise InvalidParameterError(f"a client id must have 1 to {CLIENT_ID_LENGTH_MAX} characters")
+    rules = group_rules(context.store.group(group))
+    if rules.parent not in ("", topic.name):
+        raise InvalidParameterError(
+            f"consumer group {group} is bound to another topic than {topic.name}: see its "
+            f"attribute {BIND_TOPIC}"
+        )
+    return topic, rules

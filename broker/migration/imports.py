@@ -8,13 +8,13 @@ from contextlib import suppress
 from functools import partial
 
 from broker.access.permissions import SERVERS
+from broker.append.kept_share import delayed_room_bytes, grown, room_bytes
 from broker.context import BrokerContext
 from broker.delays.admission import Delays
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of, queue_for
 from broker.messages.expiry import has_ttl, may_expire, ttl_ms_of
 from broker.messages.retention_policy import policy_of
-from broker.migration.kept_room import delayed_room_bytes, grown, room_bytes
 from broker.migration.remaining import holds_user_messages
 from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.message_reader import real_topic

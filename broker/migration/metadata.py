@@ -1,4 +1,4 @@
-"""Handler for GET_METADATA, by which tools copy and compare the state of broker groups."""
+"""Handlers for GET_METADATA and COPY_USERS, by which tools copy and compare broker groups."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import Set
 from typing import Final
 
-from broker.access.permissions import GET, checks, of_user, on_cluster
+from broker.access.permissions import GET, UPDATE, checks, of_user, on_cluster
 from broker.access.users import read_rules, read_users
+from broker.append.kept_share import room_bytes
 from broker.context import BrokerContext
 from broker.dedup.limit import expected_import_room
 from broker.handler_registry import HandledBy, handles
-from broker.migration.kept_room import room_bytes
+from broker.other_groups import OtherGroups
 from broker.replicated.bindings import unbound_queues
 from broker.replicated.dedup_table import id_count
 from broker.replicated.live_settings import stored_settings
@@ -20,7 +21,7 @@ from broker.system_topics import is_system_group
 from broker.topics.consumption import Consumption
 from dledger.codes import RequestCode as Code
 from dledger.config import flatten_config
-from dledger.remoting.bodies.migration import Metadata, encode_body
+from dledger.remoting.bodies.migration import CopyUsers, Metadata, decode_body, encode_body
 from dledger.remoting.bodies.pop import RequestMode
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
@@ -41,6 +42,7 @@ CLUSTER_SETTINGS: Final = frozenset(
     }
 )
 STEP: Final = 100  # topics or users read per loop iteration
+USERS_PER_REQUEST: Final = 100
 
 
 class MetadataHandlers:
@@ -123,3 +125,41 @@ async def _consumers_by_topic(context: BrokerContext) -> dict[str, Set[str]]:
         if number % STEP == 0:
             await asyncio.sleep(0)
     return found
+
+
+class UserCopyHandlers:
+    """Handler that copies users and their rules to another broker group.
+
+    The operator's own user may not exist in the target yet, so the source's leader logs in there as
+    the cluster's own user. Secrets stay encrypted. `broker.admin.users` receives them.
+    """
+
+    def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
+        self._context = context
+        self._others = others
+
+    @handles(
+        Code.COPY_USERS,
+        at=HandledBy.LEADER,
+        requires=[on_cluster(UPDATE), checks("a super user")],
+    )
+    async def copy(self, connection: Connection, command: Command) -> None:
+        """Create the users that the target lacks, and respond with their names. Idempotent.
+
+        Durability: committed on a majority of the target before the response.
+        """
+        target = decode_body(command.body, CopyUsers).target
+        if self._context.authorizer is not None:
+            self._context.authorizer.require_grantable(command, (), is_super=True)
+        await self._context.raft.read_barrier()
+        rules = read_rules(self._context.store.rows)
+        users = [
+            (name, user, rules.get(name, ()))
+            for name, user in read_users(self._context.store.rows).items()
+        ]
+        created: list[str] = []
+        for start in range(0, len(users), USERS_PER_REQUEST):
+            batch = users[start : start + USERS_PER_REQUEST]
+            response = await self._others.call(target, Code.IMPORT_USERS, batch)
+            created += decode_body(response, list[str])
+        connection.reply(command, body=encode_body(created))

@@ -8,11 +8,11 @@ from collections.abc import Set
 from typing import Final
 
 from broker.access.permissions import GET, on_cluster
+from broker.append.kept_share import delayed_room_bytes
 from broker.context import BrokerContext
 from broker.disk.queue_walk import paced
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
-from broker.migration.kept_room import delayed_room_bytes
 from broker.replicated import pending_outputs
 from broker.replicated.bindings import queues_of
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, transactions_before

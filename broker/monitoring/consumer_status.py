@@ -17,16 +17,16 @@ from broker import system_topics
 from broker.access.permissions import SEE, SEE_ALL, USE, checks, of_topic, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
+from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import Backlogs, FirstUnconsumed, group_offsets
 from broker.monitoring.queue_progress import QueueProgress
-from broker.monitoring.topic_summaries import summarize_topic
 from broker.runtime.client_registry import latest
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
 from broker.topics.consumption import waits_for
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.access.policies import Kind, RequiredPermission
-from dledger.codes import REPLAY_GROUP
+from dledger.codes import GROUP_TOPIC_PREFIXES, REPLAY_GROUP
 from dledger.codes import RequestCode as Code
 from dledger.model import MessageModel, TopicConfig
 from dledger.remoting.admin_headers import BacklogHeader
@@ -38,6 +38,7 @@ from dledger.remoting.bodies.backlogs import (
     MemberInfo,
     QueueBacklog,
     RefusalInfo,
+    TopicBacklog,
     encode_backlog_body,
 )
 from dledger.remoting.commands import Command
@@ -49,6 +50,7 @@ STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
 _ALL: Final = 1 << 62
 
 T = TypeVar("T")
+SAMPLE_COUNT: Final = 16  # messages per queue from which its size is estimated
 
 
 class ConsumerStatusHandlers:
@@ -269,3 +271,35 @@ class ConsumerStatusHandlers:
         """Convert a monotonic timestamp from the client registry to wall time."""
         clock = self._context.clock
         return clock.wall_ms() - (int(clock.monotonic() * 1000) - monotonic_ms)
+
+
+def summarize_topic(
+    context: BrokerContext, reader: MessageReader, topic: TopicConfig, *, is_consumed: bool
+) -> TopicBacklog:
+    """Describe a topic's size and traffic. Cost: one index read per queue that has messages."""
+    store = context.store
+    is_internal = topic.name.startswith(GROUP_TOPIC_PREFIXES) or context.is_system_topic(topic.name)
+    messages = size_bytes = 0
+    oldest: list[int] = []
+    for queue_id in range(topic.read_queue_count):
+        low, high = store.queue_bounds(topic.topic_id, queue_id)
+        if low == high:
+            continue
+        count = min(high - low, SAMPLE_COUNT)
+        units = store.read_units(topic.topic_id, queue_id, high - count, count)
+        messages += high - low
+        size_bytes += sum(unit.size_bytes for unit in units) * (high - low) // count
+        if not (is_consumed or is_internal):
+            oldest.append(reader.store_timestamp(topic.topic_id, queue_id, low) or 0)
+    flow = context.statistics.topic(topic.name)
+    return TopicBacklog(
+        topic=topic.name,
+        queues=topic.read_queue_count,
+        messages=messages,
+        size_bytes=size_bytes,
+        rate=0.0 if flow is None else flow.messages.minute(context.clock.monotonic()).per_second,
+        is_internal=is_internal,
+        is_consumed=is_consumed,
+        is_kept=policy_of(topic).keep_until_consumed,
+        oldest_ms=min(oldest, default=0),
+    )

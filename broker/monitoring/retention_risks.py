@@ -15,7 +15,7 @@ from broker.runtime.message_reader import MessageReader
 from broker.topics.consumption import Consumption
 from dledger.codes import RequestCode as Code
 from dledger.model import TopicConfig
-from dledger.remoting.bodies.retention import PendingLoss, RetentionRisks, encode_retention_risks
+from dledger.remoting.bodies.backlogs import PendingLoss, RetentionRisks, encode_retention_risks
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 from dledger.retention import HOUR_MS

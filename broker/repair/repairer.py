@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from broker.disk.maintenance_thread import Maintenance
+from broker.disk.snapshot_scheduler import Snapshotter
 from broker.repair.exchange import GIVE_UP_AFTER_S, RETRY_S, Exchange, Outcome, write_entries
 from broker.repair.rules import Damage, Offer, proven_entries
 from broker.runtime.statistics import Counters
@@ -208,3 +210,27 @@ class Repairer:
         continues = damage.before is not None and files.holds(damage.before)
         is_damaged_here = continues and not has_record and damage.offset < log.offset_end
         return raft.commit_index, raft.term if is_certain and not is_damaged_here else 0
+
+
+async def remove_released_head(
+    log: CommitLog, snapshotter: Snapshotter, maintenance: Maintenance, first: RecordId
+) -> None:
+    """Remove damaged records that retention has released, from a segment that is still needed.
+
+    `first`, an intact record of the oldest segment, becomes the first of the log.
+    Nothing changes if the segment is deleted or truncated meanwhile.
+
+    Raises:
+        DiskFullError: There is no space for a snapshot or a new segment.
+        OSError: The copy failed.
+        DiskFailureError: The log has failed permanently.
+    """
+    # After a crash, the state is rebuilt from the newest snapshot and the log after it.
+    await snapshotter.covering(first.index)
+    if (deletion := await log.detach_head(first, maintenance.run)) is not None:
+        await maintenance.run(deletion.run)
+        logger.warning(
+            "deleted a damaged part of the commit log that retention has released; "
+            "check this disk: offset_min=%d",
+            first.offset,
+        )

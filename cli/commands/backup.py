@@ -308,7 +308,7 @@ def _leaders(running: dict[str, dict[str, str]]) -> list[dict[str, str]]:
 
 def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> None:
     """Back up one surviving replica and print the next recovery steps."""
-    from broker.backup.survivor import back_up_survivor, last_written_s
+    from broker.backup.create import back_up_survivor, last_written_s
 
     settings = next((settings for settings in found if settings.replica_id == name), None)
     if settings is None:

@@ -13,7 +13,7 @@ from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.tls.expiry import WARNING_DAYS
 
 if TYPE_CHECKING:
-    from dledger.remoting.bodies.retention import PendingLoss, RetentionRisks
+    from dledger.remoting.bodies.backlogs import PendingLoss, RetentionRisks
 
 ENTRIES_BEHIND_MAX = 10_000
 CLOCK_APART_MAX_MS = 500

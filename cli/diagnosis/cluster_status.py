@@ -34,9 +34,9 @@ from dledger.codes import (
 )
 from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
 from dledger.remoting.bodies.admin import decode_differences
+from dledger.remoting.bodies.backlogs import RetentionRisks, decode_retention_risks
 from dledger.remoting.bodies.lists import decode_kv_table
 from dledger.remoting.bodies.migration import Metadata, decode_body
-from dledger.remoting.bodies.retention import RetentionRisks, decode_retention_risks
 from dledger.remoting.bodies.routes import decode_cluster_info
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext

@@ -6,7 +6,9 @@ may have taken effect, and for some refusals the reason.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from typing import Final
 
 from dledger.codes import (
     EXT_ADVISED_COUNT,
@@ -19,7 +21,16 @@ from dledger.codes import (
 )
 from dledger.errors import BrokerResponseError, DLedgerError, NotPermittedError
 from dledger.remoting.commands import Command
-from dledger.remoting.remarks import refusal_in
+
+_QUOTA: Final = re.compile(r"\[QUOTA\].*; send batches of ([1-9]\d{0,8})$")
+_BACKLOG: Final = re.compile(r"its backlog of (\d{1,19}) plus \d+ would exceed \S+ = (\d{1,19})")
+_PATTERNS: Final = {
+    Refusal.NO_SUCH_QUEUE: re.compile(r"^request queueId\[\d+\] is illegal"),
+    Refusal.TIMERS_FULL: re.compile(r"timers\.pending(_bytes)?_max"),
+    Refusal.BACKLOG_FULL: re.compile(r"^\[BACKLOG\]"),
+    Refusal.MESSAGE_GONE: re.compile(r"look message by offset failed"),
+    Refusal.REPLY_NOT_DELIVERED: re.compile(r"^push reply message"),
+}
 
 
 def error_to_response(error: BaseException) -> tuple[int, dict[str, object], str]:
@@ -62,3 +73,16 @@ def response_error(response: Command, address: str = "") -> BrokerResponseError:
         return error.because(Refusal(fields[EXT_REFUSAL]), advised_count)
     except ValueError:
         return error  # a reason that only newer clients know
+
+
+def refusal_in(remark: str) -> tuple[Refusal | None, int]:
+    """Return the reason that a remark gives, if any, and the batch size that it advises, or 0.
+
+    Apache RocketMQ and the first releases of dledger do not state reasons in fields. No other code
+    reads remarks.
+    """
+    if advised := _QUOTA.match(remark):
+        return Refusal.BATCH_OVER_QUOTA, int(advised[1])
+    if (backlog := _BACKLOG.search(remark)) and int(backlog[1]) < int(backlog[2]):
+        return Refusal.BACKLOG_NEARLY_FULL, 0
+    return next((reason for reason, text in _PATTERNS.items() if text.search(remark)), None), 0

@@ -29,6 +29,7 @@ from typing import Any, Self, TypeVar
 
 from dledger.access.credentials import read_credentials
 from dledger.client.admin.client import AsyncAdmin
+from dledger.clock import SystemClock
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.config import build_config
 from dledger.errors import DLedgerError, InvalidParameterError, LocalProtocolError, PartlyDoneError
@@ -43,7 +44,6 @@ from dledger.testing.resources import (
 )
 from dledger.testing.server_loader import BrokerConfig, NameserverConfig
 from dledger.testing.server_threads import NameserverHost, ReplicaHost, ReplicaState
-from dledger.testing.skipping_clock import SkippingClock
 from dledger.tls.config import TlsSection
 
 T = TypeVar("T")
@@ -93,6 +93,17 @@ class Partition:
     ) -> None:
         """Heal the partition."""
         self.heal()
+
+
+class SkippingClock(SystemClock):
+    """The replicas' shared clock, whose wall time is ahead by the time skipped so far."""
+
+    def __init__(self) -> None:
+        self.skipped_ms = 0
+
+    def wall_ms(self) -> int:
+        """Return milliseconds since the epoch, including the skipped time."""
+        return super().wall_ms() + self.skipped_ms
 
 
 class LocalCluster(Lifetime):

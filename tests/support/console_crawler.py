@@ -6,10 +6,10 @@ from types import MappingProxyType
 from starlette.routing import Route
 
 from cli.web.actions import ACTIONS
-from cli.web.app import make_app
 from cli.web.cluster_poller import Cluster
 from cli.web.context import Console
 from cli.web.formatting import link
+from cli.web.server import make_app
 from dledger import ConsumeFrom, Message, Producer, PushConsumer
 from tests.support.waiting import wait_until
 

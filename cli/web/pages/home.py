@@ -1,4 +1,4 @@
-"""The overview page and the consumer group list."""
+"""The overview page, and the lists of consumer groups, clients and users."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ from cli.web.context import Console
 from cli.web.listing import PAGE_SIZE, Listing
 from cli.web.overview import CLUSTER, GroupRow
 from cli.web.sessions import Session
+from dledger.errors import BrokerResponseError
 
 SHOWN: Final = 20
 TOPICS_SHOWN: Final = 10
-_COLUMNS: Final = (
+_GROUP_COLUMNS: Final = (
     "name",
     "lag",
     "age_ms",
@@ -27,6 +28,7 @@ _COLUMNS: Final = (
     "retries",
     "dead_letters",
 )
+_CLIENT_COLUMNS: Final = ("client_id", "is_producer", "group", "address", "language")
 
 
 async def start(console: Console, request: Request, session: Session) -> Response:
@@ -58,6 +60,36 @@ async def groups(console: Console, request: Request, session: Session) -> Respon
     return console.render("groups.html", request, session, overview=overview, groups=listing)
 
 
+async def clients(console: Console, request: Request, session: Session) -> Response:
+    """Render the clients that send heartbeats to a leader."""
+    overview = await session.viewer.overview()
+    listing = Listing(
+        overview.clients,
+        request.url.path,
+        request.query_params,
+        text=lambda each: f"{each.client_id} {each.group} {each.address} {each.language}",
+        columns={name: attrgetter(name) for name in _CLIENT_COLUMNS},
+    )
+    return console.render("clients.html", request, session, overview=overview, clients=listing)
+
+
+async def users(console: Console, request: Request, session: Session) -> Response:
+    """Render the users that are visible to the current user."""
+    denial = ""
+    try:
+        found = await session.viewer.admin.users().list()
+    except BrokerResponseError as error:
+        found, denial = [], error.remark
+    listing = Listing(
+        found,
+        request.url.path,
+        request.query_params,
+        text=lambda user: " ".join([user.name, *(rule.resource for rule in user.rules)]),
+        columns={"name": lambda user: user.name},
+    )
+    return console.render("users.html", request, session, users=listing, denial=denial)
+
+
 def group_listing(
     request: Request, rows: Iterable[GroupRow], *, size: int = PAGE_SIZE
 ) -> Listing[GroupRow]:
@@ -67,6 +99,6 @@ def group_listing(
         request.url.path,
         request.query_params,
         text=lambda row: f"{row.name} {row.status.label}",
-        columns={name: attrgetter(name) for name in _COLUMNS},
+        columns={name: attrgetter(name) for name in _GROUP_COLUMNS},
         size=size,
     )

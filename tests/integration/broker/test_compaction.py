@@ -11,7 +11,7 @@ from dledger.attributes import KEEP_UNTIL_CONSUMED, RETENTION_MS
 from dledger.codes import RequestCode, ResponseCode
 from dledger.message import Message, decode_stored_batch, encode_batch
 from dledger.model import TopicConfig
-from dledger.remoting.bodies.retention import decode_retention_risks
+from dledger.remoting.bodies.backlogs import decode_retention_risks
 from store.state import index_buffer
 from tests.integration.broker.test_backup import back_up, restored_group
 from tests.support.brokers import (

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.backup import create, generations, restore, survivor
+from broker.backup import create, generations, restore
 from broker.backup.files import BackupError
 from cli.commands import backup
 from cli.errors import CommandError
@@ -71,7 +71,7 @@ def test_a_survivor_backup_waits_for_the_leader_to_step_down(running, monkeypatc
             running["a"]["raftServing"] = "false"
 
     monkeypatch.setattr(backup, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
-    monkeypatch.setattr(survivor, "back_up_survivor", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(create, "back_up_survivor", lambda *_, **__: 1 / 0)
     found = settings("a")
     steps_down_s = 2.0
     with pytest.raises(ZeroDivisionError):
