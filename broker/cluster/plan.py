@@ -38,7 +38,7 @@ from broker.config import REPLICA_ID, BrokerConfig, check_variables, parse_addre
 from broker.disk.join_marker import JOIN_FILE
 from dledger.config import build_config, change_config, config_keys, find_key, read_toml
 from dledger.errors import ConfigError
-from dledger.net.addresses import canonical_address, numeric_address
+from dledger.net.addresses import canonical_address, is_loopback, numeric_address
 
 DEFAULT_DATA_DIRECTORY = Path("/var/lib/dledger")
 _VARIABLES = "DLEDGER_BROKER__"
@@ -190,7 +190,7 @@ class ClusterPlan:
                     ("must be an IPv4 address with four numbers, or a host name, before the port"),
                 )
         hosts = {host: numeric_address(host) for host in self.hosts()}
-        own = [h for h, a in hosts.items() if h == "localhost" or (a is not None and a.is_loopback)]
+        own = [host for host in hosts if is_loopback(host)]
         for host, address in hosts.items():
             if address is not None and address.is_unspecified:
                 raise ConfigError(

@@ -18,7 +18,7 @@ from cli.options import (
     nameserver_list,
 )
 from cli.output import print_json, print_line
-from dledger.net.addresses import join_address, numeric_address, split_address
+from dledger.net.addresses import is_loopback, join_address, split_address
 
 DEFAULT_LISTEN: Final = "127.0.0.1:9870"
 MISSING: Final = (
@@ -59,7 +59,7 @@ def console(
     host_port = split_address(listen)
     if host_port is None:
         raise UsageError(f"--listen must be HOST:PORT, not {listen}")
-    if not _is_loopback(host_port[0]) and tls is None:
+    if not is_loopback(host_port[0]) and tls is None:
         raise UsageError(
             f"{host_port[0]} is reachable from other machines, so HTTPS is required: "
             "give a certificate with --tls"
@@ -78,16 +78,11 @@ def console(
         host_port=host_port,
         hosts=hosts,
         certificate=tls,
-        needs_users=not _is_loopback(host_port[0]),
+        needs_users=not is_loopback(host_port[0]),
     )
     address = f"{scheme}://{join_address(host_port[0], server.port)}/"
     shown = {"address": address}
     server.run(lambda: print_json(shown) if json_output else print_line(f"console     {address}"))
-
-
-def _is_loopback(host: str) -> bool:
-    address = numeric_address(host)
-    return host == "localhost" if address is None else address.is_loopback
 
 
 def _certified(path: Path | None) -> tuple[str, ...]:

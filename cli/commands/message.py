@@ -290,7 +290,7 @@ def trace(
             [
                 row["what"],
                 row["group"],
-                _trace_time(row["time_ms"]),
+                _time(row["time_ms"]),
                 row["took_ms"],
                 row["success"],
                 row["attempt"],
@@ -350,11 +350,6 @@ def _consumed(begin: Delivering | None, end: Delivered | None) -> dict[str, Any]
         "attempt": None if begin is None else begin.retries,
         "where": "",
     }
-
-
-def _trace_time(timestamp_ms: int) -> str:
-    moment = datetime.datetime.fromtimestamp(timestamp_ms / 1000, datetime.UTC).astimezone()
-    return moment.isoformat(sep=" ", timespec="milliseconds")
 
 
 def waiting(

@@ -34,15 +34,13 @@ if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.results import QueueBounds, TopicDescription
     from dledger.model import TopicConfig
+    from dledger.remoting.bodies.lite_reports import LiteTopicInfo
     from dledger.remoting.bodies.routes import ClusterInfo
 
 PERMISSIONS = {"rw": 6, "r": 4, "w": 2}
 app = typer.Typer(help="Create, change, show and delete topics.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="TOPIC")]
-
-if TYPE_CHECKING:
-    from dledger.remoting.bodies.lite_reports import LiteTopicInfo
 
 _LITE_COLUMNS = ("lite topic", "messages", "last stored")
 _LITE_GROUP_COLUMNS = ("lag", "in flight", "blocked until", "subscribers")

@@ -60,6 +60,12 @@ def numeric_address(host: str) -> Address | None:
         return None
 
 
+def is_loopback(host: str) -> bool:
+    """Return whether a host is `localhost` or a loopback address. Names are not resolved."""
+    address = numeric_address(host)
+    return host == "localhost" if address is None else address.is_loopback
+
+
 def split_list(text: str) -> list[str]:
     """Split a list of addresses separated by `;` or `,`."""
     return [part.strip() for part in text.replace(",", ";").split(";") if part.strip()]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from dledger.net.addresses import numeric_address
+from dledger.net.addresses import is_loopback
 from dledger.tls.config import TlsSection
 
 logger = logging.getLogger(__name__)
@@ -22,7 +22,7 @@ def warn_if_open(
         missing_for_names: The missing setting that leaves topic and group names readable without a
             login, or empty.
     """
-    if _is_loopback(host):
+    if is_loopback(host):
         return
     lacks = [
         *(["a certificate that proves the server's identity"] if tls.certificate is None else []),
@@ -45,8 +45,3 @@ def warn_if_open(
             host,
             ", and without ".join(lacks),
         )
-
-
-def _is_loopback(host: str) -> bool:
-    address = numeric_address(host)
-    return host == "localhost" if address is None else address.is_loopback

@@ -6,9 +6,7 @@ from typing import Any
 
 from dledger.client.consumer.lite_consumer import AsyncLiteConsumer
 from dledger.client.sync.background_loop import BlockingClient
-from dledger.client.sync.wrappers import arguments_of, blocking
-from dledger.errors import ClientClosedError
-from dledger.message import ReceivedMessage
+from dledger.client.sync.wrappers import arguments_of, blocking, waiting
 
 
 class LiteConsumer(BlockingClient[AsyncLiteConsumer]):
@@ -35,28 +33,7 @@ class LiteConsumer(BlockingClient[AsyncLiteConsumer]):
 
     subscribe = blocking(AsyncLiteConsumer.subscribe)
     unsubscribe = blocking(AsyncLiteConsumer.unsubscribe)
-
-    def receive(
-        self,
-        max_messages: int = 16,
-        *,
-        invisible_s: float = 30.0,
-        wait_s: float = 20.0,
-        per_topic: int = 1,
-    ) -> list[ReceivedMessage]:
-        """Wait for messages and lease them for `invisible_s` seconds.
-
-        See `AsyncLiteConsumer.receive` for the arguments and errors.
-        """
-        self._loop.check_running()
-        receive = self._inner.receive(
-            max_messages, invisible_s=invisible_s, wait_s=wait_s, per_topic=per_topic
-        )
-        try:
-            return self._loop.run(receive)
-        except ClientClosedError:  # closed by another thread during the call
-            return []
-
+    receive = waiting(AsyncLiteConsumer.receive, list)
     ack = blocking(AsyncLiteConsumer.ack)
     ack_all = blocking(AsyncLiteConsumer.ack_all)
     ack_and_send = blocking(AsyncLiteConsumer.ack_and_send)

@@ -5,12 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from dledger.client.config import PullConsumerConfig
-from dledger.client.consumer.filters import Sql
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.sync.background_loop import BlockingClient
-from dledger.client.sync.wrappers import arguments_of, blocking
-from dledger.errors import ClientClosedError
-from dledger.message import ReceivedMessage
+from dledger.client.sync.wrappers import arguments_of, blocking, waiting
 from dledger.model import MessageQueue
 
 
@@ -53,24 +50,4 @@ class PullConsumer(BlockingClient[AsyncPullConsumer]):
     position = blocking(AsyncPullConsumer.position)
     committed = blocking(AsyncPullConsumer.committed)
     commit = blocking(AsyncPullConsumer.commit)
-
-    def pull(
-        self,
-        queue: MessageQueue,
-        *,
-        count_max: int | None = None,
-        timeout_s: float | None = None,
-        expression: str | Sql = "*",
-    ) -> list[ReceivedMessage]:
-        """Return the next messages of a queue and advance its position past them.
-
-        See `AsyncPullConsumer.pull` for the arguments and errors.
-        """
-        self._loop.check_running()
-        pull = self._inner.pull(
-            queue, count_max=count_max, timeout_s=timeout_s, expression=expression
-        )
-        try:
-            return self._loop.run(pull)
-        except ClientClosedError:  # closed by another thread during the call
-            return []
+    pull = waiting(AsyncPullConsumer.pull, list)

@@ -7,9 +7,7 @@ from typing import Any
 from dledger.client.config import SimpleConsumerConfig
 from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
 from dledger.client.sync.background_loop import BlockingClient
-from dledger.client.sync.wrappers import arguments_of, blocking
-from dledger.errors import ClientClosedError
-from dledger.message import ReceivedMessage
+from dledger.client.sync.wrappers import arguments_of, blocking, waiting
 
 
 class SimpleConsumer(BlockingClient[AsyncSimpleConsumer]):
@@ -36,29 +34,8 @@ class SimpleConsumer(BlockingClient[AsyncSimpleConsumer]):
 
     subscribe = blocking(AsyncSimpleConsumer.subscribe)
     unsubscribe = blocking(AsyncSimpleConsumer.unsubscribe)
-
-    def receive(
-        self, max_messages: int = 16, *, invisible_s: float = 30.0, wait_s: float = 20.0
-    ) -> list[ReceivedMessage]:
-        """Wait for messages and lease them for `invisible_s` seconds.
-
-        See `AsyncSimpleConsumer.receive` for the arguments and errors.
-        """
-        self._loop.check_running()
-        receive = self._inner.receive(max_messages, invisible_s=invisible_s, wait_s=wait_s)
-        try:
-            return self._loop.run(receive)
-        except ClientClosedError:  # closed by another thread during the call
-            return []
-
-    def wait_messages(self, wait_s: float = 20.0) -> bool:
-        """Wait until messages are available. See `AsyncSimpleConsumer.wait_messages`."""
-        self._loop.check_running()
-        try:
-            return self._loop.run(self._inner.wait_messages(wait_s))
-        except ClientClosedError:  # closed by another thread during the call
-            return False
-
+    receive = waiting(AsyncSimpleConsumer.receive, list)
+    wait_messages = waiting(AsyncSimpleConsumer.wait_messages, bool)
     ack = blocking(AsyncSimpleConsumer.ack)
     ack_all = blocking(AsyncSimpleConsumer.ack_all)
     ack_and_send = blocking(AsyncSimpleConsumer.ack_and_send)

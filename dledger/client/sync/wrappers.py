@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from dledger.client.sync.background_loop import BackgroundLoop
+from dledger.errors import ClientClosedError
 
 A = TypeVar("A")
 A_co = TypeVar("A_co", covariant=True)
@@ -37,6 +38,22 @@ def blocking(
     @functools.wraps(method, updated=())  # without the mark of a coroutine function
     def call(self: HasAsyncClient[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._loop.run(method(self._inner, *args, **kwargs))
+
+    return _renamed(call)
+
+
+def waiting(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], nothing: Callable[[], T]
+) -> Callable[Concatenate[HasAsyncClient[A], P], T]:
+    """Like `blocking`, but the call returns `nothing()` if another thread closes the client."""
+
+    @functools.wraps(method, updated=())
+    def call(self: HasAsyncClient[A], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        self._loop.check_running()
+        try:
+            return self._loop.run(method(self._inner, *args, **kwargs))
+        except ClientClosedError:
+            return nothing()
 
     return _renamed(call)
 
