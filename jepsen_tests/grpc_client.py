@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
+from urllib.parse import unquote
 
 from dledger.errors import (
     ConnectFailedError,
@@ -20,6 +21,7 @@ from dledger.grpc.connection import CONNECTION_WINDOW, STREAM_WINDOW, Connection
 from dledger.grpc.hpack import Field, encode_field
 from dledger.grpc.http2_frames import (
     END_STREAM,
+    HEAD,
     PREFACE,
     WINDOW_DEFAULT,
     WINDOW_MAX,
@@ -30,7 +32,7 @@ from dledger.grpc.http2_frames import (
     encode_settings,
     encode_window_update,
 )
-from dledger.grpc.message_framing import MessageDecoder, decode_status_text, encode_message
+from dledger.grpc.message_framing import MessageDecoder, encode_message
 from dledger.net.addresses import join_address, plain_host
 from dledger.net.dns import connect_to
 
@@ -43,6 +45,7 @@ class ClientCall(Stream):
 
     connection: ClientConnection
     has_headers = False  # the response headers have arrived
+    _ends_with_data = False  # the last DATA frame carries END_STREAM
 
     def __init__(self, connection: ClientConnection, stream_id: int) -> None:
         super().__init__(connection, stream_id)
@@ -59,8 +62,20 @@ class ClientCall(Stream):
 
     def half_close(self) -> None:
         """End the request stream."""
-        if not self.is_over and not self.finish_with_data():
+        if self.is_over:
+            return
+        if self._waiting:
+            self._ends_with_data = self.is_over = True
+        else:
             self.finish(encode_frame(FrameType.DATA, END_STREAM, self.id))
+
+    def drain(self, out: list[bytes | memoryview], available: int) -> int:
+        """Move buffered data into one DATA frame, which ends the stream if it is the last."""
+        head_at = len(out)
+        size = super().drain(out, available)
+        if size and self._ends_with_data and not self._waiting:
+            out[head_at] = HEAD.pack(0, size, FrameType.DATA, END_STREAM, self.id)
+        return size
 
     def cancel(self) -> None:
         """Cancel the call and reset its stream."""
@@ -282,3 +297,8 @@ async def connect(
             f"cannot connect to {address}: {str(error) or 'timed out'}"
         ) from error
     return connection
+
+
+def decode_status_text(text: str) -> str:
+    """Decode a `grpc-message` trailer. Invalid escapes are left unchanged."""
+    return unquote(text, errors="replace")

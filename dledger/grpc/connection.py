@@ -73,7 +73,6 @@ class Stream:
     received_bytes = 0  # since the last WINDOW_UPDATE
     unwritten_bytes = 0  # buffered for flow control or until the end of the loop iteration
     _last = b""  # final frame, sent after the buffered data
-    _ends_with_data = False  # set END_STREAM on the last DATA frame instead
 
     def __init__(self, connection: Connection[Any], stream_id: int) -> None:
         self.connection = connection
@@ -95,13 +94,6 @@ class Stream:
         self._last = last
         self.is_over = True
         self.connection.has_data(self)
-
-    def finish_with_data(self) -> bool:
-        """Set END_STREAM on the last buffered data. Return False if nothing is buffered."""
-        if not self._waiting:
-            return False
-        self._ends_with_data = self.is_over = True
-        return True
 
     def drain(self, out: list[bytes | memoryview], available: int) -> int:
         """Move buffered data into one DATA frame.
@@ -129,10 +121,7 @@ class Stream:
                 waiting.popleft()
             out.append(piece)
             size += len(piece)
-        flags = 0
-        if self._ends_with_data and not waiting:
-            flags, self._ends_with_data = END_STREAM, False
-        out[head_at] = HEAD.pack(0, size, _DATA, flags, self.id)
+        out[head_at] = HEAD.pack(0, size, _DATA, 0, self.id)
         self.window -= size
         self.unwritten_bytes -= size
         self.connection.waiting_bytes -= size

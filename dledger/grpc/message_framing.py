@@ -122,10 +122,3 @@ def encode_status_text(text: str) -> str:
         chr(byte) if 0x20 <= byte <= 0x7E and byte != 0x25 else f"%{byte:02X}"
         for byte in text.encode(errors="replace")
     )
-
-
-def decode_status_text(text: str) -> str:
-    """Decode a `grpc-message` trailer. Invalid escapes are left unchanged."""
-    from urllib.parse import unquote  # needed only for failed calls
-
-    return unquote(text, errors="replace")

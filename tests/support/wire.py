@@ -12,6 +12,8 @@ from dledger.errors import RemoteProtocolError
 from dledger.remoting.bodies.admin import BrokerStatistics, DirectResult
 from dledger.remoting.bodies.codec import decode_json
 from dledger.remoting.bodies.pop import Assignments
+from dledger.remoting.bodies.queue_stats import TopicStats, _keys_from_wire, _TopicStatsWire
+from dledger.remoting.bodies.routes import BrokerData, _MemberGroupWire
 from dledger.remoting.commands import (
     _BINARY_HEAD,
     _I16,
@@ -95,6 +97,17 @@ def decode_direct_result(data: bytes) -> DirectResult:
 def decode_assignments(data: bytes) -> Assignments:
     """Decode the response body of QUERY_ASSIGNMENT."""
     return decode_json(data, Assignments)
+
+
+def decode_topic_stats(data: bytes) -> TopicStats:
+    """Decode the response body of GET_TOPIC_STATS_INFO."""
+    wire = decode_json(data, _TopicStatsWire)
+    return TopicStats(offsets=_keys_from_wire(wire.offsets), put_tps=wire.put_tps)
+
+
+def decode_broker_member_group(data: bytes) -> BrokerData | None:
+    """Decode the GET_BROKER_MEMBER_GROUP response. Return None for an unknown broker group."""
+    return decode_json(data, _MemberGroupWire).group
 
 
 class GetAllTopicConfigHeader(Struct, kw_only=True):

@@ -2,6 +2,6 @@
 
 Encoders write standard JSON, except for tables keyed by message queue (see `queue_stats`). Decoders
 also accept the dialect of Java servers (see `dledger.remoting.lenient_json`), missing fields and
-`null` values. Each body has a struct, an `encode_…` function and a `decode_…` function. Decoders
-raise `MalformedBodyError`.
+`null` values. Each body has a struct, and the `encode_…` and `decode_…` functions that dledger
+needs. Decoders raise `MalformedBodyError`.
 """

@@ -148,8 +148,3 @@ class _MemberGroupWire(Struct, kw_only=True):
 def encode_broker_member_group(group: BrokerData) -> bytes:
     """Encode the response body of GET_BROKER_MEMBER_GROUP."""
     return msgspec.json.encode(_MemberGroupWire(group=group))
-
-
-def decode_broker_member_group(data: bytes) -> BrokerData | None:
-    """Decode the GET_BROKER_MEMBER_GROUP response. Return None for an unknown broker group."""
-    return decode_json(data, _MemberGroupWire).group

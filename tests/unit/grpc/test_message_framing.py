@@ -9,13 +9,9 @@ import struct
 import pytest
 
 from dledger.grpc.calls import GrpcError, GrpcStatus
-from dledger.grpc.message_framing import (
-    MessageDecoder,
-    decode_status_text,
-    encode_message,
-    encode_status_text,
-)
+from dledger.grpc.message_framing import MessageDecoder, encode_message, encode_status_text
 from dledger.grpc.server_connection import describe_wrong_protocol, parse_metadata, parse_timeout
+from jepsen_tests.grpc_client import decode_status_text
 from tests.support.grpc_peers import request_fields
 
 

@@ -61,7 +61,6 @@ from dledger.remoting.bodies.queue_stats import (
     TopicStats,
     decode_consume_stats,
     decode_offset_table,
-    decode_topic_stats,
     encode_consume_stats,
     encode_offset_table,
     encode_topic_stats,
@@ -71,7 +70,6 @@ from dledger.remoting.bodies.routes import (
     BrokerData,
     QueueData,
     TopicRouteData,
-    decode_broker_member_group,
     decode_cluster_info,
     decode_topic_route,
     encode_broker_member_group,
@@ -79,6 +77,7 @@ from dledger.remoting.bodies.routes import (
     encode_topic_route,
 )
 from dledger.remoting.lenient_json import parse_lenient_json
+from tests.support.wire import decode_broker_member_group, decode_topic_stats
 
 # --- lenient JSON -------------------------------------------------------------------
 
