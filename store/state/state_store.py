@@ -84,6 +84,7 @@ class StateStatistics(NamedTuple):
 
     applied_index: int
     topic_count: int
+    group_count: int
     queue_count: int
     producer_state_count: int
     used_bytes: int
@@ -543,6 +544,7 @@ class StateStore:
         return StateStatistics(
             applied_index=tables.applied_index,
             topic_count=len(tables.topics),
+            group_count=len(tables.groups),
             queue_count=len(tables.bounds),
             producer_state_count=len(tables.producers),
             used_bytes=self._environment.used_bytes(),

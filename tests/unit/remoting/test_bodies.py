@@ -77,7 +77,7 @@ from dledger.remoting.bodies.routes import (
     encode_topic_route,
 )
 from dledger.remoting.lenient_json import parse_lenient_json
-from tests.support.wire import decode_broker_member_group, decode_topic_stats
+from tests.support.wire import decode_broker_member_group, decode_direct_result, decode_topic_stats
 
 # --- lenient JSON -------------------------------------------------------------------
 
@@ -163,7 +163,7 @@ def test_cpp_heartbeats_use_numeric_enums():
 
 def test_other_enumerations_may_be_numbers_too():
     assert decode_request_mode(b'{"consumerGroup":"g","topic":"t","mode":1}').mode == "POP"
-    assert admin.decode_direct_result(b'{"consumeResult":1}').result == "CR_LATER"
+    assert decode_direct_result(b'{"consumeResult":1}').result == "CR_LATER"
     assert decode_topic_config(b'{"topicName":"t","topicFilterType":1}').filter_type == "MULTI_TAG"
 
 
