@@ -130,8 +130,13 @@ class Count(Text):
 class Size(Count):
     """A number of bytes."""
 
-    metavar, example = "SIZE", "10MiB"
-    expected_typed = "a size such as 500MiB or 10GB, or off"
+    metavar, example = "SIZE", "1MiB"
+
+    @property
+    def expected_typed(self) -> str:  # type: ignore[override]
+        if self.maximum == _NUMBER_MAX:
+            return "a size such as 500MiB or 10GB, or off"
+        return f"a size of at most {self.show(self.maximum)}, or off"
 
     def read_typed(self, text: str) -> Any:
         size_bytes = parse_quantity("size_bytes", text)

@@ -24,6 +24,7 @@ from dledger.attribute_types import (
     Switch,
     Text,
 )
+from dledger.codes import MESSAGE_BODY_BYTES_MAX
 from dledger.errors import InvalidParameterError
 
 RETENTION_MS: Final = "retention.ms"  # Kafka's name
@@ -190,9 +191,9 @@ _TABLE: Final = (
     ),
     Attribute(
         MESSAGE_BYTES_MAX,
-        Size(),
+        Size(maximum=MESSAGE_BODY_BYTES_MAX),
         "Refuse messages whose body is larger, after any compression: such as 256KiB, or off.",
-        default="4 MiB, which is also the most that a broker accepts",
+        default="4 MiB",
         level=4,
         argument="message_bytes_max",
         option="message-bytes",

@@ -120,13 +120,20 @@ async def _current_retention(admin: AsyncAdmin, values: Values) -> Values:
     }
 
 
-def _retention_texts(values: Values) -> dict[str, str]:
-    """Return the times and limits of the form. An empty field restores its default."""
-    return {field: values.get(field) or "default" for field in _TYPED}
+def _retention_texts(values: Values, current: Values) -> dict[str, str]:
+    """Return the times and limits to set. A field that the user has emptied restores its default.
+
+    The form shows one broker group's values, so a field that stays empty must not change others.
+    """
+    return {
+        field: values.get(field) or "default"
+        for field in _TYPED
+        if values.get(field) or current[field]
+    }
 
 
-def _retention_changes(values: Values) -> TopicOptions:
-    typed = {_TYPED[field].argument: text for field, text in _retention_texts(values).items()}
+def _retention_changes(values: Values, texts: Mapping[str, str]) -> TopicOptions:
+    typed = {_TYPED[field].argument: text for field, text in texts.items()}
     keeps, dead_letters = values["keep"] == "yes", values["expired"] == "dead-letter"
     return parse_options(
         {**typed, "keep_until_consumed": keeps, "dead_letter_expired": dead_letters}
@@ -134,23 +141,24 @@ def _retention_changes(values: Values) -> TopicOptions:
 
 
 async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
-    changes, texts = _retention_changes(values), _retention_texts(values)
+    current = await _current_retention(admin, values)
+    texts = _retention_texts(values, current)
+    changes = _retention_changes(values, texts)
     keeps, dead_letters = bool(changes["keep_until_consumed"]), bool(changes["dead_letter_expired"])
-    age = texts["retention"] if changes["retention_s"] else "the cluster's retention"
+    age = texts["retention"] if changes.get("retention_s") else "the cluster's retention"
     effects = [
         f"Messages older than {age} are deleted, including those stored now, "
         + ("once all groups have consumed them." if keeps else "whether consumed or not.")
     ]
-    if changes["backlog_messages_max"] or changes["backlog_bytes_max"]:
+    if changes.get("backlog_messages_max") or changes.get("backlog_bytes_max"):
         effects.append("Sends are refused while the backlog is at its limit.")
-    if changes["ttl_s"]:
+    if changes.get("ttl_s"):
         fate = "dead-lettered" if dead_letters else "skipped"
         effects.append(f"Messages that are not delivered within {texts['ttl']} are {fate}.")
-    current = _retention_texts(await _current_retention(admin, values))
     effects += [
-        f"{attribute.label}: {current[field]} → {texts[field]}."
-        for field, attribute in _TYPED.items()
-        if current[field] != texts[field]
+        f"{_TYPED[field].label}: {current[field] or 'default'} → {text}."
+        for field, text in texts.items()
+        if text != current[field]
     ]
     command = command_line(
         "topic update",
@@ -166,7 +174,8 @@ async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
 
 
 async def _set_retention(admin: AsyncAdmin, values: Values) -> str:
-    await admin.retention().set_options(values["topic"], _retention_changes(values))
+    texts = _retention_texts(values, await _current_retention(admin, values))
+    await admin.retention().set_options(values["topic"], _retention_changes(values, texts))
     return f"The retention of {values['topic']} was changed"
 
 

@@ -99,6 +99,7 @@ def test_options_are_shown_as_they_are_typed():
         ("backlog_bytes_max", "1G"),
         ("backlog_bytes_max", "0.5B"),
         ("backlog_messages_max", "0"),
+        ("message_bytes_max", "5MiB"),
         ("lite_expiration_s", "90s"),
         ("lite_expiration_s", "0s"),
         ("lite_expiration_s", "31d"),
