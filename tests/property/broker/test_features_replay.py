@@ -101,7 +101,7 @@ class Leader:
         body = builder.encode(self.position + prefix_bytes(attachments), now_ms, self.take)
         return encode_prefix(attachments, now_ms) + body
 
-    def command(self, step: tuple[Any, ...]) -> bytes:
+    def command(self, step: tuple[Any, ...]) -> bytes:  # noqa: C901 - a case for each kind
         match step:
             case ("lock", client, now_ms, wanted):
                 return encode_entry(LockQueues("g", client, now_ms, wanted))

@@ -285,7 +285,7 @@ class Model:
 @example(
     [("commit", 2), ("pop", 4, 30), ("pop", 2, 0), ("commit", 5), ("pop", 1, 29), ("pop", 2, 0)]
 )
-def test_unacked_messages_match_the_model(script):
+def test_unacked_messages_match_the_model(script):  # noqa: C901 - a case for each kind
     with tempfile.TemporaryDirectory() as directory:
         machine = Machine(Path(directory))
         machine.apply(encode_put_topic(TopicConfig(name="t")))

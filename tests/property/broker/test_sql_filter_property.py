@@ -76,7 +76,7 @@ def text(tree: tuple[Any, ...]) -> str:
     raise AssertionError(tree)
 
 
-def outcomes(tree: tuple[Any, ...], properties: dict[str, str]) -> frozenset[bool]:
+def outcomes(tree: tuple[Any, ...], properties: dict[str, str]) -> frozenset[bool]:  # noqa: C901
     def number(name: str) -> float | None:
         try:
             return float(properties[name])
