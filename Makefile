@@ -11,9 +11,12 @@ MESSAGES ?= 20000
 
 SEED     ?= 1
 
-# Test processes side by side; above four, tests that measure time get into each other's way.
-JOBS     ?= auto
-PYTEST   := -m pytest -q -n $(JOBS) --maxprocesses 4 --dist worksteal
+# Test processes side by side. Integration tests wait for half of their time, so they get more
+# processes than there are cores. Beyond six, tests with short timeouts get into each other's way.
+JOBS     ?= $(shell echo $$((2 * $$(nproc) + 1)))
+PYTEST   := -m pytest -q -n $(JOBS) --maxprocesses 6 --dist worksteal
+# Unit tests keep their cores busy.
+test-fast test-quick test-other: PYTEST += -n auto
 # NO_SKIPS=1 turns every skipped test into a failure.
 PYTEST   += $(if $(NO_SKIPS),-p tests.support.no_skips)
 # tests/setup.sh puts programs here.
@@ -67,6 +70,8 @@ demo: $(STAMP)
 	@$(BIN)/dledger demo --messages $(MESSAGES)
 
 test: $(STAMP)
+	@# Compile the tests once, instead of once in each process.
+	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest --collect-only $(TESTS) >/dev/null || true
 	$(BIN)/python $(PYTEST) $(TESTS)
 
 # The loop for contributors. It must stay under two minutes on two cores.

@@ -1,6 +1,7 @@
 """Shared fixtures, and a hook that runs each coroutine test in its own event loop."""
 
 import asyncio
+import gc
 import importlib
 import inspect
 import logging
@@ -21,6 +22,19 @@ if (
     and threading.current_thread() is threading.main_thread()
 ):
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the garbage collector away from the modules and items, which live until the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(20_000, 20, 20)  # as in a broker's process
+        gc.enable()
 
 
 @pytest.fixture(autouse=True)

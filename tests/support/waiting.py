@@ -17,15 +17,15 @@ async def until(
 ) -> Any:
     """Wait until a sync or async condition is truthy, and return its value."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + within_s
+    began = loop.time()
     while True:
         value = condition()
         if inspect.isawaitable(value):
             value = await value
         if value:
             return value
-        assert loop.time() < deadline, _missing(condition, what, within_s)
-        await asyncio.sleep(0.005)
+        assert loop.time() < began + within_s, _missing(condition, what, within_s)
+        await asyncio.sleep(_pause_s(loop.time() - began))
 
 
 def wait_until(
@@ -34,11 +34,16 @@ def wait_until(
     within_s: float = DEADLINE_S,
 ) -> Any:
     """Block until a condition is truthy, and return its value."""
-    deadline = time.monotonic() + within_s
+    began = time.monotonic()
     while not (value := condition()):
-        assert time.monotonic() < deadline, _missing(condition, what, within_s)
-        time.sleep(0.01)
+        assert time.monotonic() < began + within_s, _missing(condition, what, within_s)
+        time.sleep(_pause_s(time.monotonic() - began))
     return value
+
+
+def _pause_s(waited_s: float) -> float:
+    """Poll less often in a long wait, because many conditions send requests."""
+    return min(0.05, max(0.005, waited_s / 50))
 
 
 def _missing(condition: object, what: str | Callable[[], object], within_s: float) -> str:
