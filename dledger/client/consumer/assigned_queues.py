@@ -374,10 +374,7 @@ class AssignedQueues:
         Raises:
             DLedgerError: The start offset could not be determined.
         """
-        # Every message in the retry topic is meant for the group, whatever `consume_from` says.
-        start, epoch = await self._initial_offsets.begin(
-            self.offsets, queue, is_whole=queue.topic == self._retry_topic
-        )
+        start, epoch = await self._initial_offsets.begin(self.offsets, queue)
         if not self._is_reading:  # the consumer was closed meanwhile
             return
         window = ProcessQueue(

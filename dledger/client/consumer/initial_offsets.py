@@ -26,7 +26,7 @@ from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.offset_requests import CommittedOffset, Offsets
 from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.tasks import run_concurrently
-from dledger.codes import DEAD_LETTER_PREFIX, ONLY_FIRST
+from dledger.codes import DEAD_LETTER_PREFIX, ONLY_FIRST, RETRY_PREFIX
 from dledger.errors import DLedgerError, RequestTimeoutError
 from dledger.model import ConsumeFrom, MessageQueue
 
@@ -139,18 +139,11 @@ class InitialOffsets:
                 self._ends[queue] = first
             await offsets.commit(self._group, queue, first, only=ONLY_FIRST)
 
-    async def begin(
-        self, offsets: Offsets, queue: MessageQueue, *, is_whole: bool = False
-    ) -> CommittedOffset:
+    async def begin(self, offsets: Offsets, queue: MessageQueue) -> CommittedOffset:
         """Return the group's offset in a queue, first committing the initial offset if it has none.
 
         Without that commit, a member that starts at the end and crashes before consuming anything
         would restart at a later end and skip the messages in between.
-
-        Args:
-            offsets: The group's offset store.
-            queue: The queue to look up.
-            is_whole: Start at the oldest message, regardless of `consume_from`.
 
         Raises:
             DLedgerError: The offset could not be read, or the commit failed or has an unknown
@@ -159,7 +152,7 @@ class InitialOffsets:
         known = await offsets.lookup(self._group, queue)
         if known is not None:
             return known
-        first = await (offsets.minimum(queue) if is_whole else self.first(offsets, queue))
+        first = await self.first(offsets, queue)
         await offsets.commit(self._group, queue, first, only=ONLY_FIRST)
         await offsets.flush()
         known = await offsets.lookup(self._group, queue)  # another member may have won
@@ -201,6 +194,8 @@ class InitialOffsets:
         return await self._end_at_start(offsets, queue) if end is None else end
 
     def _policy(self, topic: str) -> ConsumeFrom:
+        if self._is_shared and topic == RETRY_PREFIX + self._group:
+            return ConsumeFrom.EARLIEST  # every message in it is meant for the group
         is_latest = self._consume_from is ConsumeFrom.LATEST
         if not (is_latest and self._is_shared and topic.startswith(DEAD_LETTER_PREFIX)):
             return self._consume_from

@@ -383,3 +383,15 @@ async def test_a_replay_goes_to_a_broker_group_that_has_the_original_topic():
             [letter] = [each async for each in letters.read((await letters.queues("g"))[0])]
             await letters.replay(msgspec.structs.replace(letter, original_topic="jobs"), "group")
             assert await admin.offset_max(MessageQueue("%RETRY%g", "broker-b", 0)) == 1
+
+
+async def test_a_simple_consumer_that_names_its_retry_topic_reads_all_of_it(tmp_path):
+    async with (
+        AsyncLocalCluster(replicas=1) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await admin.create_group(GroupConfig(name="g"))
+        await admin.create_topic("%RETRY%g", queue_count=1)
+        await send(cluster, b"replayed", topic="%RETRY%g")
+        async with Reader(cluster, "simple", tmp_path, topic="%RETRY%g"):
+            assert await admin.committed("g", MessageQueue("%RETRY%g", "broker-a", 0)) == 0
