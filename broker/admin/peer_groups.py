@@ -58,8 +58,8 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
-from dledger.remoting.bodies.bindings import BindingChange
 from dledger.remoting.bodies.migration import decode_body, encode_body
+from dledger.remoting.bodies.pop import BindingChange
 from dledger.remoting.bodies.topic_groups import Binding, TopicGroups, TopicQuery
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection

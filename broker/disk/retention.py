@@ -28,7 +28,6 @@ from broker.append.kept_share import FAILED
 from broker.context import BrokerContext
 from broker.disk.compaction import Compactor, moved_bytes, unqueued_bytes
 from broker.disk.disk_budget import DiskBudget
-from broker.disk.log_start import confirm_log_start
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.queue_positions import QueuePositions
 from broker.disk.queue_trimmer import Decision, Minimums, trim_queues
@@ -52,8 +51,9 @@ from broker.transactions.half_message_preservation import (
 )
 from dledger.attribute_types import FOREVER_MS
 from dledger.codes import GROUP_TOPIC_PREFIXES
-from dledger.errors import DiskFullError, DLedgerError, NotLeaderError
+from dledger.errors import DiskFailureError, DiskFullError, DLedgerError, NotLeaderError, StoreError
 from dledger.model import TopicConfig
+from store.log.commit_log import CommitLog
 from store.state.index_buffer import Queue
 
 logger = logging.getLogger(__name__)
@@ -553,3 +553,28 @@ def _held_by_transactions(physical_offset: int) -> DiskFullError:
         f"the log is kept from offset {physical_offset} on until a transaction ends, because its "
         "half message cannot be copied"
     )
+
+
+async def confirm_log_start(context: BrokerContext, log: CommitLog, budget: DiskBudget) -> None:
+    """Return if no voter retains anything before the start of this leader's log.
+
+    A start notices lost segments only if the log's start was recorded (`store.log.durable_mark`),
+    which older releases do not do. Retention would take the messages of such segments for deleted.
+    All voters lack the same messages if an older release has restored them to a point in time.
+
+    Raises:
+        DiskFailureError: A voter has such messages. The next start fetches them.
+        StoreError: A voter does not respond.
+    """
+    start, retained = log.offset_min, context.store.retained_offset
+    if start <= retained:
+        return
+    await budget.poll_peers()
+    reports = {name: each for name, each in budget.measure().peers.items() if each is not None}
+    lack = f"this replica lacks the log from physical offset {retained} to {start}"
+    if any(report.retained_offset < start for report in reports.values()):
+        log.record_start(retained)
+        raise DiskFailureError(f"{lack}; restart it to fetch that from its peers")
+    unknown = set(context.raft.configuration.voters) - {context.config.replica_id, *reports}
+    if unknown:
+        raise StoreError(f"{lack}, and retention waits until {min(unknown)} confirms that")

@@ -26,7 +26,7 @@ from dledger.errors import FlowControlError, InvalidParameterError
 from dledger.message import validate_group, validate_topic
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
-from dledger.remoting.bodies.bindings import (
+from dledger.remoting.bodies.pop import (
     BINDINGS_MAX,
     BindingChange,
     BindingState,

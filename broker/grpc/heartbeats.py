@@ -19,7 +19,7 @@ from broker.filters import tags
 from broker.grpc.authorization import GROUP_IF_NAMED
 from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.lease_renewal import LeaseReporter
-from broker.grpc.resources import topic_name
+from broker.grpc.message_validation import topic_name
 from broker.grpc.service import ServiceCall, rpc
 from broker.runtime.client_registry import ClientIdentity
 from dledger.clock import Clock

@@ -9,7 +9,7 @@ from broker.context import BrokerContext
 from broker.grpc.authorization import MEMBERSHIP
 from broker.grpc.client_adapters import GrpcClient
 from broker.grpc.heartbeats import OK
-from broker.grpc.resources import group_name, topic_name
+from broker.grpc.message_validation import group_name, topic_name
 from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.statuses import CallRefusedError
 from broker.grpc.topic_locations import TopicLocator

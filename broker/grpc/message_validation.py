@@ -1,7 +1,7 @@
-"""Validation of 5.x messages and conversion to the stored form. No I/O.
+"""Validation of names and messages in gRPC calls, and conversion to the stored form. No I/O.
 
 The limits and status codes match RocketMQ's proxy. The exception is the maximum delay, which is the
-same as for remoting clients.
+same as for remoting clients. A resource's namespace is ignored, as in the proxy.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from broker.grpc.message_types import check_priority, check_type, type_of
 from broker.grpc.statuses import CallRefusedError
 from broker.send.grpc_fast_path import SingleMessage
 from broker.send.handler import SendHeader
+from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.checksum import crc32
 from dledger.codes import MESSAGE_BODY_BYTES_MAX, MessageFlag
 from dledger.errors import InvalidParameterError
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, DigestType, Encoding, MessageType
 from dledger.lite import check_lite_name
-from dledger.message import RESERVED_PROPERTIES, Property
+from dledger.message import RESERVED_PROPERTIES, Property, validate_group, validate_topic
 from dledger.model import TopicConfig
 
 MESSAGE_GROUP_BYTES_MAX: Final = 64
@@ -242,3 +243,32 @@ def _check_digest(body: bytes, digest: pb.Digest) -> None:
             return
     if found != expected:
         raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the body does not match its digest")
+
+
+def topic_name(topic: pb.Resource) -> str:
+    """Return the validated name of a topic.
+
+    Raises:
+        CallRefusedError: The name is invalid or reserved for the broker.
+    """
+    name = topic.name
+    try:
+        validate_topic(name)
+    except InvalidParameterError as error:
+        raise CallRefusedError(Code.ILLEGAL_TOPIC, str(error)) from error
+    if name in FORBIDDEN_SEND_TOPICS:
+        raise CallRefusedError(Code.ILLEGAL_TOPIC, f"topic {name} is reserved for the broker")
+    return name
+
+
+def group_name(group: pb.Resource) -> str:
+    """Return the validated name of a consumer group.
+
+    Raises:
+        CallRefusedError: The name is invalid.
+    """
+    try:
+        validate_group(group.name)
+    except InvalidParameterError as error:
+        raise CallRefusedError(Code.ILLEGAL_CONSUMER_GROUP, str(error)) from error
+    return group.name

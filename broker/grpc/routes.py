@@ -22,7 +22,7 @@ from broker.context import BrokerContext
 from broker.grpc.authorization import TOPIC_IN_USE
 from broker.grpc.heartbeats import OK
 from broker.grpc.message_types import accepted_types
-from broker.grpc.resources import topic_name
+from broker.grpc.message_validation import topic_name
 from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.topic_locations import TopicLocation, TopicLocator
 from broker.topics.catalog import Catalog

@@ -13,9 +13,8 @@ from broker.access.permissions import needs_to_send
 from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
 from broker.grpc.heartbeats import OK
-from broker.grpc.message_validation import ValidatedMessage, check_message
+from broker.grpc.message_validation import ValidatedMessage, check_message, topic_name
 from broker.grpc.remoting_requests import RemotingResponse
-from broker.grpc.resources import topic_name
 from broker.grpc.service import SEND_MESSAGE, ServiceCall, rpc
 from broker.grpc.statuses import CallRefusedError, status_of
 from broker.grpc.topic_locations import TopicLocator

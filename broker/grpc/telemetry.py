@@ -27,7 +27,7 @@ from broker.grpc.authorization import CallAuthorizer, join_permission, subscribe
 from broker.grpc.client_adapters import GrpcClient
 from broker.grpc.heartbeats import LITE_CONSUMERS, OK, GrpcHeartbeatHandlers
 from broker.grpc.message_conversion import encode_message
-from broker.grpc.resources import group_name, topic_name
+from broker.grpc.message_validation import group_name, topic_name
 from broker.grpc.statuses import CallRefusedError, status_of
 from broker.grpc.transaction_ids import TransactionId
 from broker.messages.lite_rules import group_rules

@@ -16,7 +16,7 @@ from dledger.codes import EXCHANGE_SUFFIX
 from dledger.errors import ConnectFailedError, DLedgerError, NotPermittedError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
-from dledger.remoting.bodies.bindings import BindingChange
+from dledger.remoting.bodies.pop import BindingChange
 
 logger = logging.getLogger(__name__)
 

@@ -46,7 +46,7 @@ from dledger.errors import (
 )
 from dledger.message import validate_group
 from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
-from dledger.remoting.bodies.bindings import BindingChange
+from dledger.remoting.bodies.pop import BindingChange
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import GetConsumeStatsHeader, GetTopicConfigHeader
 

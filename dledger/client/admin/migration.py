@@ -17,7 +17,6 @@ from dledger.codes import (
 )
 from dledger.codes import RequestCode as Code
 from dledger.errors import BrokerResponseError
-from dledger.remoting.bodies.bindings import BindingChange
 from dledger.remoting.bodies.dedup import BlockedOutputs, CopiedIds, CopyIds
 from dledger.remoting.bodies.migration import (
     CopyUsers,
@@ -28,7 +27,7 @@ from dledger.remoting.bodies.migration import (
     decode_body,
     encode_body,
 )
-from dledger.remoting.bodies.pop import RequestMode, encode_request_mode
+from dledger.remoting.bodies.pop import BindingChange, RequestMode, encode_request_mode
 from dledger.remoting.broker_groups import key_values, remembered_groups
 from dledger.remoting.headers import HoldCommitsHeader, to_ext
 from dledger.remoting.nameserver_headers import DeleteKvConfigHeader, WritePermissionHeader

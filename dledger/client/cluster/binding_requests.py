@@ -7,7 +7,7 @@ import msgspec
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError
-from dledger.remoting.bodies.bindings import BindingChange, BindingState
+from dledger.remoting.bodies.pop import BindingChange, BindingState
 from dledger.remoting.pop_headers import ChangeBindingsHeader
 
 

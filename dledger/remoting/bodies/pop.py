@@ -1,20 +1,23 @@
-"""Bodies of BATCH_ACK_MESSAGE, QUERY_ASSIGNMENT and SET_MESSAGE_REQUEST_MODE."""
+"""Bodies of BATCH_ACK_MESSAGE, QUERY_ASSIGNMENT, SET_MESSAGE_REQUEST_MODE and CHANGE_BINDINGS."""
 
 from __future__ import annotations
 
 import base64
 import binascii
 from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 from msgspec import Struct, field
 
 from dledger.errors import MalformedBodyError
+from dledger.message.binding_rules import BindingRule
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.codec import decode_json
 
 ACKS_MAX = 4096
 _BITS_TEXT_MAX = 4096
+BINDINGS_MAX: Final = 1024  # of one queue to one exchange
 
 
 class BatchAckEntry(Struct, kw_only=True):
@@ -144,3 +147,43 @@ def decode_request_mode(data: bytes) -> RequestMode:
 def encode_request_mode(mode: RequestMode) -> bytes:
     """Encode the body of SET_MESSAGE_REQUEST_MODE."""
     return msgspec.json.encode(mode)
+
+
+class BindingChange(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
+    """The request body of CHANGE_BINDINGS (dledger extension). An empty change only reads.
+
+    Attributes:
+        add, remove: The rules to add and to remove.
+        takes_over: Start routing even if the queue's workers read the exchange's topic themselves.
+            `add` must then be complete, because messages that match no rule are skipped.
+        from_start: If routing starts, begin at the oldest message instead of the next one.
+    """
+
+    add: list[BindingRule] = []
+    remove: list[BindingRule] = []
+    takes_over: bool = False
+    from_start: bool = False
+
+
+class BindingState(Struct, frozen=True, kw_only=True, rename="camel"):
+    """The response body of CHANGE_BINDINGS.
+
+    Attributes:
+        rules: None unless the broker routes.
+        topic_id: Changes when the exchange's topic is created again. 0 from earlier releases.
+    """
+
+    rules: list[BindingRule] | None = None
+    topic_id: int = 0
+
+
+def decode_binding_change(data: bytes) -> BindingChange:
+    """Decode the request body of CHANGE_BINDINGS.
+
+    Raises:
+        MalformedBodyError: The body is invalid.
+    """
+    try:
+        return msgspec.json.decode(data or b"{}", type=BindingChange)
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise MalformedBodyError(f"invalid change of bindings: {error}") from error

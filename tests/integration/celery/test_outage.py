@@ -16,7 +16,7 @@ from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode
 from dledger.errors import FlowControlError
-from dledger.remoting.bodies.bindings import BindingChange
+from dledger.remoting.bodies.pop import BindingChange
 from dledger.testing import LocalCluster
 from tests.integration.celery.test_worker import waiting
 from tests.support.waiting import wait_until

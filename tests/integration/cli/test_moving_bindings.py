@@ -6,7 +6,7 @@ from kombu import Connection, Exchange, Queue
 from broker.replicated import topic_groups
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.client.cluster.binding_requests import change_bindings
-from dledger.remoting.bodies.bindings import BindingChange
+from dledger.remoting.bodies.pop import BindingChange
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator
 from tests.support.stored import bodies_in

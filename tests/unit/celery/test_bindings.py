@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dledger.celery.bindings import ExchangeBindings
-from dledger.remoting.bodies.bindings import BindingState
+from dledger.remoting.bodies.pop import BindingState
 
 
 class Brokers:
