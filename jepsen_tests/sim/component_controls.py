@@ -222,7 +222,10 @@ COMPONENT_FAULTS: dict[str, Regression] = {
     ),
     "unread-queue-goes": Regression(
         text="queues are removed before a consumer group has consumed them",
-        patches=patched((TopicChanges, "_is_consumed", lambda *_: True)),
+        patches=patched(
+            (TopicChanges, "_is_consumed", lambda *_: True),
+            (TopicChanges, "_is_stray", lambda *_: False),  # which would restore them
+        ),
         aim=aimed(features=("topics",)),
     ),
     "send-early": Regression(

@@ -37,7 +37,7 @@ class Offsets:
 def test_the_initial_offset_is_the_end_offset_at_start_time(leader_ms, end, expected):
     async def main():
         session = SimpleNamespace(wall_ms=lambda: 3_600_000)
-        beginnings = InitialOffsets(session, "g", ConsumeFrom.LATEST, 0)
+        beginnings = InitialOffsets(session, "g", ConsumeFrom.LATEST, 0, is_shared=True)
         beginnings.started()
         await asyncio.sleep(7)
         beginnings.started()  # only the first call counts
