@@ -15,6 +15,7 @@ from tests.support.same_examples import use_same_examples
 from tests.support.steady_loop import steady_loops
 
 use_same_examples()
+gc.set_threshold(20_000, 20, 20)  # as in a broker's process; the collected items are many
 # Background jobs of a shell ignore SIGINT, and their children inherit that. Restore the handler, or
 # tests that interrupt a subprocess would hang.
 if (
@@ -22,19 +23,6 @@ if (
     and threading.current_thread() is threading.main_thread()
 ):
     signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection():
-    """Keep the garbage collector away from the modules and items, which live until the end."""
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(20_000, 20, 20)  # as in a broker's process
-        gc.enable()
 
 
 @pytest.fixture(autouse=True)

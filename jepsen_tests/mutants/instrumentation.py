@@ -73,7 +73,6 @@ def replace_code(
         ):
             codes[code.co_filename, code.co_qualname, code.co_firstlineno] = code
     before = []
-    gc.unfreeze()  # frozen objects are not listed
     for function in gc.get_objects():
         if type(function) is types.FunctionType:  # `isinstance` would evaluate lazy objects
             old = function.__code__
