@@ -90,7 +90,7 @@ def sources_of(rows: Rows, topic: str, group: str) -> Sources:
 
 def subscribed_ms(rows: Rows, topic: str, group: str) -> int | None:
     """Return when a consumer group subscribed to a topic here, if it entered the table that way."""
-    raw = rows.get(POP, _prefix(b"W", group) + topic.encode())
+    raw = rows.get(POP, _index_key(topic, group))
     return int.from_bytes(raw) if raw else None
 
 
@@ -132,7 +132,7 @@ def apply_change(batch: WriteBatch, command: ChangeTopicGroups) -> None:
     rows = batch.rows
     for topic, group in command.added:
         _add(rows, topic, group, command.source)
-        index_key = _prefix(b"W", group) + topic.encode()
+        index_key = _index_key(topic, group)
         if command.subscribed_ms and rows.get(POP, index_key) == b"":
             rows.put(POP, index_key, command.subscribed_ms.to_bytes(8))
         if command.source != HERE and (config := batch.topic(topic)) is not None:
@@ -172,13 +172,17 @@ def _add(rows: RowChanges, topic: str, group: str, source: str) -> None:
 
 
 def _put(rows: RowChanges, topic: str, group: str, sources: Sources) -> None:
-    key, index_key = _prefix(b"w", topic) + group.encode(), _prefix(b"W", group) + topic.encode()
+    key, index_key = _prefix(b"w", topic) + group.encode(), _index_key(topic, group)
     if sources:
         rows.put(POP, key, _encode(sources))
         rows.put(POP, index_key, bytes(rows.get(POP, index_key) or b""))
     else:
         rows.delete(POP, key)
         rows.delete(POP, index_key)
+
+
+def _index_key(topic: str, group: str) -> bytes:
+    return _prefix(b"W", group) + topic.encode()
 
 
 def _prefix(kind: bytes, name: str) -> bytes:
