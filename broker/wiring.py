@@ -73,6 +73,7 @@ from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import PopHandlers
 from broker.pop.leases import PopLeases
 from broker.pull.handler import PullHandlers
+from broker.pull.latest_offset import SubscriptionTimeHandlers
 from broker.pull.message_lookup import QueryHandlers
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.live_settings import LiveSettings
@@ -124,6 +125,7 @@ class Services:
     catalog: Catalog
     live: LiveSettings
     topics: TopicChanges
+    other_groups: OtherGroups
     peer_groups: PeerGroups
     task_queues: TaskQueues
     commits: OffsetCommits
@@ -305,16 +307,19 @@ def make_services(
     dead_letters = PopDeadLetters(
         context, catalog, in_flight, store_host=store_host, on_dead_lettered=on_visibility
     )
+    other_groups = OtherGroups(context, client)
+    times = SubscriptionTimeHandlers(context, other_groups)
     pops = PopHandlers(
-        context, catalog, reader, resets.pending, leases, dead_letters, redirect=redirect
+        context, catalog, reader, resets.pending, leases, dead_letters, times, redirect=redirect
     )
     lite_subscriptions = LiteSubscriptions(context, catalog, reader)
     lite = LiteDelivery(
         context, catalog, lite_subscriptions, leases, dead_letters, redirect=redirect
     )
-    offsets = OffsetHandlers(context, catalog, commits, reader, resets.pending, redirect=redirect)
+    offsets = OffsetHandlers(
+        context, catalog, commits, reader, resets.pending, times, redirect=redirect
+    )
     others = OtherReplicas(context, client)
-    other_groups = OtherGroups(context, client)
     peer_groups: PeerGroups = PeerGroups(
         context,
         catalog,
@@ -381,6 +386,7 @@ def make_services(
         ReplyHandlers(context, producers),
         producers,
         offsets,
+        times,
         clients,
         TopicHandlers(
             context, reader, topics, creations.check, peer_groups.owners.has_silent_owner
@@ -410,7 +416,7 @@ def make_services(
         FenceHandlers(context),
         UserCopyHandlers(context, other_groups),
         RemainingMessagesHandlers(context, task_queues),
-        ExportHandlers(context, timers, other_groups),
+        ExportHandlers(context, timers, other_groups, resets.pending),
         ImportHandlers(context, catalog, delays, store_host=store_host),
         pops,
         PopAckHandlers(
@@ -450,6 +456,7 @@ def make_services(
         catalog=catalog,
         live=live,
         topics=topics,
+        other_groups=other_groups,
         peer_groups=peer_groups,
         task_queues=task_queues,
         commits=commits,

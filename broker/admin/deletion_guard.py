@@ -142,7 +142,6 @@ class DeletionGuard:
             return {}
         limits = {}
         async for queue_id, expired in paced(queues.items()):
-            others = (consumption.position(g, topic, queue_id) for g in heard.groups[topic.name])
-            offset = min([consumption.first_unconsumed(topic, queue_id).offset, *others])
+            offset, _ = consumption.first_unconsumed(topic, queue_id, heard.groups[topic.name])
             limits[topic.topic_id, queue_id] = max(expired.start, offset)
         return limits

@@ -14,7 +14,7 @@ from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated import bindings
 from broker.replicated.topic_generations import former_groups, generation_of
 from broker.topics.consumption import Consumption, groups_for_copy
-from dledger.codes import GROUP_TOPIC_PREFIXES, RequestCode
+from dledger.codes import RETRY_PREFIX, RequestCode
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import Metadata, decode_body
@@ -28,7 +28,7 @@ Routed = dict[str, list[BindingRule] | None]  # the rules of each queue of an ex
 
 def may_span(topic: TopicConfig) -> bool:
     """Return whether a topic's consumer groups may be known to other broker groups only."""
-    return not (topic.is_lite or topic.name.startswith(GROUP_TOPIC_PREFIXES))
+    return not (topic.is_lite or topic.name.startswith(RETRY_PREFIX))
 
 
 async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreations) -> TopicReport:

@@ -24,6 +24,7 @@ from broker.grpc.authorization import MEMBERSHIP, as_request
 from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.lite import notify_evicted
 from broker.grpc.message_conversion import encode_message, milliseconds, set_time
+from broker.grpc.remote_retries import RemoteRetries
 from broker.grpc.remoting_requests import RemotingResponse, Request
 from broker.grpc.routes import GrpcRouteHandlers
 from broker.grpc.service import ServiceCall, rpc
@@ -59,6 +60,7 @@ POLL_MAX_S: Final = 20.0
 RESPONSE_MARGIN_S: Final = 3.0
 _NO_LEADER_PAUSE_S: Final = 0.1
 _FROM_NEWEST: Final = 1
+_SERVED: Final = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT)
 _Header = PopMessageHeader | PopLiteHeader
 _LANGUAGES: Final[Mapping[int, str]] = {
     FilterType.UNSPECIFIED: TAG,
@@ -77,12 +79,14 @@ class GrpcReceiveHandlers:
         lite: LongPolls[Any],
         renewal: LeaseReporter,
         routes: GrpcRouteHandlers,
+        retries: RemoteRetries,
     ) -> None:
         self._context = context
         self._pops = pops
         self._lite = lite
         self._renewal = renewal
         self._routes = routes
+        self._retries = retries
 
     @rpc(
         "QueryAssignment",
@@ -165,6 +169,8 @@ class GrpcReceiveHandlers:
             popped = await receive_call.pop(header)
             if popped is None:
                 return
+            if isinstance(header, PopMessageHeader) and popped.code in _SERVED:
+                self._retries.received(header.consumer_group, header.topic)
             if popped.code == ResponseCode.SUCCESS:
                 receive_call.respond(popped, request.message_queue.topic, header)
                 return

@@ -19,6 +19,7 @@ from broker.grpc.lite import GrpcLiteHandlers
 from broker.grpc.offsets import GrpcOffsetHandlers
 from broker.grpc.receive import GrpcReceiveHandlers
 from broker.grpc.reflection import Method, ReflectionService, describe
+from broker.grpc.remote_retries import RemoteRetries
 from broker.grpc.routes import GrpcRouteHandlers
 from broker.grpc.send import GrpcSendHandlers
 from broker.grpc.service import TELEMETRY, GrpcService, Handle, rpc_declarations
@@ -58,11 +59,14 @@ def make_service(
     groups = TopicLocator(context, services.client)
     routes = GrpcRouteHandlers(context, services.catalog, groups)
     membership = GrpcHeartbeatHandlers(services.clients, table, renewal, context.clock)
+    retries = RemoteRetries(context, services.other_groups)
     handler_objects = (
         routes,
         membership,
         GrpcSendHandlers(context, GrpcFastPath(context, services.encoder, message_ids), groups),
-        GrpcReceiveHandlers(context, services.pops.polls, services.lite.polls, renewal, routes),
+        GrpcReceiveHandlers(
+            context, services.pops.polls, services.lite.polls, renewal, routes, retries
+        ),
         GrpcLiteHandlers(context, groups),
         GrpcAckHandlers(context, renewal),
         GrpcOffsetHandlers(context),

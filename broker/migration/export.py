@@ -1,19 +1,20 @@
-"""Handler for MOVE_MESSAGES, which moves a batch of messages to another broker group.
+"""Handlers for MOVE_MESSAGES and MOVE_RETRIES, which move messages to another broker group.
 
 The target commits its copies before this broker group gives up the originals, so a failure in
 between leaves duplicates and loses nothing. A moved timer is removed. For stored messages, the
-offset of `REPLAY_GROUP` records the progress, as it does when dead letters are replayed.
+offset of `REPLAY_GROUP` records the progress, as it does when dead letters are replayed. For
+retries, the offset of their consumer group does.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Final
 
-from broker.access.permissions import UPDATE, on_cluster
+from broker.access.permissions import SERVERS, UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.delays.delivery import TimerDelivery
 from broker.handler_registry import HandledBy, handles
@@ -22,17 +23,21 @@ from broker.migration.remaining import holds_user_messages, pending
 from broker.other_groups import OtherGroups
 from broker.replicated.commands import encode_commit_offsets
 from broker.replicated.feature_levels import Level
+from broker.replicated.offset_resets import PendingResets
+from broker.replicated.pop_table import queue_key, runs_of_queue
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC
 from broker.runtime.message_reader import real_topic
 from broker.runtime.timer_bodies import until_deadline
-from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX
+from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX, Permission
 from dledger.codes import RequestCode as Code
 from dledger.errors import MessageRejectedError, RequestError
 from dledger.message import decode_stored, encode_properties, pack_host, stored_topic
 from dledger.message.dead_letter_ids import with_dead_letter_id
+from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import (
     ImportMessages,
     MoveMessages,
+    MoveRetries,
     decode_body,
     encode_body,
 )
@@ -47,12 +52,19 @@ _NO_HOST: Final = pack_host("127.0.0.1", 0)  # the target stores its own
 
 
 class ExportHandlers:
-    """Handler that moves delayed messages, and messages that no consumer group reads."""
+    """Handlers that move delayed messages, and messages that no consumer reads here."""
 
-    def __init__(self, context: BrokerContext, timers: TimerDelivery, others: OtherGroups) -> None:
+    def __init__(
+        self,
+        context: BrokerContext,
+        timers: TimerDelivery,
+        others: OtherGroups,
+        resets: PendingResets,
+    ) -> None:
         self._context = context
         self._timers = timers
         self._others = others
+        self._resets = resets
         self._lock = asyncio.Lock()  # a retried request must not copy the same batch
 
     @handles(Code.MOVE_MESSAGES, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
@@ -72,6 +84,35 @@ class ExportHandlers:
             move = self._move_unread if request.unread else self._move_timers
             count = await move(request)
         connection.reply(command, body=encode_body(count))
+
+    @handles(Code.MOVE_RETRIES, at=HandledBy.LEADER, requires=[SERVERS])
+    async def move_retries(self, connection: Connection, command: Command) -> None:
+        """Move a batch of retries to the broker group in which their 5.x consumers receive.
+
+        The response and its durability are as for `move`.
+        """
+        self._others.check_target(command)
+        request, count = decode_body(command.body, MoveRetries), 0
+        async with self._lock:
+            for group, topics in request.topics.items():
+                topic = self._context.store.topic(RETRY_PREFIX + group)
+                if not count and topic and not self._reads_here(group, topics, topic):
+                    queue_ids = range(topic.read_queue_count)
+                    count = await self._move_pending(group, topic, queue_ids, request.target)
+        connection.reply(command, body=encode_body(count))
+
+    def _reads_here(self, group: str, topics: list[str], retry_topic: TopicConfig) -> bool:
+        """Return whether a group consumes a topic of this broker group, or has leased a retry."""
+        context, store = self._context, self._context.store
+        online = context.clients.consumer_group(group)
+        subscribed = map(store.topic, (*topics, *(online.since_ms if online else ())))
+        return any(topic and topic.permission & Permission.READ for topic in subscribed) or any(
+            run.until_ms > context.group_clock.now_ms()
+            for queue_id in range(retry_topic.read_queue_count)
+            for _, run in runs_of_queue(
+                store.rows, queue_key(group, retry_topic.topic_id, queue_id)
+            )
+        )
 
     async def _move_timers(self, request: MoveMessages) -> int:
         by_target: dict[str, list[tuple[Timer, bytes]]] = defaultdict(list)
@@ -118,13 +159,25 @@ class ExportHandlers:
         topic = store.topic(request.topic)
         if topic is None or not holds_user_messages(context, topic.name):
             return 0
-        for queue_id in sorted(queue for of, queue in store.queues if of == topic.topic_id):
-            if offsets := pending(store, REPLAY_GROUP, topic, queue_id)[:BATCH_COUNT_MAX]:
+        queue_ids = sorted(queue for of, queue in store.queues if of == topic.topic_id)
+        target = request.topic_targets.get(topic.name, request.target)
+        return await self._move_pending(REPLAY_GROUP, topic, queue_ids, target)
+
+    async def _move_pending(
+        self, group: str, topic: TopicConfig, queue_ids: Iterable[int], target: str
+    ) -> int:
+        """Move a batch of the messages that a group has not committed, and commit them."""
+        context = self._context
+        for queue_id in queue_ids:
+            if offsets := pending(context.store, group, topic, queue_id)[:BATCH_COUNT_MAX]:
+                key = group, topic.topic_id, queue_id
+                if (reset := self._resets.target(key)) is not None:  # it would undo the commit
+                    self._resets.record_reached(key, reset)
                 batch = self._read(topic.topic_id, queue_id, offsets)
                 age_ms = context.message_ages.age_ms
                 messages = [(_identified(stored), 0, age_ms(stored)) for stored in batch]
-                await self._send(request.topic_targets.get(topic.name, request.target), messages)
-                progress = (REPLAY_GROUP, topic.name, queue_id, offsets.start + len(messages))
+                await self._send(target, messages)
+                progress = (group, topic.name, queue_id, offsets.start + len(messages))
                 await context.raft.submit(encode_commit_offsets([progress]))
                 return len(messages)
         return 0

@@ -14,7 +14,7 @@ from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.pull.admission import check_not_lite
-from broker.pull.latest_offset import end_offset_at, first_seen_ms, reads_whole
+from broker.pull.latest_offset import SubscriptionTimeHandlers, end_offset_at, reads_whole
 from broker.replicated.offset_resets import PendingResets, is_fenced, offset_epoch
 from broker.replicated.topic_generations import first_offset
 from broker.runtime.consumer_activity import GroupQueue
@@ -61,6 +61,7 @@ class OffsetHandlers:
         commits: OffsetCommits,
         reader: MessageReader,
         resets: PendingResets,
+        times: SubscriptionTimeHandlers,
         *,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
@@ -71,6 +72,7 @@ class OffsetHandlers:
         self._commits = commits
         self._reader = reader
         self._resets = resets
+        self._times = times
         self._history = HistoryRecorder(context)
 
     @handles(
@@ -105,7 +107,7 @@ class OffsetHandlers:
             else:
                 offset = self._young_queue_start(header.topic, header.queue_id)
             if offset is None:
-                offset = self._end_at_subscription(
+                offset = await self._end_at_subscription(
                     header.consumer_group, header.topic, header.queue_id
                 )
         if offset is None:
@@ -339,17 +341,18 @@ class OffsetHandlers:
         is_young = self._reader.is_young_queue(topic.topic_id, queue_id, young_bytes, first=first)
         return first if is_young else None
 
-    def _end_at_subscription(self, group: str, name: str, queue_id: int) -> int | None:
+    async def _end_at_subscription(self, group: str, name: str, queue_id: int) -> int | None:
         """Return the end offset that a queue had when a consumer group subscribed.
 
         Applies only to a consumer group that starts at the latest message.
         """
-        context, topic = self._context, self._context.store.topic(name)
+        context = self._context
         entry = context.clients.consumer_group(group)
-        at_ms = first_seen_ms(context, group, name)
-        if topic is None or entry is None or at_ms is None:
+        if entry is None or entry.consume_from != ConsumeFrom.LATEST.value:
             return None
-        if entry.consume_from != ConsumeFrom.LATEST.value or queue_id >= topic.read_queue_count:
+        at_ms = await self._times.earliest_ms(group, name)
+        topic = context.store.topic(name)
+        if topic is None or at_ms is None or queue_id >= topic.read_queue_count:
             return None
         return end_offset_at(context, self._reader, topic, queue_id, at_ms)
 

@@ -45,7 +45,7 @@ from broker.pull.admission import (
     readable_topic,
 )
 from broker.pull.expired_messages import ExpiredMessages
-from broker.pull.latest_offset import end_offset_at, first_seen_ms, reads_whole
+from broker.pull.latest_offset import SubscriptionTimeHandlers, end_offset_at, reads_whole
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.bindings import is_routed
@@ -184,6 +184,7 @@ class PopHandlers(Service):
         resets: PendingResets,
         leases: PopLeases,
         dead_letters: PopDeadLetters,
+        times: SubscriptionTimeHandlers,
         *,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
@@ -192,6 +193,7 @@ class PopHandlers(Service):
         self._catalog = catalog
         self._reader = reader
         self._resets = resets
+        self._times = times
         self._leases = leases
         self._dead_letters = dead_letters
         self._expired = ExpiredMessages(context, catalog)
@@ -227,10 +229,11 @@ class PopHandlers(Service):
         request.invisible_ms = header.invisible_ms
         is_whole = reads_whole(header.consumer_group, header.topic)
         request.from_newest = header.init_mode == _FROM_NEWEST and not is_whole
-        if request.from_newest:
-            here_ms = first_seen_ms(self._context, header.consumer_group, header.topic)
-            # The group's members may be connected to other replicas.
-            request.since_ms = min(filter(None, (here_ms, header.first_seen_ms)), default=None)
+        request.since_ms = header.first_seen_ms or None  # the member may use another replica
+        request.rotation = self._next_rotation(request)
+        self._start(request)
+
+    def _start(self, request: PopRequest) -> None:
         later, request.skipped_min = request.skipped_min, 1
         self._run(request)
         request.skipped_min = later
@@ -251,6 +254,7 @@ class PopHandlers(Service):
         request = PopRequest(connection, command, header.consumer_group, topic)
         request.queue_id = header.queue_id
         request.count_max = max(1, min(header.message_count_max, COUNT_MAX))
+        request.rotation = self._next_rotation(request)
         scan = self._scan(request)
         self._respond(request, scan, self._context.clock.wall_ms())
 
@@ -319,7 +323,12 @@ class PopHandlers(Service):
 
     def _run(self, request: PopRequest) -> None:
         scan = self._scan(request)
-        if request.is_notification:
+        if scan.needs_subscription_time:
+            store, topic = self._context.store, request.topic
+            queue_ids = range(topic.read_queue_count)
+            request.ends = {at: store.queue_bounds(topic.topic_id, at)[1] for at in queue_ids}
+            self._context.tasks.spawn(self._start_at_subscription(request), "start-pop")
+        elif request.is_notification:
             if scan.count or scan.is_unfinished or scan.frees_backlog:
                 self._respond_to_notification(request, has_message=True)
             else:
@@ -330,6 +339,20 @@ class PopHandlers(Service):
             if scan.found:
                 self._propose_skip(request, scan)
             self._wait(request, scan)
+
+    async def _start_at_subscription(self, request: PopRequest) -> None:
+        found_ms = await self._times.earliest_ms(request.group, request.topic.name)
+        request.since_ms = min(filter(None, (found_ms, request.since_ms)), default=None)
+        if not request.connection.is_closing:
+            self.polls.attempt(self._start, request)
+
+    def _needs_subscription_time(self, request: PopRequest, queue_id: int) -> bool:
+        offset_of = self._context.store.consumer_offset
+        return (
+            request.from_newest
+            and request.ends is None
+            and offset_of(request.group, request.topic.name, queue_id) is None
+        )
 
     def _has_time(self, request: PopRequest) -> bool:
         """Return whether a pop may keep scanning: until `SCAN_MAX_MS` after its deadline."""
@@ -353,6 +376,9 @@ class PopHandlers(Service):
             if queue_ref in self._busy:
                 self._contended.add(queue_ref)
                 continue
+            if self._needs_subscription_time(request, queue_id):
+                scan.needs_subscription_time = True
+                break
             # Only a pop can pass expired messages, so they must trigger a notification.
             expiry = (
                 None if request.is_notification else self._expired.filter_for(criteria.group, topic)
@@ -390,7 +416,7 @@ class PopHandlers(Service):
     def _queues(self, request: PopRequest) -> Iterable[int]:
         if request.queue_id != ANY_QUEUE:
             return (request.queue_id,)
-        rotation, criteria, topic = self._rotation(request), request.criteria, request.topic
+        rotation, criteria, topic = request.rotation, request.criteria, request.topic
         count = topic.read_queue_count
         is_ranked = not criteria.order and topic.has_priorities
         if is_ranked and follows_priority(self._context.store.group(criteria.group), rotation):
@@ -401,13 +427,13 @@ class PopHandlers(Service):
         # A retry scans its earlier queues first: they are blocked for other consumers.
         return sorted(queues, key=lambda queue_id: not self._is_retry(request, queue_id))
 
-    def _rotation(self, request: PopRequest) -> int:
+    def _next_rotation(self, request: PopRequest) -> int:
         """Return the number of the group's earlier pops from the topic, and count this one."""
         key = (request.group, request.topic.topic_id)
         if len(self._rotations) >= _ROTATIONS_MAX:
             self._rotations.clear()
         rotation = self._rotations.get(key, 0)
-        self._rotations[key] = rotation + (not request.is_notification)
+        self._rotations[key] = rotation + 1
         return rotation
 
     def _is_retry(self, request: PopRequest, queue_id: int) -> bool:
@@ -420,14 +446,14 @@ class PopHandlers(Service):
         store, topic = self._context.store, request.topic
 
         def first_offset() -> int:
-            low, high = store.queue_bounds(topic.topic_id, queue_id)
+            low, _ = store.queue_bounds(topic.topic_id, queue_id)
             young_bytes = self._context.config.young_queue_bytes
             if not request.from_newest or self._reader.is_young_queue(
                 topic.topic_id, queue_id, young_bytes
             ):
                 return low
             if request.since_ms is None:
-                return high
+                return (request.ends or {}).get(queue_id, low)
             return end_offset_at(self._context, self._reader, topic, queue_id, request.since_ms)
 
         return QueueView(store, request.criteria, topic, queue_id, first_offset)

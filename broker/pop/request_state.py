@@ -26,11 +26,13 @@ class PopRequest(WaitingRequest):
     __slots__ = (
         "count_max",
         "criteria",
+        "ends",
         "filter",
         "from_newest",
         "invisible_ms",
         "is_notification",
         "queue_id",
+        "rotation",
         "since_ms",
         "skipped_min",
     )
@@ -46,6 +48,9 @@ class PopRequest(WaitingRequest):
         self.invisible_ms = 0
         self.from_newest = False
         self.since_ms: int | None = None  # with `from_newest`: when the group subscribed
+        # Once `since_ms` is looked up: where the queues ended, in case it is still unknown.
+        self.ends: dict[int, int] | None = None
+        self.rotation = 0  # the number of the group's earlier pops from the topic
         self.is_notification = False
         self.skipped_min = SKIPPED_PER_ENTRY_MIN  # for `is_worth_proposing`
 
@@ -59,6 +64,7 @@ class QueueScan:
         self.expired_letters: list[tuple[int, int]] = []
         self.count = 0
         self.rest = 0
+        self.needs_subscription_time = False  # to find the first offset of a queue
         self.visible_ms: int | None = None
         self.is_unfinished = False  # the scan stopped early without finding a message
         # It has skipped filtered messages, which count toward a backlog limit until a pop has run.

@@ -1,16 +1,95 @@
 """The initial offset of a consumer group that starts at the latest message.
 
 The group starts where the queue ended when its members subscribed, not when they first request an
-offset, so that it receives the messages sent in between.
+offset, so that it receives the messages sent in between. The first subscription in any broker group
+counts, because a member may stop before it has reached all of them.
 """
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from broker.access.permissions import SEE, SERVERS, on_group, on_topic
 from broker.context import BrokerContext
+from broker.handler_registry import HandledBy, handles
+from broker.other_groups import OtherGroups
 from broker.replicated import topic_groups
 from broker.runtime.message_reader import MessageReader
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger.codes import RequestCode as Code
+from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
+from dledger.remoting.bodies.migration import decode_body, encode_body
+from dledger.remoting.bodies.topic_groups import SubscriptionTime, TopicGroupHeader
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import to_ext
+from dledger.remoting.server import Connection
+
+PEER_TIMEOUT_S: Final = 1.0
+# The result of a slow lookup is reused, so that a client with a shorter timeout gets it on retry.
+SLOW_LOOKUP_S: Final = 0.5
+REUSE_S: Final = 30.0
+
+
+class SubscriptionTimeHandlers:
+    """Handlers that find the time of a consumer group's first subscription in the cluster."""
+
+    def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
+        self._context = context
+        self._others = others
+        # By consumer group and topic: the lookup, and the times that it has found.
+        self._lookups: dict[tuple[str, str], tuple[asyncio.Task[None], list[int]]] = {}
+
+    @handles(
+        Code.GET_SUBSCRIPTION_TIME,
+        at=HandledBy.LEADER,
+        requires=[on_group(SEE, "group"), on_topic(SEE)],
+    )
+    async def subscription_time(self, connection: Connection, command: Command) -> None:
+        """Respond with the time at which a consumer group first subscribed to a topic."""
+        header = command.header(TopicGroupHeader)
+        found_ms = await self.earliest_ms(header.group, header.topic)
+        now_ms = self._context.clock.wall_ms()
+        response = SubscriptionTime(subscribed_ms=found_ms or now_ms, now_ms=now_ms)
+        connection.reply(command, 0, to_ext(response))
+
+    @handles(Code.GET_LOCAL_SUBSCRIPTION_TIME, at=HandledBy.LEADER, requires=[SERVERS])
+    def local_subscription_time(self, connection: Connection, command: Command) -> None:
+        """Respond to another broker group with the time of the first subscription here, or 0."""
+        self._others.check_target(command)
+        group, topic = decode_body(command.body, tuple[str, str])
+        connection.reply(command, body=encode_body(first_seen_ms(self._context, group, topic) or 0))
+
+    async def earliest_ms(self, group: str, topic: str) -> int | None:
+        """Return the earliest `first_seen_ms` of all broker groups that respond."""
+        key = group, topic
+        if key not in self._lookups:
+            found: list[int] = []
+            task = self._context.tasks.spawn(self._ask_all(key, found), "find-subscription-time")
+            self._lookups[key] = task, found
+        task, found = self._lookups[key]
+        await asyncio.shield(task)
+        return min(filter(None, (*found, first_seen_ms(self._context, *key))), default=None)
+
+    async def _ask_all(self, key: tuple[str, str], found: list[int]) -> None:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        with suppress(DLedgerError):
+            names = await self._others.names()
+            found += await asyncio.gather(*(self._ask(name, key) for name in names))
+        if loop.time() - began_s < SLOW_LOOKUP_S:
+            del self._lookups[key]
+        else:
+            loop.call_later(REUSE_S, self._lookups.pop, key)
+
+    async def _ask(self, name: str, key: tuple[str, str]) -> int:
+        code = Code.GET_LOCAL_SUBSCRIPTION_TIME
+        with suppress(DLedgerError):
+            body = await self._others.call(name, code, key, timeout_s=PEER_TIMEOUT_S)
+            return decode_body(body, int)
+        return 0
 
 
 def first_seen_ms(context: BrokerContext, group: str, topic: str) -> int | None:

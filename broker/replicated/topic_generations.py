@@ -37,8 +37,7 @@ class TopicGeneration(msgspec.Struct, frozen=True, array_like=True):
         topic_id: The ID of the latest generation.
         starts: Each queue's first offset in the latest generation or, if that was deleted, in the
             next generation.
-        groups: The consumer groups that had offsets, and had not been released, when the topic was
-            last deleted.
+        groups: The consumer groups that the topic waited for when it was last deleted.
     """
 
     topic_id: int
@@ -62,11 +61,11 @@ def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
     for queue_id in batch.queue_ids(topic.topic_id):
         _, stop = batch.queue_bounds(topic.topic_id, queue_id)
         starts[queue_id] = -(-stop // QUEUE_START_ALIGNMENT) * QUEUE_START_ALIGNMENT
-    groups = batch.groups_in(topic.topic_id)
     if batch.level >= Level.DATA_IN_LOG and not topic_groups.is_seeding(rows):
         awaited = topic_groups.groups_of(rows, topic.name)  # a released group keeps its offsets
-        unbound = bindings.unbound_queues(rows, topic.topic_id)
-        groups = [group for group in groups if group in awaited and group not in unbound]
+        groups = sorted(awaited.keys() - bindings.unbound_queues(rows, topic.topic_id))
+    else:
+        groups = batch.groups_in(topic.topic_id)
     groups = groups[:GROUPS_MAX]
     if not starts and not groups:
         return

@@ -178,7 +178,9 @@ class Consumption:
         own = {group for group, sources in listed.items() if topic_groups.HERE in sources}
         return own.union(self._unlisted.get(topic, ()))
 
-    def first_unconsumed(self, topic: TopicConfig, queue_id: int) -> Unconsumed:
+    def first_unconsumed(
+        self, topic: TopicConfig, queue_id: int, more_groups: Iterable[str] = ()
+    ) -> Unconsumed:
         """Return the lowest offset, within the queue's bounds, that a group has yet to acknowledge.
 
         That is the queue's minimum if the topic has no group, or a group has no offset in the
@@ -187,9 +189,8 @@ class Consumption:
         Cost: one lookup for each of the topic's consumer groups.
         """
         low, high = self._store.queue_bounds(topic.topic_id, queue_id)
-        positions = (
-            (self.position(group, topic, queue_id), group) for group in self.groups_of(topic.name)
-        )
+        groups = {*self.groups_of(topic.name), *more_groups}
+        positions = ((self.position(group, topic, queue_id), group) for group in groups)
         offset, group = min(positions, default=(low, None))
         if system_topics.is_dead_letter_topic(topic.name):
             offset = self._first_within_limit(topic, queue_id, offset, high)

@@ -8,21 +8,19 @@ Dead letters below that offset are left to retention, and the others stay until 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from contextlib import suppress
 from enum import Enum
 from typing import Final
 
 import msgspec
 
 from dledger.access.audit import Operation
-from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import one_of
 from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.pull_requests import Puller
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX, RequestCode
-from dledger.errors import BrokerResponseError, NotFoundError, RouteNotFoundError
+from dledger.errors import NotFoundError, RouteNotFoundError
 from dledger.message import (
     Property,
     ReceivedMessage,
@@ -216,8 +214,6 @@ class DeadLetters:
         broker_name = message.broker_name
         if letter.original_topic and (message.lite_topic or target is ReplayTarget.TOPIC):
             broker_name = await self._broker_group_for(letter.original_topic, broker_name)
-        elif letter.original_topic:
-            broker_name = await self._broker_group_for_retry(letter)
         await self._send(broker_name, message, topic, {**kept, **extra}, reconsume_times=0)
 
     async def note_replayed(self, queue: DeadLetterQueue, offset: int) -> None:
@@ -261,19 +257,6 @@ class DeadLetters:
             return preferred
         names = (route.groups.keys() - route.read_only) or route.groups.keys()
         return preferred if preferred in names else min(names, default=preferred)
-
-    async def _broker_group_for_retry(self, letter: DeadLetter) -> str:
-        """Return where to replay a dead letter, which a retirement may have moved.
-
-        5.x consumers read their retry topic only in the broker groups that have their topic.
-        """
-        own = letter.message.broker_name
-        with suppress(RouteNotFoundError, BrokerResponseError):  # such as a missing permission
-            if own not in (await self._session.route(letter.original_topic)).groups:
-                other = await self._broker_group_for(letter.original_topic, own)
-                if await group_config(self._session, other, letter.group) is not None:
-                    return other
-        return own
 
     async def _send(
         self,

@@ -6,7 +6,8 @@ the other policies it does the same, so that the broker knows the group's lag fr
 
 A queue may be unavailable at that point, because its topic does not exist yet or its broker group
 has no leader. The member then looks the offset up later by its own start time. It derives that time
-from the leader's clock, so that client clock skew has no effect.
+from the leader's clock, so that client clock skew has no effect. If the member stops first, the
+next one uses the time of the group's first subscription, which the brokers record.
 
 In a dead-letter topic, a group that shares its offsets starts at the oldest message instead. Each
 broker group creates its queue for its first dead letter, without asking the others for the topic's
@@ -35,6 +36,7 @@ logger = logging.getLogger(__name__)
 _RECORD_TIMEOUT_S: Final = 3.0
 # The assumed lead of our clock over that of a broker that does not report its time.
 _SKEW_MS: Final = 2000
+_ROUNDING_MS: Final = 3  # a broker reports a subscription up to this much too early
 
 
 class _Moment(NamedTuple):
@@ -137,6 +139,7 @@ class InitialOffsets:
             first = await offsets.first(queue, policy, self._timestamp_ms)
             if policy is ConsumeFrom.LATEST:
                 self._ends[queue] = first
+                first = await self._end_at_first_subscription(offsets, queue, first)
             await offsets.commit(self._group, queue, first, only=ONLY_FIRST)
 
     async def begin(self, offsets: Offsets, queue: MessageQueue) -> CommittedOffset:
@@ -191,7 +194,23 @@ class InitialOffsets:
         if (policy := self._policy(queue.topic)) is not ConsumeFrom.LATEST:
             return await offsets.first(queue, policy, self._timestamp_ms)
         end = self._ends.get(queue)
-        return await self._end_at_start(offsets, queue) if end is None else end
+        if end is None:
+            end = await self._end_at_start(offsets, queue)
+        return await self._end_at_first_subscription(offsets, queue, end)
+
+    async def _end_at_first_subscription(
+        self, offsets: Offsets, queue: MessageQueue, end: int
+    ) -> int:
+        """Lower `end` if an earlier member subscribed, but committed no offset in the queue."""
+        start = self._subscribed.get(queue.topic, self._started)
+        if not (self._is_shared and start and end):
+            return end
+        if (first := await offsets.subscription_time(self._group, queue)) is None:
+            return end
+        since_ms = (asyncio.get_running_loop().time() - start.loop_s) * 1000
+        if first.now_ms - first.subscribed_ms <= since_ms + _ROUNDING_MS:
+            return end
+        return min(end, await offsets.at_time(queue, first.subscribed_ms))
 
     def _policy(self, topic: str) -> ConsumeFrom:
         if self._is_shared and topic == RETRY_PREFIX + self._group:

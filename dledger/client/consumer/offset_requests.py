@@ -18,6 +18,7 @@ from dledger.codes import (
 )
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue
+from dledger.remoting.bodies.topic_groups import SubscriptionTime, TopicGroupHeader
 from dledger.remoting.headers import (
     GetMaxOffsetHeader,
     GetMinOffsetHeader,
@@ -147,6 +148,19 @@ class Offsets:
         time_ms = response.ext.get(EXT_WALL_MS, "")
         is_reported = time_ms.isascii() and time_ms.isdigit()
         return response.header(OffsetResponse).offset, int(time_ms) if is_reported else None
+
+    async def subscription_time(self, group: str, queue: MessageQueue) -> SubscriptionTime | None:
+        """Return when a group first subscribed to a queue's topic, if the broker reports that."""
+        header = TopicGroupHeader(group=group, topic=queue.topic)
+        try:
+            response = await self._session.call_leader(
+                queue.broker_name, RequestCode.GET_SUBSCRIPTION_TIME, to_ext(header)
+            )
+        except BrokerResponseError as error:
+            if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                return None
+            raise
+        return response.header(SubscriptionTime)
 
     async def at_time(self, queue: MessageQueue, timestamp_ms: int) -> int:
         """Return the offset of the first message stored at or after a time, or the end offset."""

@@ -134,6 +134,18 @@ class MoveMessages(Struct, frozen=True, kw_only=True):
     unread: bool = False
 
 
+class MoveRetries(Struct, frozen=True, kw_only=True):
+    """Request of MOVE_RETRIES, which moves one batch. The response is the number moved.
+
+    Attributes:
+        target: The broker group that receives the retries.
+        topics: The topics from which 5.x consumers receive there, by consumer group.
+    """
+
+    target: str
+    topics: dict[str, list[str]]
+
+
 class ImportMessages(Struct, frozen=True, kw_only=True):
     """Request of IMPORT_MESSAGES.
 

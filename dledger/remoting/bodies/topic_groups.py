@@ -11,11 +11,23 @@ from dledger.message.binding_rules import BindingRule
 EXT_RELEASED: Final = "released"  # in the response of RELEASE_TOPIC: "1" if the topic was waiting
 
 
-class ReleaseTopicHeader(Struct, kw_only=True):
-    """Header of RELEASE_TOPIC."""
+class TopicGroupHeader(Struct, kw_only=True):
+    """Header of RELEASE_TOPIC and GET_SUBSCRIPTION_TIME."""
 
     topic: str
     group: str
+
+
+class SubscriptionTime(Struct, kw_only=True):
+    """Response header of GET_SUBSCRIPTION_TIME. Both times are in milliseconds since the epoch.
+
+    Attributes:
+        subscribed_ms: When the consumer group first subscribed to the topic, or else `now_ms`.
+        now_ms: The leader's wall clock.
+    """
+
+    subscribed_ms: int
+    now_ms: int
 
 
 class TopicGroups(Struct, frozen=True):

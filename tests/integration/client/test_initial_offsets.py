@@ -4,9 +4,9 @@ A new consumer group receives every message sent after `start` returns, and no o
 """
 
 import asyncio
+import contextlib
 import time
 
-import msgspec
 import pytest
 
 from broker.replicated import topic_groups
@@ -16,7 +16,6 @@ from dledger import (
     AsyncPullConsumer,
     AsyncPushConsumer,
     AsyncSimpleConsumer,
-    GroupConfig,
     Message,
     MessageQueue,
     PushConsumerConfig,
@@ -371,27 +370,50 @@ async def test_a_group_that_pops_starts_at_its_first_subscription_after_a_restar
         assert [each.body for each, _ in await Popper(client, "t").pop(init_mode=1)] == [b"new"]
 
 
-async def test_a_replay_goes_to_a_broker_group_that_has_the_original_topic():
-    async with AsyncLocalCluster(replicas=1, groups=2) as cluster:
-        await cluster.create_topic("jobs", queue_count=1, groups=["broker-b"])
-        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
-            await admin.create_group(GroupConfig(name="g"))
-            await admin.create_topic("%DLQ%g", queue_count=1, broker_names=["broker-a"])
-            async with AsyncProducer(nameserver=cluster.nameserver) as producer:
-                await producer.send(Message("%DLQ%g", b"moved here by a retirement"))
-            letters = admin.dead_letters()
-            [letter] = [each async for each in letters.read((await letters.queues("g"))[0])]
-            await letters.replay(msgspec.structs.replace(letter, original_topic="jobs"), "group")
-            assert await admin.offset_max(MessageQueue("%RETRY%g", "broker-b", 0)) == 1
+@contextlib.asynccontextmanager
+async def leader_client(admin, name):
+    client = TestClient((await admin.cluster()).brokers[name].addresses[0])
+    try:
+        yield client
+    finally:
+        await client.close()
 
 
-async def test_a_simple_consumer_that_names_its_retry_topic_reads_all_of_it(tmp_path):
+@pytest.mark.parametrize("is_created_again", [False, True])
+@pytest.mark.parametrize("kind", ["push", "simple", "pop", "query"])
+async def test_a_member_that_only_subscribed_in_one_broker_group_sets_the_start(
+    kind, is_created_again, tmp_path
+):
     async with (
-        AsyncLocalCluster(replicas=1) as cluster,
+        AsyncLocalCluster(1, 2, settings={"young_queue_bytes": 0}) as cluster,
         AsyncAdmin(nameserver=cluster.nameserver) as admin,
+        leader_client(admin, "broker-b") as second,
     ):
-        await admin.create_group(GroupConfig(name="g"))
-        await admin.create_topic("%RETRY%g", queue_count=1)
-        await send(cluster, b"replayed", topic="%RETRY%g")
-        async with Reader(cluster, "simple", tmp_path, topic="%RETRY%g"):
-            assert await admin.committed("g", MessageQueue("%RETRY%g", "broker-a", 0)) == 0
+
+        async def send_to_both(body):
+            await wait_a_moment()
+            async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+                for name in ("broker-a", "broker-b"):
+                    sent = await producer.send(Message("t", body), queue=MessageQueue("t", name, 0))
+            await wait_a_moment()
+            return sent.queue_offset
+
+        await cluster.create_topic("t", queue_count=1)
+        await send_to_both(b"old")
+        async with leader_client(admin, "broker-a") as first:
+            await first.heartbeat("first", "g", {"t": "*"})
+            await until(lambda: admin.retention().waiting_for("t"), "it is recorded")
+        if is_created_again:
+            await admin.delete_topic("t")
+            await cluster.create_topic("t", queue_count=1)
+        offset = await send_to_both(b"new")
+        if kind == "pop":
+            assert [each.body for each, _ in await Popper(second, "t").pop(init_mode=1)] == [b"new"]
+        elif kind == "query":
+            await second.heartbeat("second", "g", {"t": "*"})
+            query = {"consumerGroup": "g", "topic": "t", "queueId": "0"}
+            response = await second.call(RequestCode.QUERY_CONSUMER_OFFSET, query)
+            assert response.ext["offset"] == str(offset)
+        else:
+            async with Reader(cluster, kind, tmp_path) as reader:
+                assert await reader.read(2) == [b"new", b"new"]

@@ -1,0 +1,66 @@
+"""Retries and dead letters reach their consumers, in whichever broker group they are stored."""
+
+import pytest
+
+from dledger import AsyncAdmin, AsyncProducer, AsyncSimpleConsumer, Message, MessageQueue
+from dledger.testing import AsyncLocalCluster
+from tests.support.grpc_consumer import grpc_consumer
+from tests.support.waiting import until
+
+GROUPS = ("broker-a", "broker-b")
+
+
+async def dead_letter(cluster, admin, broker_name, body):
+    """Make a message of the topic t a dead letter of the group g, and return its queue."""
+    place = {"nameserver": cluster.nameserver}
+    async with (
+        AsyncProducer(**place) as producer,
+        AsyncSimpleConsumer("g", subscriptions={"t": "*"}, **place) as consumer,
+    ):
+        await producer.send(Message("t", body), queue=MessageQueue("t", broker_name, 0))
+        await consumer.reject(*await consumer.receive(1))
+
+    async def routed():
+        queues = await admin.dead_letters().queues("g")
+        return [each for each in queues if each.queue.broker_name == broker_name]
+
+    return (await until(routed))[0]
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+async def test_a_5x_consumer_gets_a_retry_from_a_broker_group_without_its_topic(is_reset):
+    async with (
+        AsyncLocalCluster(1, 2) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await cluster.create_topic("t", queue_count=1, groups=["broker-a"])
+        queue = await dead_letter(cluster, admin, "broker-a", b"x")
+        await admin.delete_topic("t")
+        await cluster.create_topic("t", queue_count=1, groups=["broker-b"])
+        async for letter in admin.dead_letters().read(queue):
+            await admin.dead_letters().replay(letter, "group")
+        source, target = (MessageQueue("%RETRY%g", name, 0) for name in GROUPS)
+        if is_reset:
+            await admin.move_offset("g", source, 0)
+        async with grpc_consumer(int(cluster.grpc.rpartition(":")[2])) as consumer:
+            assert [each.body for each in await until(consumer.receive)] == [b"x"]
+            await until(lambda: admin.committed("g", source), "the original is committed")
+        assert await admin.offset_max(target) == 1
+
+
+async def test_a_dead_letter_topic_waits_for_a_group_of_another_broker_group():
+    async with (
+        AsyncLocalCluster(1, 2) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await cluster.create_topic("t", queue_count=1)
+        audit = {"subscriptions": {"%DLQ%g": "*"}, "nameserver": cluster.nameserver}
+        for name in GROUPS:
+            queue = await dead_letter(cluster, admin, name, name.encode())
+            if name == "broker-b":
+                await admin.dead_letters().note_replayed(queue, 1)
+                await cluster.advance(days=4)
+            async with AsyncSimpleConsumer("audit", **audit) as consumer:
+                found = await consumer.receive()
+                assert [each.body for each in found] == [name.encode()]
+                await consumer.ack_all(found)
