@@ -213,11 +213,18 @@ class ClusterPlan:
             for name, size in sizes.items()
             if size % 2 == 0
         ]
-        return even + [
+        relative = [
+            f"{each.id} has a relative data_directory, which depends on where it is started"
+            for each in self.replicas()
+            if self.data_directory.is_absolute()
+            and not self.config(each).data_directory.is_absolute()
+        ]
+        misplaced = [
             f"{each.id} has data in {found}, which takes precedence over its data_directory"
             for each in self.replicas()
             if (found := self._misplaced_data(each))
         ]
+        return even + relative + misplaced
 
     def locate_data(self, replica: ReplicaEntry) -> Path:
         """Return the directory that a replica uses on this host.
@@ -228,8 +235,8 @@ class ClusterPlan:
         own, found = self.config(replica).data_directory, self._misplaced_data(replica)
         if found and os.path.isdir(own / "log"):
             rule = (
-                f"holds data, and so does {found}: stop the replica, and move the directory "
-                "whose log has the older files away"
+                f"holds data, and so does {found}: stop the replica, find out which of the two "
+                "has its messages, and move the other away"
             )
             raise ConfigError(f"{replica.id}: data_directory", str(own), rule)
         return found or own

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, cast
 
 from broker import system_topics
@@ -44,12 +44,14 @@ from dledger.message import (
     NORMAL_MARK,
     Property,
     ReceiptHandle,
+    ReceivedMessage,
     decode_start_offsets,
     iter_stored,
     retry_mark,
 )
+from dledger.message.dead_letter_ids import dead_letter_topics
 from dledger.remoting.bodies.lite import EXT_EVICTED, PopLiteHeader
-from dledger.remoting.pop_headers import PopMessageHeader
+from dledger.remoting.pop_headers import ChangeInvisibleTimeHeader, PopMessageHeader
 from dledger.remoting.server import Connection
 
 # Initial lease of a push consumer's messages. Lease renewal takes over within seconds. If
@@ -61,6 +63,7 @@ RESPONSE_MARGIN_S: Final = 3.0
 _NO_LEADER_PAUSE_S: Final = 0.1
 _FROM_NEWEST: Final = 1
 _SERVED: Final = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT)
+_Leased = tuple[ReceivedMessage, ReceiptHandle]
 _Header = PopMessageHeader | PopLiteHeader
 _LANGUAGES: Final[Mapping[int, str]] = {
     FilterType.UNSPECIFIED: TAG,
@@ -144,11 +147,37 @@ class GrpcReceiveHandlers:
             )
             popped = await receive_call.pop(retries)
             if popped is not None and popped.code == ResponseCode.SUCCESS:
-                receive_call.respond(popped, request.message_queue.topic, retries)
-                return
+                own = self._own_retries(call, popped, retries, header.topic)
+                if own:
+                    receive_call.respond(popped, own, request.message_queue.topic, retries)
+                    return
         await self._poll(call, request, receive_call, header)
 
     # --- internals ------------------------------------------------------------------------------
+
+    def _own_retries(
+        self, call: ServiceCall, popped: RemotingResponse, header: PopMessageHeader, topic: str
+    ) -> list[_Leased]:
+        """Return the retries of the client's topics. The others reappear for another member."""
+        consumers = call.client.groups.consumers if call.client.groups else ()
+        topics = {topic, *(each.topic for data in consumers for each in data.subscriptions)}
+        own = []
+        for message, handle in _messages_of(popped, self._context.config.broker_name):
+            origins = {header.topic, message.properties.get(Property.RETRY_TOPIC, topic)}
+            if topics & origins.union(dead_letter_topics(message)):
+                own.append((message, handle))
+                continue
+            # A lease of its own is not renewed with those of the delivered messages.
+            change = ChangeInvisibleTimeHeader(
+                consumer_group=header.consumer_group,
+                topic=header.topic,
+                queue_id=handle.queue_id,
+                handle=handle.encode(),
+                queue_offset=handle.offset,
+                invisible_ms=min(header.invisible_ms, FIRST_INVISIBLE_MS),
+            )
+            call.submit(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, change, done=lambda _: None)
+        return own
 
     async def _poll(
         self,
@@ -172,7 +201,8 @@ class GrpcReceiveHandlers:
             if isinstance(header, PopMessageHeader) and popped.code in _SERVED:
                 self._retries.received(header.consumer_group, header.topic)
             if popped.code == ResponseCode.SUCCESS:
-                receive_call.respond(popped, request.message_queue.topic, header)
+                messages = _messages_of(popped, self._context.config.broker_name)
+                receive_call.respond(popped, messages, request.message_queue.topic, header)
                 return
             is_over = loop.time() >= deadline
             if popped.code == ResponseCode.POLLING_TIMEOUT:
@@ -313,7 +343,13 @@ class _ReceiveCall:
         result: RemotingResponse | None = await future
         return result
 
-    def respond(self, popped: RemotingResponse, topic: pb.Resource, header: _Header) -> None:
+    def respond(
+        self,
+        popped: RemotingResponse,
+        messages: Iterable[_Leased],
+        topic: pb.Resource,
+        header: _Header,
+    ) -> None:
         """Send the popped messages to the client."""
         runs = _runs_of(popped, header)
         if self.is_closed:
@@ -322,8 +358,8 @@ class _ReceiveCall:
         call = self._call
         self._delivered = runs
         call.write(pb.ReceiveMessageResponse(status=pb.Status(code=Code.OK)))
-        for response in _messages_of(popped, topic, self._context.config.broker_name):
-            call.write(response)
+        for message, handle in messages:
+            call.write(_response_of(message, handle, topic))
         last = pb.ReceiveMessageResponse()
         set_time(last.delivery_timestamp, self._context.clock.wall_ms())
         call.write(last)
@@ -395,9 +431,7 @@ def _runs_of(popped: RemotingResponse, header: _Header) -> list[LeasedRun]:
     ]
 
 
-def _messages_of(
-    popped: RemotingResponse, topic: pb.Resource, broker_name: str
-) -> Iterator[pb.ReceiveMessageResponse]:
+def _messages_of(popped: RemotingResponse, broker_name: str) -> Iterator[_Leased]:
     """Yield the messages of a pop response, each with its receipt handle."""
     fields = popped.ext
     pop_ms, invisible_ms = int(fields["popTime"]), int(fields["invisibleTime"])
@@ -416,10 +450,15 @@ def _messages_of(
                 broker_name,
                 *position,
             )
-            origin = topic
-            if mark != NORMAL_MARK:
-                name = message.properties.get(Property.RETRY_TOPIC, topic.name)
-                origin = pb.Resource(resource_namespace=topic.resource_namespace, name=name)
-            response = pb.ReceiveMessageResponse()
-            encode_message(message, origin, receipt_handle=handle.encode(), into=response.message)
-            yield response
+            yield message, handle
+
+
+def _response_of(
+    message: ReceivedMessage, handle: ReceiptHandle, topic: pb.Resource
+) -> pb.ReceiveMessageResponse:
+    if handle.retry_mark != NORMAL_MARK:
+        name = message.properties.get(Property.RETRY_TOPIC, topic.name)
+        topic = pb.Resource(resource_namespace=topic.resource_namespace, name=name)
+    response = pb.ReceiveMessageResponse()
+    encode_message(message, topic, receipt_handle=handle.encode(), into=response.message)
+    return response

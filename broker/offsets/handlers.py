@@ -14,7 +14,7 @@ from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.pull.admission import check_not_lite
-from broker.pull.latest_offset import SubscriptionTimeHandlers, end_offset_at, reads_whole
+from broker.pull.latest_offset import SubscriptionTimeHandlers, end_at_subscription, reads_whole
 from broker.replicated.offset_resets import PendingResets, is_fenced, offset_epoch
 from broker.replicated.topic_generations import first_offset
 from broker.runtime.consumer_activity import GroupQueue
@@ -354,7 +354,7 @@ class OffsetHandlers:
         topic = context.store.topic(name)
         if topic is None or at_ms is None or queue_id >= topic.read_queue_count:
             return None
-        return end_offset_at(context, self._reader, topic, queue_id, at_ms)
+        return end_at_subscription(context, self._reader, GroupQueue(group, name, queue_id), at_ms)
 
     def _bounds(self, name: str, queue_id: int) -> tuple[int, int]:
         topic = self._context.existing_topic(name)

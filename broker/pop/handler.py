@@ -45,7 +45,7 @@ from broker.pull.admission import (
     readable_topic,
 )
 from broker.pull.expired_messages import ExpiredMessages
-from broker.pull.latest_offset import SubscriptionTimeHandlers, end_offset_at, reads_whole
+from broker.pull.latest_offset import SubscriptionTimeHandlers, end_at_subscription, reads_whole
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.bindings import is_routed
@@ -454,7 +454,8 @@ class PopHandlers(Service):
                 return low
             if request.since_ms is None:
                 return (request.ends or {}).get(queue_id, low)
-            return end_offset_at(self._context, self._reader, topic, queue_id, request.since_ms)
+            queue = GroupQueue(request.group, topic.name, queue_id)
+            return end_at_subscription(self._context, self._reader, queue, request.since_ms)
 
         return QueueView(store, request.criteria, topic, queue_id, first_offset)
 

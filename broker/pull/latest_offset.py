@@ -16,15 +16,15 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.other_groups import OtherGroups
 from broker.replicated import topic_groups
+from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
-from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import decode_body, encode_body
-from dledger.remoting.bodies.topic_groups import SubscriptionTime, TopicGroupHeader
+from dledger.remoting.bodies.topic_groups import SubscriptionTime
 from dledger.remoting.commands import Command
-from dledger.remoting.headers import to_ext
+from dledger.remoting.headers import QueryConsumerOffsetHeader, to_ext
 from dledger.remoting.server import Connection
 
 PEER_TIMEOUT_S: Final = 1.0
@@ -45,14 +45,16 @@ class SubscriptionTimeHandlers:
     @handles(
         Code.GET_SUBSCRIPTION_TIME,
         at=HandledBy.LEADER,
-        requires=[on_group(SEE, "group"), on_topic(SEE)],
+        requires=[on_group(SEE), on_topic(SEE)],
     )
     async def subscription_time(self, connection: Connection, command: Command) -> None:
         """Respond with the time at which a consumer group first subscribed to a topic."""
-        header = command.header(TopicGroupHeader)
-        found_ms = await self.earliest_ms(header.group, header.topic)
-        now_ms = self._context.clock.wall_ms()
-        response = SubscriptionTime(subscribed_ms=found_ms or now_ms, now_ms=now_ms)
+        header, context = command.header(QueryConsumerOffsetHeader), self._context
+        group, topic = header.consumer_group, header.topic
+        found_ms = await self.earliest_ms(group, topic)
+        now_ms = context.clock.wall_ms()
+        end = _recorded_end(context, GroupQueue(group, topic, header.queue_id))
+        response = SubscriptionTime(subscribed_ms=found_ms or now_ms, now_ms=now_ms, end_offset=end)
         connection.reply(command, 0, to_ext(response))
 
     @handles(Code.GET_LOCAL_SUBSCRIPTION_TIME, at=HandledBy.LEADER, requires=[SERVERS])
@@ -117,11 +119,25 @@ def reads_whole(group: str, topic: str) -> bool:
     return topic == RETRY_PREFIX + group or topic.startswith(DEAD_LETTER_PREFIX)
 
 
-def end_offset_at(
-    context: BrokerContext, reader: MessageReader, topic: TopicConfig, queue_id: int, at_ms: int
+def end_at_subscription(
+    context: BrokerContext, reader: MessageReader, queue: GroupQueue, subscribed_ms: int
 ) -> int:
-    """Return the end offset that a queue had at `at_ms`, by this replica's clock."""
-    low, high = context.store.queue_bounds(topic.topic_id, queue_id)
+    """Return the end offset that a queue had when a consumer group subscribed.
+
+    The recorded end covers a clock that has stepped back, and the time a late recording.
+    """
+    topic = context.existing_topic(queue.topic)
+    low, high = context.store.queue_bounds(topic.topic_id, queue.queue_id)
     if low == high:
         return high
-    return reader.search_by_time(topic, queue_id, at_ms, upper=False)
+    by_time = reader.search_by_time(topic, queue.queue_id, subscribed_ms, upper=False)
+    recorded = _recorded_end(context, queue)
+    return by_time if recorded is None else min(by_time, recorded)
+
+
+def _recorded_end(context: BrokerContext, queue: GroupQueue) -> int | None:
+    (group, name, queue_id), store = queue, context.store
+    topic, end = store.topic(name), topic_groups.subscribed_end(store.rows, name, group, queue_id)
+    if topic is None or end is None:
+        return None
+    return max(end, store.queue_bounds(topic.topic_id, queue_id)[0])

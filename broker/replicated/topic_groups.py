@@ -13,7 +13,8 @@ each queue in which it has none, so that it does not skip what was kept for it.
 Rows in `pop`. One name is hashed, because two names can exceed the size of a key:
 
     "w", hash of the topic, group -> msgpack Sources
-    "W", hash of the group, topic -> index by group: the time of its subscription, or empty
+    "W", hash of the group, topic -> index by group: empty, or the time of its subscription (u64)
+                                     and the end offset that each queue had then (u64)
     "w" -> the last key of the consumer offsets that `seed` has read; only while it is unfinished
 
 Requires `Level.DATA_IN_LOG`. The table is filled from the consumer offsets in steps: one for
@@ -91,7 +92,13 @@ def sources_of(rows: Rows, topic: str, group: str) -> Sources:
 def subscribed_ms(rows: Rows, topic: str, group: str) -> int | None:
     """Return when a consumer group subscribed to a topic here, if it entered the table that way."""
     raw = rows.get(POP, _index_key(topic, group))
-    return int.from_bytes(raw) if raw else None
+    return int.from_bytes(raw[:8]) if raw else None
+
+
+def subscribed_end(rows: Rows, topic: str, group: str, queue_id: int) -> int | None:
+    """Return a queue's end offset when the subscription was recorded; 0 for a newer queue."""
+    raw, at = rows.get(POP, _index_key(topic, group)), 8 * (1 + queue_id)
+    return int.from_bytes(raw[at : at + 8]) if raw else None
 
 
 def enter(batch: WriteBatch, topic: str, group: str) -> None:
@@ -134,7 +141,8 @@ def apply_change(batch: WriteBatch, command: ChangeTopicGroups) -> None:
         _add(rows, topic, group, command.source)
         index_key = _index_key(topic, group)
         if command.subscribed_ms and rows.get(POP, index_key) == b"":
-            rows.put(POP, index_key, command.subscribed_ms.to_bytes(8))
+            numbers = command.subscribed_ms, *_end_offsets(batch, topic)
+            rows.put(POP, index_key, b"".join(each.to_bytes(8) for each in numbers))
         if command.source != HERE and (config := batch.topic(topic)) is not None:
             batch.put_consumer_offsets(
                 ConsumerOffset(group, topic, at, batch.queue_bounds(config.topic_id, at)[0])
@@ -144,6 +152,12 @@ def apply_change(batch: WriteBatch, command: ChangeTopicGroups) -> None:
     for topic, group in command.removed:
         others = [each for each in sources_of(rows, topic, group) if each != command.source]
         _put(rows, topic, group, others)
+
+
+def _end_offsets(batch: WriteBatch, topic: str) -> list[int]:
+    if (config := batch.topic(topic)) is None:
+        return []
+    return [batch.queue_bounds(config.topic_id, at)[1] for at in range(config.queue_count)]
 
 
 def release(rows: RowChanges, topic: str, group: str) -> bool:

@@ -19,7 +19,7 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
 from dledger.message import validate_group, validate_topic
 from dledger.remoting.bodies.lists import encode_group_list
-from dledger.remoting.bodies.topic_groups import EXT_RELEASED, TopicGroupHeader
+from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import QueryTopicConsumersHeader
 from dledger.remoting.server import Connection
@@ -60,7 +60,7 @@ class ReleaseHandlers:
 
         Durability: committed on a majority and applied here before the response.
         """
-        context, header = self._context, command.header(TopicGroupHeader)
+        context, header = self._context, command.header(ReleaseTopicHeader)
         topic, group = header.topic, header.group
         validate_topic(topic)
         validate_group(group)

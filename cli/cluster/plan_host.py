@@ -158,6 +158,8 @@ class PlannedHost(HostServers):
         """
         super().__init__((data or plan.data_directory).absolute(), plan_layout(plan), clock)
         self.replica_ids = [entry.id for entry in plan.replicas() if entry.host in hosts]
+        if data and data.resolve() == plan.data_directory.resolve():
+            data = None  # naming the default must not move a replica
         self._data = {
             name: (data / name if data else plan.locate_data(plan.replica(name))).absolute()
             for name in self.replica_ids

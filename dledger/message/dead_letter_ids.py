@@ -75,6 +75,11 @@ def restore_dead_letter_topic(message: ReceivedMessage, subscribed: Container[st
             return
 
 
+def dead_letter_topics(message: ReceivedMessage) -> list[str]:
+    """Return the dead-letter topics in which a message has been."""
+    return [each.topic for each in _read_ids(message.properties)]
+
+
 def _read_ids(properties: Mapping[str, str]) -> list[DeadLetterId]:
     """Return a message's IDs, newest first."""
     text = properties.get(Property.DEAD_LETTER_ID)

@@ -17,7 +17,7 @@ from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError, TopicNotFoundError
 from dledger.remoting.bodies.lists import decode_group_list
-from dledger.remoting.bodies.topic_groups import EXT_RELEASED, TopicGroupHeader
+from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
 from dledger.remoting.headers import QueryTopicConsumersHeader
 from dledger.retention import RetentionPolicy
 
@@ -156,7 +156,7 @@ class TopicRetention:
         Durability:
             On return, a majority of each broker group has committed the change.
         """
-        header = TopicGroupHeader(topic=topic, group=group)
+        header = ReleaseTopicHeader(topic=topic, group=group)
 
         async def release(name: str) -> bool:
             response = await self._session.call_leader(name, RequestCode.RELEASE_TOPIC, header)

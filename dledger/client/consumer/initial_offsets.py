@@ -207,6 +207,8 @@ class InitialOffsets:
             return end
         if (first := await offsets.subscription_time(self._group, queue)) is None:
             return end
+        if first.end_offset is not None:
+            end = min(end, first.end_offset)
         since_ms = (asyncio.get_running_loop().time() - start.loop_s) * 1000
         if first.now_ms - first.subscribed_ms <= since_ms + _ROUNDING_MS:
             return end

@@ -18,7 +18,7 @@ from dledger.codes import (
 )
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue
-from dledger.remoting.bodies.topic_groups import SubscriptionTime, TopicGroupHeader
+from dledger.remoting.bodies.topic_groups import SubscriptionTime
 from dledger.remoting.headers import (
     GetMaxOffsetHeader,
     GetMinOffsetHeader,
@@ -151,10 +151,12 @@ class Offsets:
 
     async def subscription_time(self, group: str, queue: MessageQueue) -> SubscriptionTime | None:
         """Return when a group first subscribed to a queue's topic, if the broker reports that."""
-        header = TopicGroupHeader(group=group, topic=queue.topic)
+        header = QueryConsumerOffsetHeader(
+            consumer_group=group, topic=queue.topic, queue_id=queue.queue_id
+        )
         try:
             response = await self._session.call_leader(
-                queue.broker_name, RequestCode.GET_SUBSCRIPTION_TIME, to_ext(header)
+                queue.broker_name, RequestCode.GET_SUBSCRIPTION_TIME, header
             )
         except BrokerResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:

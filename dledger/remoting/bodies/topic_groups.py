@@ -11,8 +11,8 @@ from dledger.message.binding_rules import BindingRule
 EXT_RELEASED: Final = "released"  # in the response of RELEASE_TOPIC: "1" if the topic was waiting
 
 
-class TopicGroupHeader(Struct, kw_only=True):
-    """Header of RELEASE_TOPIC and GET_SUBSCRIPTION_TIME."""
+class ReleaseTopicHeader(Struct, kw_only=True):
+    """Header of RELEASE_TOPIC."""
 
     topic: str
     group: str
@@ -24,10 +24,12 @@ class SubscriptionTime(Struct, kw_only=True):
     Attributes:
         subscribed_ms: When the consumer group first subscribed to the topic, or else `now_ms`.
         now_ms: The leader's wall clock.
+        end_offset: Where the queue ended when this broker group recorded the subscription.
     """
 
     subscribed_ms: int
     now_ms: int
+    end_offset: int | None = None
 
 
 class TopicGroups(Struct, frozen=True):

@@ -180,6 +180,17 @@ def test_a_replica_of_a_plan_starts_in_its_own_data_directory(tmp_path: Path) ->
     assert load_plan(path).advice() == []
 
 
+def test_naming_the_plans_data_directory_moves_no_replica(tmp_path: Path) -> None:
+    path = write_plan(tmp_path, data_directory=str(tmp_path / "disk"))
+    host = PlannedHost(load_plan(path), path, ["127.0.0.2"], tmp_path)
+    assert host.plans()[0].arguments[-1] == str(tmp_path / "disk")
+
+
+def test_a_relative_data_directory_of_a_replica_gets_a_warning(tmp_path: Path) -> None:
+    [warning] = load_plan(write_plan(tmp_path, data_directory="disk")).advice()
+    assert "broker-a-0 has a relative data_directory" in warning
+
+
 def test_data_in_the_default_directory_stays_in_use(tmp_path: Path) -> None:
     own, default = tmp_path / "disk", tmp_path / "broker-a-0"
     path = write_plan(tmp_path, data_directory=str(own))

@@ -20,6 +20,7 @@ from dledger import (
     MessageQueue,
     PushConsumerConfig,
 )
+from dledger.clock import SystemClock
 from dledger.codes import EXT_ONLY, ONLY_FIRST, ONLY_HIGHER, RequestCode, ResponseCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType
@@ -417,3 +418,22 @@ async def test_a_member_that_only_subscribed_in_one_broker_group_sets_the_start(
         else:
             async with Reader(cluster, kind, tmp_path) as reader:
                 assert await reader.read(2) == [b"new", b"new"]
+
+
+async def test_a_clock_that_steps_back_after_the_subscription_skips_nothing(tmp_path):
+    class Clock(SystemClock):
+        behind_ms = 0
+
+        def wall_ms(self):
+            return super().wall_ms() - self.behind_ms
+
+    async with single_broker(tmp_path, young_queue_bytes=0, clock=Clock()) as (broker, client):
+        await client.create_topic("t", queues=1)
+        await client.send("t", b"old")
+        await wait_a_moment()
+        await client.heartbeat("c", "g", {"t": "*"})
+        await until(lambda: topic_groups.sources_of(broker.store.rows, "t", "g"), "it is recorded")
+        await client.call(RequestCode.UNREGISTER_CLIENT, {"clientID": "c", "consumerGroup": "g"})
+        Clock.behind_ms = 60_000
+        await client.send("t", b"new")
+        assert [each.body for each, _ in await Popper(client, "t").pop(init_mode=1)] == [b"new"]

@@ -64,3 +64,17 @@ async def test_a_dead_letter_topic_waits_for_a_group_of_another_broker_group():
                 found = await consumer.receive()
                 assert [each.body for each in found] == [name.encode()]
                 await consumer.ack_all(found)
+
+
+async def test_a_5x_consumer_leaves_the_retry_of_another_topic_to_its_subscriber():
+    async with AsyncLocalCluster(1) as cluster, AsyncAdmin(nameserver=cluster.nameserver) as admin:
+        for topic in ("t", "other"):
+            await cluster.create_topic(topic, queue_count=1)
+        queue = await dead_letter(cluster, admin, "broker-a", b"x")
+        async for letter in admin.dead_letters().read(queue):
+            await admin.dead_letters().replay(letter, "group")
+        async with grpc_consumer(int(cluster.grpc.rpartition(":")[2])) as consumer:
+            consumer.topic = "other"
+            assert await consumer.receive(invisible_s=0.1) == []
+            consumer.topic = "t"
+            assert [each.body for each in await until(consumer.receive)] == [b"x"]
