@@ -69,9 +69,11 @@ $(STAMP): pyproject.toml
 demo: $(STAMP)
 	@$(BIN)/dledger demo --messages $(MESSAGES)
 
+# Released versions and helper programs would be compiled in each of their processes.
+test: export PYTHONDONTWRITEBYTECODE :=
 test: $(STAMP)
 	@# Compile the tests once, instead of once in each process.
-	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest --collect-only $(TESTS) >/dev/null || true
+	@$(BIN)/python -m pytest --collect-only $(TESTS) >/dev/null || true
 	$(BIN)/python $(PYTEST) $(TESTS)
 
 # The loop for contributors. It must stay under two minutes on two cores.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import logging
 import os
@@ -179,9 +180,23 @@ def run(arguments: Sequence[str]) -> int:
     return finish(_run(arguments))
 
 
+def _commands_for(name: str) -> typer.Typer:
+    """Return `app` with only the named command or group, or all of it for an unknown name.
+
+    Building the parsers of all commands takes a fifth of the time of a short command.
+    """
+    part = copy.copy(app)
+    part.registered_groups = [each for each in app.registered_groups if each.name == name]
+    part.registered_commands = [
+        each for each in app.registered_commands if each.callback and each.callback.__name__ == name
+    ]
+    return part if part.registered_groups or part.registered_commands else app
+
+
 def _run(arguments: Sequence[str]) -> int:
     try:
-        return int(app(list(arguments), prog_name="dledger", standalone_mode=False) or 0)
+        commands = _commands_for(arguments[0]) if arguments else app
+        return int(commands(list(arguments), prog_name="dledger", standalone_mode=False) or 0)
     except _PARSER_ERRORS as error:
         return _report_usage_error(error)
     except CommandError as error:

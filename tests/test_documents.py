@@ -35,6 +35,7 @@ DOCUMENTS = [
     ROOT / "benchmarks" / "peers" / "README.md",
     ROOT / "examples" / "README.md",
 ]
+COMMANDS = typer.main.get_command(app)
 REFERENCE = ROOT / "docs" / "reference"
 ALERTS = ROOT / "deploy" / "prometheus" / "alerts.yaml"
 
@@ -75,7 +76,7 @@ def test_named_workloads_and_faults_exist(document: Path) -> None:
 
 @pytest.mark.parametrize("document", [*DOCUMENTS, ALERTS], ids=lambda path: path.name)
 def test_named_commands_and_their_options_exist(document: Path) -> None:
-    root = typer.main.get_command(app)
+    root = COMMANDS
     for line in command_lines(document.read_text()):
         words, command, options = line.split(), root, {"--help"}
         while words:

@@ -33,7 +33,7 @@ class MemoryLog:
     def __init__(self, sync_delay_s: float | None = 0.0) -> None:
         self.entries: list[MemoryEntry] = []
         self.first_index = 1
-        self.offset_min = 0
+        self.offset_min = self.offset_end = 0
         self.durable_index = 0
         self.term = 0
         self.voted_for: str | None = None
@@ -54,10 +54,6 @@ class MemoryLog:
     def last_term(self) -> int:
         return self.entries[-1].term if self.entries else 0
 
-    @property
-    def offset_end(self) -> int:
-        return self.offset_min + sum(len(entry.record) for entry in self.entries)
-
     def term_at(self, index: int) -> int | None:
         held = self.first_index <= index <= self.last_index
         return self.entries[index - self.first_index].term if held else None
@@ -72,12 +68,20 @@ class MemoryLog:
 
     def append(self, index: int, term: int, body: Any) -> None:
         assert index == self.last_index + 1
-        self.entries.append(entry(index, term, bytes(body)))
+        self._add(entry(index, term, bytes(body)))
 
     def append_records(self, entries: Sequence[Any]) -> None:
         for item in entries:
             assert item.index == self.last_index + 1
-            self.entries.append(MemoryEntry(*item))
+            self._add(MemoryEntry(*item))
+
+    def _add(self, item: MemoryEntry) -> None:
+        self.entries.append(item)
+        self.offset_end += len(item.record)
+
+    def _keep(self, count: int) -> None:
+        self.offset_end -= sum(len(item.record) for item in self.entries[count:])
+        del self.entries[count:]
 
     def decode_records(self, data: memoryview) -> list[MemoryEntry]:
         out, position = [], 0
@@ -107,7 +111,7 @@ class MemoryLog:
 
     def truncate_from(self, index: int) -> None:
         self.truncations.append((index, self.last_index))
-        del self.entries[index - self.first_index :]
+        self._keep(index - self.first_index)
         self.durable_index = min(self.durable_index, index - 1)
 
     def drop_before(self, index: int) -> None:
@@ -122,7 +126,7 @@ class MemoryLog:
         """Replace the log, as a snapshot installation does."""
         self.entries = self.decode_records(memoryview(record))
         self.first_index = self.durable_index = self.entries[0].index
-        self.offset_min = offset
+        self.offset_min, self.offset_end = offset, offset + len(record)
 
     def save_vote(self, term: int, voted_for: str | None) -> None:
         self.term, self.voted_for = term, voted_for
@@ -163,11 +167,11 @@ class MemoryLog:
 
     def lose_unsynced(self) -> None:
         """Simulate a power loss by dropping the unsynced entries."""
-        del self.entries[self.durable_index - self.first_index + 1 :]
+        self._keep(self.durable_index - self.first_index + 1)
 
     def lose_last(self, count: int) -> None:
         """Simulate a power loss that drops entries acknowledged from the page cache."""
-        del self.entries[-count:]
+        self._keep(-count)
         self.durable_index = self.last_index
 
     def fail(self, error: StoreError) -> None:

@@ -27,8 +27,7 @@ COMMANDS = dict(walk(ROOT))
 
 
 @pytest.fixture(autouse=True)
-def prebuilt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cli.main.app", ROOT)  # building it for every call is slow
+def wide_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "200")
 
 

@@ -22,6 +22,9 @@ class Offsets:
     async def end(self, queue):
         return self._end, self.leader_ms
 
+    async def subscription_time(self, group, queue):
+        return None
+
     async def at_time(self, queue, timestamp_ms):
         return timestamp_ms
 
