@@ -328,7 +328,8 @@ class PeerGroups:
         context, store = self._context, self._context.store
         for number, (name, found) in enumerate(answer.items(), 1):
             attributes = {} if self._topics.is_being_reset(name) else self._to_adopt(name, found)
-            if attributes and name.startswith(DEAD_LETTER_PREFIX) and store.topic(name) is None:
+            is_protected = attributes or found.groups
+            if is_protected and name.startswith(DEAD_LETTER_PREFIX) and store.topic(name) is None:
                 # Its first dead letter here may come when the other broker group is gone.
                 config = dead_letter_topic_config(name.removeprefix(DEAD_LETTER_PREFIX))
                 self._catalog.ensure_topic_soon(replace(config, attributes=attributes))

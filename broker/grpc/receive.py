@@ -49,7 +49,7 @@ from dledger.message import (
     iter_stored,
     retry_mark,
 )
-from dledger.message.dead_letter_ids import dead_letter_topics
+from dledger.message.dead_letter_ids import is_retry_for
 from dledger.remoting.bodies.lite import EXT_EVICTED, PopLiteHeader
 from dledger.remoting.pop_headers import ChangeInvisibleTimeHeader, PopMessageHeader
 from dledger.remoting.server import Connection
@@ -159,12 +159,9 @@ class GrpcReceiveHandlers:
         self, call: ServiceCall, popped: RemotingResponse, header: PopMessageHeader, topic: str
     ) -> list[_Leased]:
         """Return the retries of the client's topics. The others reappear for another member."""
-        consumers = call.client.groups.consumers if call.client.groups else ()
-        topics = {topic, *(each.topic for data in consumers for each in data.subscriptions)}
-        own = []
+        own, topics = [], _topics_of(call, topic)
         for message, handle in _messages_of(popped, self._context.config.broker_name):
-            origins = {header.topic, message.properties.get(Property.RETRY_TOPIC, topic)}
-            if topics & origins.union(dead_letter_topics(message)):
+            if is_retry_for(message, topics):
                 own.append((message, handle))
                 continue
             # A lease of its own is not renewed with those of the delivered messages.
@@ -199,7 +196,7 @@ class GrpcReceiveHandlers:
             if popped is None:
                 return
             if isinstance(header, PopMessageHeader) and popped.code in _SERVED:
-                self._retries.received(header.consumer_group, header.topic)
+                self._retries.received(header.consumer_group, _topics_of(call, header.topic))
             if popped.code == ResponseCode.SUCCESS:
                 messages = _messages_of(popped, self._context.config.broker_name)
                 receive_call.respond(popped, messages, request.message_queue.topic, header)
@@ -429,6 +426,12 @@ def _runs_of(popped: RemotingResponse, header: _Header) -> list[LeasedRun]:
         LeasedRun(header.consumer_group, header.topic, queue_id, RunKey(start, pop_ms))
         for (_, queue_id), start in starts.items()
     ]
+
+
+def _topics_of(call: ServiceCall, requested: str) -> set[str]:
+    """Return the topics to which the caller subscribes."""
+    consumers = call.client.groups.consumers if call.client.groups else ()
+    return {requested, *(each.topic for data in consumers for each in data.subscriptions)}
 
 
 def _messages_of(popped: RemotingResponse, broker_name: str) -> Iterator[_Leased]:

@@ -30,9 +30,9 @@ class RemoteRetries:
         self._topics: dict[str, set[str]] = {}  # by consumer group, since the last round
         self._is_running = False
 
-    def received(self, group: str, topic: str) -> None:
-        """Record that a consumer group has been allowed to receive from a topic."""
-        self._topics.setdefault(group, set()).add(topic)
+    def received(self, group: str, topics: set[str]) -> None:
+        """Record that a member with these subscriptions has been allowed to receive."""
+        self._topics.setdefault(group, set()).update(topics)
         if not self._is_running:
             self._is_running = True
             self._context.tasks.spawn(self._run(), TASK)

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from broker.access.permissions import SERVERS, UPDATE, on_cluster
@@ -32,7 +33,7 @@ from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX, Permis
 from dledger.codes import RequestCode as Code
 from dledger.errors import MessageRejectedError, RequestError
 from dledger.message import decode_stored, encode_properties, pack_host, stored_topic
-from dledger.message.dead_letter_ids import with_dead_letter_id
+from dledger.message.dead_letter_ids import is_retry_for, with_dead_letter_id
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import (
     ImportMessages,
@@ -98,7 +99,10 @@ class ExportHandlers:
                 topic = self._context.store.topic(RETRY_PREFIX + group)
                 if not count and topic and not self._reads_here(group, topics, topic):
                     queue_ids = range(topic.read_queue_count)
-                    count = await self._move_pending(group, topic, queue_ids, request.target)
+                    is_wanted = partial(_is_retry_for, topics)
+                    count = await self._move_pending(
+                        group, topic, queue_ids, request.target, is_wanted
+                    )
         connection.reply(command, body=encode_body(count))
 
     def _reads_here(self, group: str, topics: list[str], retry_topic: TopicConfig) -> bool:
@@ -164,16 +168,22 @@ class ExportHandlers:
         return await self._move_pending(REPLAY_GROUP, topic, queue_ids, target)
 
     async def _move_pending(
-        self, group: str, topic: TopicConfig, queue_ids: Iterable[int], target: str
+        self,
+        group: str,
+        topic: TopicConfig,
+        queue_ids: Iterable[int],
+        target: str,
+        is_wanted: Callable[[bytes], bool] = lambda _stored: True,
     ) -> int:
-        """Move a batch of the messages that a group has not committed, and commit them."""
+        """Move and commit a batch of a group's uncommitted messages, up to an unwanted one."""
         context = self._context
         for queue_id in queue_ids:
-            if offsets := pending(context.store, group, topic, queue_id)[:BATCH_COUNT_MAX]:
+            offsets = pending(context.store, group, topic, queue_id)[:BATCH_COUNT_MAX]
+            candidates = self._read(topic.topic_id, queue_id, offsets) if offsets else []
+            if batch := list(takewhile(is_wanted, candidates)):
                 key = group, topic.topic_id, queue_id
                 if (reset := self._resets.target(key)) is not None:  # it would undo the commit
                     self._resets.record_reached(key, reset)
-                batch = self._read(topic.topic_id, queue_id, offsets)
                 age_ms = context.message_ages.age_ms
                 messages = [(_identified(stored), 0, age_ms(stored)) for stored in batch]
                 await self._send(target, messages)
@@ -201,6 +211,10 @@ class ExportHandlers:
         topics = (self._context.store.topic(name) for name in names if name.startswith(on_demand))
         body = ImportMessages(topics=list(filter(None, topics)), messages=list(messages))
         await self._others.call(target, Code.IMPORT_MESSAGES, body)
+
+
+def _is_retry_for(topics: list[str], stored: bytes) -> bool:
+    return is_retry_for(decode_stored(stored, decompress=False), topics)
 
 
 def _identified(stored: bytes) -> bytes:

@@ -31,7 +31,7 @@ from cli.operations.extend import (
     is_writable,
 )
 from cli.shell_quoting import command_line
-from dledger.codes import GROUP_TOPIC_PREFIXES, Permission, ResponseCode
+from dledger.codes import DEAD_LETTER_PREFIX, GROUP_TOPIC_PREFIXES, Permission, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import CopyIds
@@ -83,8 +83,14 @@ class Succession:
         return [each for each in (*self._topics(), *self.own.named_topics) if is_writable(each)]
 
     def sole_topics(self) -> list[TopicConfig]:
-        """Return the topics that no other broker group has."""
-        return [topic for topic in self._topics() if not self._holders(topic.name)]
+        """Return the topics that no other broker group has, and cannot create on demand."""
+        consumed_dead_letters = [
+            topic
+            for name, topic in self.own.topics.items()
+            if name.startswith(DEAD_LETTER_PREFIX) and name in self.own.consumers
+        ]
+        topics = (*self._topics(), *consumed_dead_letters)
+        return [topic for topic in topics if not self._holders(topic.name)]
 
     def binding_targets(self, topic: str, queue: str) -> list[str]:
         """Return the broker groups that are to route from an exchange's topic to a task queue.

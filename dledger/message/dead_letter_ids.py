@@ -75,9 +75,12 @@ def restore_dead_letter_topic(message: ReceivedMessage, subscribed: Container[st
             return
 
 
-def dead_letter_topics(message: ReceivedMessage) -> list[str]:
-    """Return the dead-letter topics in which a message has been."""
-    return [each.topic for each in _read_ids(message.properties)]
+def is_retry_for(message: ReceivedMessage, subscribed: Container[str]) -> bool:
+    """Return whether a message of a retry topic is for a member with these subscriptions."""
+    if (origin := message.properties.get(Property.RETRY_TOPIC)) is None:
+        return True
+    topics = (message.topic, origin, *(each.topic for each in _read_ids(message.properties)))
+    return any(topic in subscribed for topic in topics)
 
 
 def _read_ids(properties: Mapping[str, str]) -> list[DeadLetterId]:

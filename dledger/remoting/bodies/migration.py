@@ -139,7 +139,7 @@ class MoveRetries(Struct, frozen=True, kw_only=True):
 
     Attributes:
         target: The broker group that receives the retries.
-        topics: The topics from which 5.x consumers receive there, by consumer group.
+        topics: The subscriptions of the 5.x consumers that receive there, by consumer group.
     """
 
     target: str

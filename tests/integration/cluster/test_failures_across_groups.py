@@ -1,9 +1,12 @@
 """Retries and dead letters reach their consumers, in whichever broker group they are stored."""
 
+import asyncio
+
 import pytest
 
 from dledger import AsyncAdmin, AsyncProducer, AsyncSimpleConsumer, Message, MessageQueue
 from dledger.testing import AsyncLocalCluster
+from tests.support.commands import run_command
 from tests.support.grpc_consumer import grpc_consumer
 from tests.support.waiting import until
 
@@ -78,3 +81,39 @@ async def test_a_5x_consumer_leaves_the_retry_of_another_topic_to_its_subscriber
             assert await consumer.receive(invisible_s=0.1) == []
             consumer.topic = "t"
             assert [each.body for each in await until(consumer.receive)] == [b"x"]
+
+
+async def test_a_retry_does_not_move_to_the_subscribers_of_another_topic(monkeypatch):
+    monkeypatch.setattr("broker.grpc.remote_retries.INTERVAL_S", 0.05)
+    async with (
+        AsyncLocalCluster(1, 2) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await cluster.create_topic("t", queue_count=1, groups=["broker-a"])
+        await cluster.create_topic("other", queue_count=1, groups=["broker-b"])
+        queue = await dead_letter(cluster, admin, "broker-a", b"x")
+        async for letter in admin.dead_letters().read(queue):
+            await admin.dead_letters().replay(letter, "group")
+        port_a, port_b = (int(each.rpartition(":")[2]) for each in cluster.grpc.split(";"))
+        async with grpc_consumer(port_b) as consumer:
+            consumer.topic = "other"
+            for _ in range(5):
+                assert await consumer.receive(poll_s=0.1) == []
+        async with grpc_consumer(port_a) as consumer:
+            assert [each.body for each in await consumer.receive()] == [b"x"]
+
+
+async def test_a_dead_letter_topic_waits_for_a_group_of_a_retired_broker_group():
+    async with (
+        AsyncLocalCluster(1, 2) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await cluster.create_topic("t", queue_count=1)
+        queue = await dead_letter(cluster, admin, "broker-a", b"x")
+        await admin.dead_letters().note_replayed(queue, 1)
+        audit = {"subscriptions": {"%DLQ%g": "*"}, "nameserver": cluster.nameserver}
+        async with AsyncSimpleConsumer("audit", **audit) as consumer:
+            await consumer.ack_all(await consumer.receive())
+        retire = "broker-group", "retire", "broker-a", "--grace", 0
+        await asyncio.to_thread(run_command, *retire, nameserver=cluster.nameserver)
+        assert "audit" in (await admin.retention().waiting_for("%DLQ%g"))["broker-b"]
