@@ -13,7 +13,7 @@ from typing import Final
 
 from broker.context import BrokerContext
 from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
-from dledger.codes import Permission, RequestCode
+from dledger.codes import GROUP_TOPIC_PREFIXES, Permission, RequestCode
 from dledger.errors import DLedgerError
 from dledger.remoting.bodies.migration import MoveRetries, decode_body
 
@@ -59,14 +59,24 @@ class RemoteRetries:
             self._context.tasks.health.record_failure(TASK, error)
 
     def _request(self, topics: dict[str, set[str]]) -> MoveRetries:
-        """A retirement closes the topics for writing. No retry may move here after that."""
         context = self._context
         wanted = {
             group: sorted(names)
             for group, names in topics.items()
-            if any(
-                topic and topic.permission & Permission.WRITE
-                for topic in map(context.store.topic, names)
-            )
+            if any(map(self._is_writable, names))
         }
-        return MoveRetries(target=context.config.broker_name, topics=wanted)
+        target = context.config.broker_name
+        return MoveRetries(target=target, topics=wanted if self._is_in_service() else {})
+
+    def _is_in_service(self) -> bool:
+        """Return False after a retirement, which closes all topics that producers send to."""
+        context = self._context
+        return any(
+            self._is_writable(name)
+            for name in context.store.topics
+            if not (name.startswith(GROUP_TOPIC_PREFIXES) or context.is_system_topic(name))
+        )
+
+    def _is_writable(self, name: str) -> bool:
+        topic = self._context.store.topic(name)
+        return topic is not None and bool(topic.permission & Permission.WRITE)

@@ -1,6 +1,7 @@
 """Retries and dead letters reach their consumers, in whichever broker group they are stored."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -117,3 +118,28 @@ async def test_a_dead_letter_topic_waits_for_a_group_of_a_retired_broker_group()
         retire = "broker-group", "retire", "broker-a", "--grace", 0
         await asyncio.to_thread(run_command, *retire, nameserver=cluster.nameserver)
         assert "audit" in (await admin.retention().waiting_for("%DLQ%g"))["broker-b"]
+
+
+async def test_no_retry_moves_into_a_retired_broker_group(monkeypatch):
+    monkeypatch.setattr("broker.grpc.remote_retries.INTERVAL_S", 0.05)
+    async with (
+        AsyncLocalCluster(1, 2) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await cluster.create_topic("t", queue_count=1)
+        queue = await dead_letter(cluster, admin, "broker-b", b"x")
+        await admin.dead_letters().note_replayed(queue, 1)
+        audit = {"subscriptions": {"%DLQ%g": "*"}, "nameserver": cluster.nameserver}
+        async with AsyncSimpleConsumer("audit", **audit) as consumer:
+            await consumer.reject(*await consumer.receive())
+        await admin.retention().release("%DLQ%g", "audit")  # or the topic would be handed over
+        run = partial(asyncio.to_thread, run_command, nameserver=cluster.nameserver)
+        await run("broker-group", "retire", "broker-b", "--grace", 0)
+        await run("dlq", "replay", "audit")
+        async with grpc_consumer(int(cluster.grpc.rpartition(":")[2])) as consumer:
+            consumer.group, consumer.topic = "audit", "%DLQ%g"
+            for _ in range(5):
+                assert await consumer.receive(poll_s=0.1) == []
+        retries = MessageQueue("%RETRY%audit", "broker-a", 0)
+        assert await admin.offset_max(retries) == 1
+        assert not await admin.committed("audit", retries)
