@@ -66,7 +66,7 @@ def _all_but_the_last(self: Compactor, queue: tuple[int, int], end: int) -> Iter
     return iter(list(_messages_before(self, queue, end))[:-1])
 
 
-def _all_consumed(self: Consumption, topic: Any, queue_id: int) -> Unconsumed:
+def _all_consumed(self: Consumption, topic: Any, queue_id: int, *_: Any) -> Unconsumed:
     return Unconsumed(self._store.queue_bounds(topic.topic_id, queue_id)[1], None)
 
 

@@ -37,17 +37,15 @@ from dledger.client.consumer.decompression import decode_messages, decompress_bo
 from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.credentials import client_credentials
 from dledger.client.results import QueueBounds, QueueProgress, TopicDescription
+from dledger.client.retry import Step, classify_error
 from dledger.clock import Clock, SystemClock
 from dledger.codes import Permission, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
-    ConnectFailedError,
-    ConnectionLostError,
     DLedgerError,
     InvalidParameterError,
     NotFoundError,
     NotPermittedError,
-    RequestTimeoutError,
     RouteNotFoundError,
     TopicNotFoundError,
 )
@@ -698,19 +696,16 @@ class AsyncAdmin(AsyncLifetime):
             addresses = sorted(data.addresses.values(), key=lambda name: (name != embedded, name))
             for address in addresses:
                 try:
-                    response = await self._call_address(
-                        address, RequestCode.VIEW_MESSAGE_BY_ID, header
-                    )
+                    response = await self._view(data.broker_name, address, header)
                     message = decode_stored(
                         response.body, broker_name=data.broker_name, decompress=False
                     )
                 except NotPermittedError as error:
                     error_to_raise = error
                     continue
-                except (ConnectFailedError, ConnectionLostError, RequestTimeoutError) as error:
-                    failures.append(error)
-                    continue
-                except DLedgerError:
+                except DLedgerError as error:
+                    if classify_error(error).step is Step.FIND_LEADER:
+                        failures.append(error)
                     continue
                 if message.offset_message_id == message_id.upper():
                     decompress_body(message)
@@ -720,6 +715,15 @@ class AsyncAdmin(AsyncLifetime):
         if failures and len(failures) == sum(len(data.addresses) for data in own or groups):
             raise failures[-1]  # the message may well exist
         return None
+
+    async def _view(self, broker_name: str, address: str, header: ViewMessageHeader) -> Command:
+        """Ask a replica for a message. During an election, one that lacks it cannot decide."""
+        try:
+            return await self._call_address(address, RequestCode.VIEW_MESSAGE_BY_ID, header)
+        except BrokerResponseError as error:
+            if classify_error(error).step is not Step.FIND_LEADER:
+                raise
+        return await self._session.call_leader(broker_name, RequestCode.VIEW_MESSAGE_BY_ID, header)
 
     # --- cluster and replicas -------------------------------------------------------------------
 

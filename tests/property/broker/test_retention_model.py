@@ -187,7 +187,7 @@ async def test_a_broker_group_agrees_with_the_model(tmp_path, seed):
     await walk(tmp_path, seed)
 
 
-def all_consumed(self, topic, queue_id):
+def all_consumed(self, topic, queue_id, *_):
     return Unconsumed(self._store.queue_bounds(topic.topic_id, queue_id)[1], None)
 
 

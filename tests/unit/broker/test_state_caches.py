@@ -37,6 +37,8 @@ KEPT = {
     "dedup/index.py:StateRowIndex": ("IdTable resets it", "_buckets _newest is_complete"),
     "dedup/table.py:IdTable": (SELF_INVALIDATING, "_cost _recent"),
     "monitoring/queue_progress.py:QueueProgress": ("one request", None),
+    "grpc/remote_retries.py:RemoteRetries": ("recent requests", "_is_running _topics"),
+    "pull/latest_offset.py:SubscriptionTimeHandlers": ("other broker groups", "_lookups"),
     "other_groups.py:OtherGroups": ("other broker groups", "_leaders _remembered"),
     "delays/admission.py:Delays": ("compares it with the applied index", "_checked_index"),
     "delays/upkeep.py:TimerUpkeep": ("only schedules its work", "_next_scan_s _next_transfer_s"),
