@@ -29,6 +29,7 @@ class CheckoutCluster:
 
     def __init__(self, name: str, checkout: Path, directory: Path) -> None:
         self.name = name
+        self.nameserver = ""  # its address, once the cluster runs
         self._environment = os.environ | {"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}
         self._environment.pop("DLEDGER_NAMESERVER", None)  # never use another cluster
         self._directory = directory
@@ -36,7 +37,9 @@ class CheckoutCluster:
 
     def __enter__(self) -> Self:
         self._directory.mkdir()
-        self._run("up", "--detach", "--replicas", "3", "--port-base", str(free_port_base(20)))
+        port_base = free_port_base(20)
+        self._run("up", "--detach", "--replicas", "3", "--port-base", str(port_base))
+        self.nameserver = f"127.0.0.1:{port_base}"
         # Every version puts the data directory on its servers' command lines.
         marker = f"{self._directory}/".encode()
         for path in Path("/proc").glob("[0-9]*/cmdline"):
@@ -57,9 +60,18 @@ class CheckoutCluster:
             "servers_s": processor_s(*self._pids) - servers_s,
         }
 
+    def replica_pids(self) -> list[int]:
+        """Return the pids of the replicas."""
+        [group] = json.loads(self._run("status", "--json"))["groups"]
+        return [replica["pid"] for replica in group["replicas"]]
+
     def _run(self, *arguments: str) -> str:
+        return self.python("-m", "cli", *arguments)
+
+    def python(self, *arguments: str) -> str:
+        """Run this interpreter with the checkout's packages, and return its output."""
         return subprocess.run(
-            [sys.executable, "-m", "cli", *arguments],
+            [sys.executable, *arguments],
             cwd=self._directory,
             env=self._environment,
             check=True,
