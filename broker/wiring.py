@@ -351,6 +351,7 @@ def make_services(
     outputs = OutputWriter(context, sends, admission)
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
     registrar = Registrar(context, catalog, client, config.nameservers, shared_address)
+    lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
     listeners = (
         peers,
         admission,
@@ -370,6 +371,7 @@ def make_services(
         lite_subscriptions,
         lite.polls,  # before `lite`, whose state the last responses read
         lite,
+        lite_sweeper,
         exchanges,
         commits,
         DeletionCleanup(context),
@@ -471,7 +473,7 @@ def make_services(
         pops=pops,
         leases=leases,
         lite=lite,
-        lite_sweeper=LiteSweeper(context, lite_subscriptions, lite),
+        lite_sweeper=lite_sweeper,
         exchanges=exchanges,
         ids=ids,
         handlers=handlers,

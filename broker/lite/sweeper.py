@@ -35,6 +35,7 @@ from broker.replicated.group_clock import EXTRAPOLATION_MAX_MS
 from broker.replicated.lite_commands import GroupProgress, SweepLite
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, LiteTable, TopicRow, parent_ids
 from broker.replicated.pop_table import queue_row
+from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import awaited_groups, has_group_table, waits_for
 from dledger.errors import DLedgerError
@@ -163,7 +164,7 @@ class _Pass:
         return all(row is None or row.floor <= self._cursors[group] for group, row in rows)
 
 
-class LiteSweeper:
+class LiteSweeper(Service):
     """The service that makes the passes, and expires the subscriptions of silent clients."""
 
     def __init__(
