@@ -1,4 +1,4 @@
-"""The leader's background pass over all lite topics. Delivery does not depend on it.
+"""The leader's background passes over the lite topics. Delivery does not depend on it.
 
 A pass does three things for each parent topic:
 
@@ -14,6 +14,10 @@ lite topics, only the groups that follow a lite topic count.
 
 In a parent that is not kept, a group's offset and lag cover the lite topics that it follows, and
 those that no group follows.
+
+A pass visits only the lite topics that have had a send or a delivery since the previous one, and
+takes the backlogs of the others from `findings`. A *full pass* visits them all. It follows any
+other change that concerns the parent, and runs every `FULL_INTERVAL_S` to find expired lite topics.
 """
 
 from __future__ import annotations
@@ -21,14 +25,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from typing import Final, cast
 
 from broker.context import BrokerContext
 from broker.lite.delivery import LiteDelivery
+from broker.lite.findings import Findings, Usage
 from broker.lite.subscriptions import LiteSubscriptions
 from broker.messages.lite_rules import expiration_ms
 from broker.messages.retention_policy import policy_of
+from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import EXTRAPOLATION_MAX_MS
@@ -45,7 +51,7 @@ logger = logging.getLogger(__name__)
 
 TASK: Final = "lite-sweeper"
 INTERVAL_S: Final = 1.0
-IDLE_INTERVAL_S: Final = 30.0  # between passes while nothing is written
+FULL_INTERVAL_S: Final = 30.0
 # A pass takes a few percent of a core, however many lite topics there are.
 PAGE: Final = 200
 VISITS_PER_PAGE_MAX: Final = 1000  # lite topics times consumer groups, in one loop iteration
@@ -56,13 +62,14 @@ _CROWDED_SHARE: Final = 0.75  # of `limits.lite_topics_max`; the rest takes the 
 
 
 class _Pass:
-    """The findings of one pass over a parent's lite topics."""
+    """One pass over a parent's lite topics."""
 
-    def __init__(self, context: BrokerContext, topic: TopicConfig) -> None:
+    def __init__(self, context: BrokerContext, topic: TopicConfig, findings: Findings) -> None:
         self._context = context
+        self._findings = findings
         self.table = LiteTable(context.store.rows, topic.topic_id)
         self._expiration_ms = expiration_ms(topic.attributes)
-        _, self._high = context.store.queue_bounds(topic.topic_id, QUEUE_ID)
+        low, self._high = context.store.queue_bounds(topic.topic_id, QUEUE_ID)
         self.is_kept = policy_of(topic).keep_until_consumed
         self._name, self._attributes = topic.name, topic.attributes
         self.groups = self._lite_groups()
@@ -72,6 +79,43 @@ class _Pass:
         self.expired_unread = 0
         self._cursors = dict.fromkeys(self.groups, self._high)
         self._undelivered = dict.fromkeys(self.groups, 0)
+        groups = {name: self._group_basis(name, row) for name, row in self.groups.items()}
+        self._basis = context.raft.term, context.store.level, topic.attributes, low, groups
+
+    def _group_basis(self, group: str, row: GroupRow) -> object:
+        offset = self._context.store.consumer_offset(group, self._name, QUEUE_ID)
+        is_reset = self.table.current_group(group, offset) is None
+        return row.generation, row.start, row.rewinds, row.follows_all, is_reset
+
+    def is_needed(self) -> bool:
+        """Return whether anything has changed that a pass would notice, other than the time."""
+        known = self._findings
+        return known.is_due or known.high != self._high or known.basis != self._basis
+
+    def begin(self, size: int) -> Iterator[list[tuple[str, TopicRow]]]:
+        """Return the lite topics to visit, in pages that are read on demand."""
+        known = self._findings
+        needs_room = self._expiration_ms > 0 and self._surplus > 0
+        is_full = needs_room or not known.is_complete or known.basis != self._basis
+        known.basis, known.high, known.is_due = self._basis, self._high, False
+        if is_full:
+            known.restart()
+            return self._all_pages(size)
+        names = known.take_changed()
+        for group in self.groups:
+            self._cursors[group], self._undelivered[group] = known.backlog(group)
+        return (
+            [(name, row) for name in names[at : at + size] if (row := self.table.topic(name))]
+            for at in range(0, len(names), size)
+        )
+
+    def _all_pages(self, size: int) -> Iterator[list[tuple[str, TopicRow]]]:
+        after = ""
+        while page := self.table.topics(after=after, limit=size):
+            yield page
+            if len(page) < size:
+                return
+            after = page[-1][0]
 
     def visit_page(self, page: Sequence[tuple[str, TopicRow]]) -> list[tuple[str, int]]:
         """Count the backlog of some lite topics; return their `SweepLite.removals`."""
@@ -122,6 +166,7 @@ class _Pass:
             for offset, earlier in found:
                 self._cursors[group] = min(self._cursors[group], offset)
                 self._undelivered[group] += topic.count - earlier
+                self._findings.record(group, name, offset, topic.count - earlier)
             is_consumed = is_consumed and not found and not progress.in_flight
         # The time in the row is the replicated clock, which lags while the group is idle.
         idle_ms = context.group_clock.now_ms() - topic.stored_ms - EXTRAPOLATION_MAX_MS
@@ -180,22 +225,45 @@ class LiteSweeper(Service):
         self._coverage: dict[int, tuple[int, bool]] = {}
         self._urgent: set[int] = set()  # the parents for whose sweep retention waits
         self._urgent_turn = asyncio.Lock()  # concurrent sweeps would add up in one loop iteration
+        self._findings: dict[int, Findings] = {}  # by topic ID
+        self._usage = Usage()
+
+    def on_applied(self, effects: AppliedEffects) -> None:
+        """Note which lite topics the next pass must visit."""
+        if not self._findings:
+            return
+        for topic_id, name in (*effects.lite_topics, *effects.lite_deliveries):
+            if (findings := self._findings.get(topic_id)) is not None:
+                findings.mark_changed(name)
+        for topic_id in effects.lite_subscriptions:
+            self._forget(topic_id)
+
+    def on_stopped_serving(self) -> None:
+        """Drop the findings. The next term begins with a full pass."""
+        for topic_id in list(self._findings):
+            self._forget(topic_id)
+
+    def _forget(self, topic_id: int) -> None:
+        if (findings := self._findings.pop(topic_id, None)) is not None:
+            findings.invalidate()
 
     async def run(self) -> None:
         """Sweep periodically while this replica leads, until cancelled."""
-        context, swept_index, swept_s = self._context, 0, 0.0
+        context, swept_index, full_s = self._context, 0, 0.0
         while True:
             await asyncio.sleep(INTERVAL_S)
-            index, now_s = context.store.applied_index, context.clock.monotonic()
-            is_due = index != swept_index or now_s - swept_s > IDLE_INTERVAL_S
+            index = context.store.applied_index
+            is_full = context.clock.monotonic() - full_s > FULL_INTERVAL_S
             if not context.raft.is_serving:
                 context.tasks.health.record_success(TASK)
-            elif is_due:
+            elif is_full or index != swept_index:
                 with context.tasks.health.attempt(TASK):
                     failures = context.tasks.health.failure_counts[TASK]
-                    await self.sweep()
+                    await self.sweep(is_full=is_full)
+                    if is_full:
+                        full_s = context.clock.monotonic()
                     if context.tasks.health.failure_counts[TASK] == failures:
-                        swept_index, swept_s = index, now_s
+                        swept_index = index
 
     async def is_covered(self, topic_id: int) -> bool | None:
         """Return whether the offsets in a kept parent cover all its lite topics; None if unknown.
@@ -220,19 +288,20 @@ class LiteSweeper(Service):
             async with self._urgent_turn, self._parent_locks[topic_id]:
                 topic, term = self._context.store.topic_by_id(topic_id), raft.term
                 if topic and raft.is_serving and self._known_coverage(topic_id) is None:
+                    self._forget(topic_id)
                     await self._reporting(self._sweep_parent(topic))
                     if self._known_coverage(topic_id) is None:  # retention goes on without it
                         self._coverage[topic_id] = term, False
         finally:
             self._urgent.remove(topic_id)
 
-    async def sweep(self) -> None:
+    async def sweep(self, *, is_full: bool = True) -> None:
         """Make one pass. A failure is reported, and does not hold up the other parents."""
         if self._context.store.level >= Level.TOPIC_POLICIES:
             async with self._sweeping:
-                await self._sweep()
+                await self._sweep(is_full=is_full)
 
-    async def _sweep(self) -> None:
+    async def _sweep(self, *, is_full: bool) -> None:
         store = self._context.store
         topic_ids = parent_ids(store.rows)
         existing = [each for each in topic_ids if store.topic_by_id(each)]
@@ -240,6 +309,8 @@ class LiteSweeper(Service):
         self._delivery.forget_idle(self._subscriptions.is_active)
         for topic_id in topic_ids:
             async with self._parent_locks[topic_id]:
+                if is_full:
+                    self._forget(topic_id)
                 if (topic := store.topic_by_id(topic_id)) is not None:
                     await self._reporting(self._sweep_parent(topic))
             await self._reporting(self._remove_if_deleted(topic_id))
@@ -258,28 +329,40 @@ class LiteSweeper(Service):
         while store.topic_by_id(topic_id) is None and topic_id in parent_ids(store.rows):
             self._coverage.pop(topic_id, None)
             self._parent_locks.pop(topic_id, None)
+            self._forget(topic_id)
             await self._submit(SweepLite(topic_id))
 
     async def _sweep_parent(self, topic: TopicConfig) -> None:
-        raft, sweep = self._context.raft, _Pass(self._context, topic)
-        term, after = raft.term, ""
+        findings = self._findings.setdefault(topic.topic_id, Findings(self._usage))
+        sweep, is_finished = _Pass(self._context, topic, findings), False
+        if not sweep.is_needed():
+            return
+        try:
+            is_finished = await self._make_pass(topic, sweep, findings)
+        finally:
+            if not is_finished:
+                self._forget(topic.topic_id)
+
+    async def _make_pass(self, topic: TopicConfig, sweep: _Pass, findings: Findings) -> bool:
+        """Return False if a new term or the parent's deletion has interrupted the pass."""
+        raft = self._context.raft
+        term = raft.term
         if not sweep.is_kept:
             self._coverage.pop(topic.topic_id, None)
         group_count = max(1, len(sweep.groups))
         size = max(1, min(PAGE, VISITS_PER_PAGE_MAX // group_count))
-        while page := sweep.table.topics(after=after, limit=size):
+        for page in sweep.begin(size):
             removals = sweep.visit_page(page)
             await self._remove(sweep, removals)
             if len(page) < size:
-                break
-            after = page[-1][0]
+                continue
             # Consumed messages leave the kept share only when a sweep advances the offsets.
             is_urgent = self._urgent or self._context.gate.kept_and_owed.is_full
             is_mostly_garbage = 2 * len(removals) > len(page)
             pause_s = URGENT_PAUSE_S if is_urgent or is_mostly_garbage else PAUSE_S
             await asyncio.sleep(pause_s * group_count * size / PAGE)
             if raft.term != term or self._context.store.topic_by_id(topic.topic_id) is None:
-                return
+                return False
         if sweep.expired_unread:
             logger.warning(
                 "lite topics expired before all consumer groups had read them, because the parent "
@@ -288,9 +371,11 @@ class LiteSweeper(Service):
                 sweep.expired_unread,
             )
         if changes := sweep.progress():
+            findings.is_due = True  # one command may not finish the work
             await self._submit(SweepLite(topic.topic_id, groups=changes))
         if sweep.is_kept and not self._known_coverage(topic.topic_id):
             self._coverage[topic.topic_id] = term, sweep.is_covered()
+        return True
 
     async def _remove(self, sweep: _Pass, removals: list[tuple[str, int]]) -> None:
         topic_id = sweep.table.topic_id

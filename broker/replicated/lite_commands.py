@@ -304,6 +304,7 @@ def apply_pop(
                 group.begin_run(RunKey(offset, pop_ms), RunRow(until_ms, 1, b"\1"))
                 delivered.append((offset, 0))
             group.set_position(name, offsets[-1] + 1, offsets)
+            effects.lite_deliveries.append((topic.topic_id, name))
             group.state = replace(group.state, settled=group.state.settled + len(offsets))
     group.save()
     return pop_ms, tuple(delivered)
@@ -323,6 +324,7 @@ def apply_subscriptions(
         return
     rows, table = batch.rows, LiteTable(batch.rows, topic.topic_id)
     client, change = holder_of(command.client_id), 0
+    effects.lite_subscriptions.append(topic.topic_id)
     for name in command.removed:
         change -= table.subscription(command.group, client, name) is not None
         rows.delete(LITE, table.subscription_key(command.group, client, name))

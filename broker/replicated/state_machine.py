@@ -276,6 +276,8 @@ class BrokerStateMachine:
             or effects.ids_added
             or effects.ids_deleted
             or effects.lite_runs
+            or effects.lite_deliveries
+            or effects.lite_subscriptions
             or effects.group_ms is not None
         ):
             self._on_applied(effects)

@@ -872,7 +872,8 @@ def test_a_lite_topic_expires_only_after_every_group_has_read_it(scene, peeked):
 @pytest.mark.parametrize("change", ["joined", "configured"])
 def test_a_sweep_notices_a_change_since_its_start(scene, change):
     async def begin():
-        return module._Pass(sweeper._context, scene.broker().store.topic(parent))
+        findings = module.Findings(module.Usage())
+        return module._Pass(sweeper._context, scene.broker().store.topic(parent), findings)
 
     async def removals():
         return sweep.visit_page(sweep.table.topics(limit=9))
