@@ -69,7 +69,7 @@ class _Pass:
         self._findings = findings
         self.table = LiteTable(context.store.rows, topic.topic_id)
         self._expiration_ms = expiration_ms(topic.attributes)
-        low, self._high = context.store.queue_bounds(topic.topic_id, QUEUE_ID)
+        self._low, self._high = context.store.queue_bounds(topic.topic_id, QUEUE_ID)
         self.is_kept = policy_of(topic).keep_until_consumed
         self._name, self._attributes = topic.name, topic.attributes
         self.groups = self._lite_groups()
@@ -77,10 +77,11 @@ class _Pass:
         # How many lite topics may expire before the groups that do not follow them have read them.
         self._surplus = self.table.parent().topic_count - crowded_count
         self.expired_unread = 0
+        self._trimmed_offset = 0  # earlier passes have removed the index rows below it
         self._cursors = dict.fromkeys(self.groups, self._high)
         self._undelivered = dict.fromkeys(self.groups, 0)
         groups = {name: self._group_basis(name, row) for name, row in self.groups.items()}
-        self._basis = context.raft.term, context.store.level, topic.attributes, low, groups
+        self._basis = context.raft.term, context.store.level, topic.attributes, self._low, groups
 
     def _group_basis(self, group: str, row: GroupRow) -> object:
         offset = self._context.store.consumer_offset(group, self._name, QUEUE_ID)
@@ -101,7 +102,7 @@ class _Pass:
         if is_full:
             known.restart()
             return self._all_pages(size)
-        names = known.take_changed()
+        names, self._trimmed_offset = known.take_changed(), self._low
         for group in self.groups:
             self._cursors[group], self._undelivered[group] = known.backlog(group)
         return (
@@ -159,25 +160,30 @@ class _Pass:
         table, context = self.table, self._context
         low, _ = context.store.queue_bounds(table.topic_id, QUEUE_ID)
         followers = list(self.groups) if self.is_kept else table.followers(name, self.groups)
-        is_consumed = bool(followers) and topic.end <= needed_offset
+        has_backlog = False
         for group in followers or self.groups:
-            progress = table.progress(name, group, self.groups[group], low)
-            found = table.messages(name, progress.cursor, 1) if progress.cursor < topic.end else []
-            for offset, earlier in found:
+            cursor = table.cursor(name, group, self.groups[group], low)
+            for offset, earlier in table.messages(name, cursor, 1) if cursor < topic.end else ():
                 self._cursors[group] = min(self._cursors[group], offset)
                 self._undelivered[group] += topic.count - earlier
                 self._findings.record(group, name, offset, topic.count - earlier)
-            is_consumed = is_consumed and not found and not progress.in_flight
+                has_backlog = True
         # The time in the row is the replicated clock, which lags while the group is idle.
         idle_ms = context.group_clock.now_ms() - topic.stored_ms - EXTRAPOLATION_MAX_MS
-        if is_consumed and 0 < self._expiration_ms < idle_ms:
+        if (
+            0 < self._expiration_ms < idle_ms
+            and followers
+            and not has_backlog
+            and topic.end <= needed_offset
+            and all(self._has_consumed(group, name, low) for group in followers)
+        ):
             others = (group for group in self.groups if group not in followers)
             if all(self._has_consumed(group, name, low) for group in others):
                 return topic.end
             if self.expired_unread < self._surplus:
                 self.expired_unread += 1
                 return topic.end
-        first = table.messages(name, 0, 1) if low else []
+        first = table.messages(name, 0, 1) if low > self._trimmed_offset else []
         return low if topic.end <= low or (first and first[0][0] < low) else 0
 
     def _has_consumed(self, group: str, name: str, low: int) -> bool:

@@ -260,11 +260,19 @@ class LiteTable:
         found = self.rows.scan(LITE, prefix, limit=_ALL)
         return {key[len(prefix) :].decode(): _decode_position(raw) for key, raw in found}
 
-    def progress(self, name: str, group: str, state: GroupRow, low: int) -> Progress:
-        """Return a consumer group's progress. `low` is the parent's oldest retained offset."""
+    def _position(self, name: str, group: str, state: GroupRow) -> Position | None:
         raw = self.rows.get(LITE, self.position_key(name, group))
         position = None if raw is None else _decode_position(raw)
-        if position is None or position.generation != state.generation:
+        return position if position and position.generation == state.generation else None
+
+    def cursor(self, name: str, group: str, state: GroupRow, low: int) -> int:
+        """Return the cursor of `progress`, without reading the messages in flight."""
+        position = self._position(name, group, state)
+        return max(state.start if position is None else position.cursor, low)
+
+    def progress(self, name: str, group: str, state: GroupRow, low: int) -> Progress:
+        """Return a consumer group's progress. `low` is the parent's oldest retained offset."""
+        if (position := self._position(name, group, state)) is None:
             return Progress(max(state.start, low), [])
         queue = self.queue_key(group)
         runs = (run_starting_at(self.rows, queue, at) for at in position.delivered if at >= low)
@@ -308,11 +316,12 @@ class LiteTable:
 
     def followers(self, name: str, groups: dict[str, GroupRow]) -> list[str]:
         """Return those of `groups` that consume a lite topic, have consumed it, or consume all."""
-        positions = self.positions(name)
         return [
             group
             for group, state in groups.items()
-            if state.follows_all or group in positions or self.subscribers(name, group, 1)
+            if state.follows_all
+            or self.rows.get(LITE, self.position_key(name, group)) is not None
+            or self.subscribers(name, group, 1)
         ]
 
 

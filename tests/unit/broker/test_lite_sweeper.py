@@ -195,6 +195,19 @@ def test_other_changes_cause_a_full_pass(leader, change):
     assert run_virtual(leader.sweep()) == ["a", "b"]
 
 
+def test_a_visit_to_a_delivered_lite_topic_scans_no_rows(leader, monkeypatch):
+    settle(leader, "a", "a")
+    leader.trim(1)
+    run_virtual(leader.sweep())
+    leader.pop("g", "a")
+    known = leader.sweeper._findings[leader.topic_id]
+    sweep = sweeper._Pass(leader.context, leader.store.topic("parent"), known)
+    [[(name, row)]] = sweep.begin(9)
+    with monkeypatch.context() as patched:
+        patched.setattr(type(leader.store.rows), "scan", None)
+        assert sweep._visit(name, row, 2) == 0
+
+
 def test_a_failed_pass_is_followed_by_a_full_one(leader):
     settle(leader, "a", "b")
     leader.pop("g", "a")
@@ -226,6 +239,18 @@ def test_the_periodic_full_pass_expires_idle_lite_topics(leader):
     expire_soon(leader)
     run_virtual(main())
     assert leader.visited == ["old"]
+    assert leader.table.topic("old") is None
+
+
+def test_a_lite_topic_with_a_message_in_flight_does_not_expire(leader):
+    expire_soon(leader)
+    leader.send("old")
+    leader.pop("g", "old")
+    leader.now_ms += HOUR_MS
+    run_virtual(leader.sweeper.sweep())
+    assert leader.table.topic("old") is not None
+    leader.ack("g")
+    run_virtual(leader.sweeper.sweep())
     assert leader.table.topic("old") is None
 
 
