@@ -9,6 +9,7 @@ flight until it is applied or the term ends.
 A message is never proposed before it is due by this replica's clock, or while writes are refused.
 The wall clock can jump, so it is checked at least once a second while timers are pending.
 Topics are served round robin (`round_robin`), and each topic's messages in order of delivery time.
+Timers that become due while a command is in flight wait for it, and then share the next one.
 
 A timer whose message cannot be read or verified is *set aside*: it stays pending, the others are
 delivered, and it is tried again every second.
@@ -132,7 +133,9 @@ class TimerDelivery(Service):
 
     def add_due_time(self, due_ms: int) -> None:
         """Wake the scheduler earlier if a newly stored delayed message is the next one due."""
-        if self._term is not None and (self._handle is None or due_ms < self._armed_ms):
+        if self._term is None or self._commands_in_flight:
+            return  # the next completed command resumes delivery
+        if self._handle is None or due_ms < self._armed_ms:
             self._arm(due_ms)
 
     def cancel(
@@ -275,6 +278,8 @@ class TimerDelivery(Service):
             selection = self._topics.select(
                 timers, now_ms, skip, count_max=TIMERS_PER_COMMAND, bytes_max=COMMAND_BYTES_MAX
             )
+            if not selection and self._commands_in_flight:
+                break
             if not selection:
                 if not self._set_aside and not self._in_flight:
                     self._health.record_success(TASK)

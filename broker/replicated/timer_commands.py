@@ -147,7 +147,7 @@ def apply(
         is_moved = HEAD.unpack_from(view)[2] & MOVED and batch.level >= Level.TOPIC_POLICIES
         removed = (key for key in timer_keys if _cancel(batch, key, is_recall=not is_moved))
         return TimersCancelled(tuple(removed))
-    timers = {key: timer for key in timer_keys if (timer := batch.timers.get(key))}
+    timers = batch.timers.get_all(timer_keys)
     if len(timers) < len(timer_keys):
         return TimersDelivered(None)
     for key, timer in timers.items():

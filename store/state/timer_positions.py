@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from struct import Struct
 from typing import Final
 
@@ -71,10 +72,10 @@ def write_positions(
     positions, sizes = environment.databases[TIMER_POSITIONS], environment.databases[TIMER_SIZES]
     finest = _SHIFTS[-1]
     growth: Counter[int] = Counter()
-    for location in removed:
+    for location in sorted(removed):
         transaction.delete(_U64.pack(location.position), db=positions)
         growth[location.position >> finest] -= _counted(location)
-    for key, location in added:
+    for key, location in sorted(added, key=itemgetter(1)):
         row = _POSITION_ROW.pack(key, location.size_bytes)
         transaction.put(_U64.pack(location.position), row, db=positions)
         growth[location.position >> finest] += _counted(location)

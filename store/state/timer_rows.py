@@ -86,7 +86,7 @@ class Timer(NamedTuple):
         Raises:
             DamagedTimerError: The row is neither.
         """
-        return None if self.is_inline else self._reference()[0]
+        return None if self.is_inline else self.reference()[0]
 
     def names(self) -> tuple[bytes, bytes]:
         """Return the message's target topic and unique key.
@@ -95,13 +95,14 @@ class Timer(NamedTuple):
             DamagedTimerError: The row cannot be decoded.
         """
         if not self.is_inline:
-            return self._reference()[1:]
+            return self.reference()[1:]
         try:
             return names_of(self.row)
         except RemoteProtocolError as error:
             raise DamagedTimerError(self.key, str(error)) from error
 
-    def _reference(self) -> tuple[Location, bytes, bytes]:
+    def reference(self) -> tuple[Location, bytes, bytes]:
+        """Return the location and the names in a row that is not inline. Raises like `location`."""
         key, row = self
         if len(row) < _NAMES_AT or row[: _HEAD.size] != _head(key, row[_HEAD.size :]):
             raise DamagedTimerError(key, "its row has a bad checksum")

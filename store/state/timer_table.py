@@ -23,12 +23,14 @@ from __future__ import annotations
 
 import hashlib
 import heapq
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
+from functools import cache, cached_property
 from itertools import islice
 from struct import Struct
 from typing import Final, NamedTuple
 
+from store.state.checked_transaction import Cursor
 from store.state.lmdb_env import LmdbEnvironment, ReadTransaction, WriteTransaction
 from store.state.timer_positions import (
     LOG_END,
@@ -143,7 +145,39 @@ class _Tables:
 
     def timer(self, key: bytes) -> Timer:
         """Return the timer that an index lists. A missing row is reported as damage on use."""
-        return Timer(key, self.get(TIMERS, key) or b"")
+        return Timer(key, self._timer_row(key) or b"")
+
+    @cached_property
+    def _timers(self) -> Cursor:
+        return self._transaction.cursor(self._databases[TIMERS])
+
+    def _timer_row(self, key: bytes) -> bytes | None:
+        """Return a timer's row. Consecutive timers share the verification of their page."""
+        cursor = self._timers
+        if not (b"" < cursor.key() < key and cursor.next() and cursor.key() >= key):
+            cursor.set_range(key)
+        return cursor.item()[1] if cursor.key() == key else None
+
+    def all_stored(self, timer_keys: Iterable[bytes]) -> dict[bytes, StoredTimer]:
+        """Return those of the timers that exist, as `stored` does.
+
+        The indexes are not read for a reference, which has a checksum, if its topic has only one
+        generation.
+        """
+        found: dict[bytes, StoredTimer] = {}
+        summary_of = cache(self.row)
+        for key in sorted(timer_keys):
+            if (row := self._timer_row(key)) is None:
+                continue
+            timer = Timer(key, row)
+            if not timer.is_inline:
+                location, topic, unique_key = timer.reference()
+                if not (summary := summary_of(topic)).orphan_count:
+                    found[key] = StoredTimer(row, topic, unique_key, summary.generation, location)
+                    continue
+            if stored := self.stored(key):
+                found[key] = stored
+        return found
 
     def stored(self, key: bytes, names: tuple[bytes, bytes] | None = None) -> StoredTimer | None:
         """Return a timer and its index values, or None. `names` overrides those in the row."""
@@ -243,6 +277,14 @@ class TimerChanges:
         with self._environment.read() as transaction:
             return _Tables(self._environment, transaction).stored(key, names)
 
+    def get_all(self, timer_keys: Collection[bytes]) -> dict[bytes, StoredTimer]:
+        """Return those of the timers that exist, in one transaction. Raises like `get`."""
+        added, removed = self._added, self._removed
+        unchanged = [key for key in timer_keys if key not in added and key not in removed]
+        with self._environment.read() as transaction:
+            found = _Tables(self._environment, transaction).all_stored(unchanged)
+        return found | {key: added[key] for key in timer_keys if key in added}
+
     def releasable(self, physical_offset: int) -> int:
         """Return `physical_offset`, or the lowest position of a timer if that is lower."""
         added = [timer.location.position for timer in self._added.values() if timer.location]
@@ -284,16 +326,12 @@ class TimerChanges:
     def execute(self, transaction: WriteTransaction) -> None:
         """Write the changes. May be called again with a new transaction."""
         databases = self._environment.databases
-        timers, unique, order = databases[TIMERS], databases[TIMER_KEYS], databases[TIMER_ORDER]
-        for key, (_, topic, unique_key, generation, _) in self._removed.items():
-            transaction.delete(key, db=timers)
-            transaction.delete(_unique_prefix(unique_key) + key, db=unique)
-            transaction.delete(_order_prefix(topic, generation) + key, db=order)
-        for key, (value, topic, unique_key, generation, _) in sorted(self._added.items()):
-            transaction.put(key, bytes(value), db=timers)
-            packed = _GENERATION.pack(generation)
-            transaction.put(_unique_prefix(unique_key) + key, packed, db=unique)
-            transaction.put(_order_prefix(topic, generation) + key, b"", db=order)
+        # Each table is changed in the order of its keys, so that each page is verified once.
+        for table, rows in _table_rows(self._removed):
+            for key, _ in rows:
+                transaction.delete(key, db=databases[table])
+        for table, rows in _table_rows(self._added):
+            transaction.cursor(databases[table]).putmulti(rows)
         for topic, row in self._rows.items():
             self._write_row(transaction, topic, row)
         if self._removed or self._added:
@@ -492,6 +530,19 @@ class TimerReader:
                 for key in timer_keys
                 if (timer := tables.stored(key)) and not tables.is_orphan(timer)
             ]
+
+
+def _table_rows(timers: dict[bytes, StoredTimer]) -> list[tuple[str, list[tuple[bytes, bytes]]]]:
+    """Return the sorted rows that some timers have in each table with a row per timer key."""
+    if not timers:
+        return []
+    rows, unique, order = [], [], []
+    for key, (row, topic, unique_key, generation, _) in timers.items():
+        packed = _GENERATION.pack(generation)
+        rows.append((key, bytes(row)))
+        unique.append((_unique_prefix(unique_key) + key, packed))
+        order.append((_name(topic) + packed + key, b""))
+    return [(TIMERS, sorted(rows)), (TIMER_KEYS, sorted(unique)), (TIMER_ORDER, sorted(order))]
 
 
 def _first(tables: _Tables, now_ms: int, count: int) -> list[bytes]:

@@ -388,6 +388,24 @@ def test_a_backlog_does_not_delay_another_topic(run: Any) -> None:
     run(script)
 
 
+def test_timers_that_become_due_during_a_delivery_share_the_next_command(run: Any) -> None:
+    async def script(bench: Bench) -> None:
+        await bench.park(5, 15, 25, 35)
+        bench.clock.advance(0.01)
+        await bench.proposals(1)
+        for _ in range(3):
+            bench.clock.advance(0.01)
+            bench.timers.add_due_time(0)  # type: ignore[union-attr]
+            await asyncio.sleep(0.02)
+        assert len(bench.log) == 1
+        bench.commit()
+        await bench.proposals(1)
+        bench.commit()
+        assert bench.delivered == 4
+
+    run(script)
+
+
 def test_each_topic_gets_its_messages_in_order_of_delivery_time(run: Any) -> None:
     async def script(bench: Bench) -> None:
         bench.apply(encode_put_topic(TopicConfig(name="other")))

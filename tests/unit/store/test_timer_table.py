@@ -9,6 +9,7 @@ import pytest
 from dledger.message import encode_stored
 from store.state import keys, migration
 from store.state.lmdb_env import DATA_FILE, LmdbEnvironment
+from store.state.page_checksums import PageChecksums
 from store.state.state_store import StateStore
 from store.state.timer_rows import DamagedTimerError, Location, Timer, reference
 from store.state.timer_table import TimerReader, names_of, timer_key
@@ -175,3 +176,52 @@ def test_every_flipped_bit_of_a_reference_and_its_key_is_noticed() -> None:
         flipped = (int.from_bytes(both) ^ 1 << bit).to_bytes(len(both))
         with pytest.raises(DamagedTimerError):
             Timer(flipped[:16], flipped[16:]).location()
+
+
+def add_references(store: StateStore, timer_keys: list[bytes], topic: str) -> None:
+    with store.write() as batch:
+        for key in timer_keys:
+            stored = record(topic, unique_key(key))
+            batch.timers.add(key, stored, *names_of(stored), int.from_bytes(key[8:]))
+        batch.set_applied(store.applied_index + 1, 1)
+
+
+def test_timers_that_are_read_together_equal_those_read_singly(tmp_path: Path) -> None:
+    every = [timer_key(5, 1000 * number) for number in range(400)]
+    store = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
+    try:
+        add_references(store, every[:150], "a")
+        change(store, [("drop", b"", "a"), ("add", every[150], "b")])
+        add_references(store, every[151:200], "a")
+        add_references(store, every[210:390], "b")
+        with store.write() as batch:
+            batch.timers.remove(every[300], batch.timers.get(every[300]))
+            batch.timers.add(every[205], record("b", "new"), b"b", b"new")
+            batch.timers.drop_topic("b")
+            for count in (1, 30, 400):
+                wanted = random.Random(count).sample(every, count)
+                singly = {key: timer for key in wanted if (timer := batch.timers.get(key))}
+                assert batch.timers.get_all(wanted) == singly
+            batch.set_applied(store.applied_index + 1, 1)
+    finally:
+        store.close()
+
+
+def test_a_delivery_verifies_pages_per_leaf_and_not_per_timer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    every = [timer_key(number % 16, 1000 * number) for number in range(1000)]
+    store = StateStore.open(tmp_path, map_bytes=1 << 20, boot_id=lambda: "b")
+    try:
+        add_references(store, every, "a")
+        verified, page = [], PageChecksums.page
+        monkeypatch.setattr(PageChecksums, "page", lambda *at: verified.append(at) or page(*at))
+        assert len(store.timers.due(99, count_max=1000, bytes_max=1 << 30)) == 1000
+        with store.write() as batch:
+            for key, timer in batch.timers.get_all(every).items():
+                batch.timers.remove(key, timer)
+            batch.set_applied(store.applied_index + 1, 1)
+        assert store.timers.count() == 0
+        assert len(verified) < 2000
+    finally:
+        store.close()
