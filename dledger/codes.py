@@ -264,6 +264,7 @@ class Refusal(StrEnum):
     NO_SUCH_QUEUE = "no-such-queue"
     BATCH_OVER_QUOTA = "batch-over-quota"
     TIMERS_FULL = "timers-full"
+    DELAY_IN_BATCH = "delay-in-batch"  # the broker takes delayed messages only one by one
     BACKLOG_FULL = "backlog-full"  # by the topic's limit, or by the disk's share for kept topics
     BACKLOG_NEARLY_FULL = "backlog-nearly-full"  # a smaller send may fit
     MESSAGE_GONE = "message-gone"  # the message to redeliver is no longer stored
@@ -294,6 +295,9 @@ class Refusal(StrEnum):
 # EXT_EXTEND_IF_BLOCKED: extend this lease while the connection is open but silent.
 # EXT_OUTPUT: a running task makes this send. It may use the outputs' share of the disk, and no
 # backlog limit refuses it.
+# EXT_DELAYED: each message of this send has its own delay or delivery time, and waits as a timer
+# even if that time has passed. A retry therefore finds the first attempt in the same queue.
+# EXT_DUE_MS: in the response to such a batch, the due time of each message, separated by commas.
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
 EXT_OUTCOME = "dlOutcome"
@@ -314,6 +318,8 @@ EXT_WALL_MS = "dlWallMs"
 EXT_LINGER_MS = "dlPatienceMs"
 EXT_EXTEND_IF_BLOCKED = "dlExtendIfBlocked"
 EXT_OUTPUT = "dlOutput"
+EXT_DELAYED = "dlDelayed"
+EXT_DUE_MS = "dlDueMs"
 EXT_HAS_BINDINGS = "dlHasBindings"  # with a topic's configuration: whether a queue is bound
 BINDINGS_UNKNOWN = "?"  # its value besides 1 and 0
 EXT_HAS_HIDDEN_TOPICS = "dlHasHiddenTopics"  # a group's progress omits topics, for lack of rights

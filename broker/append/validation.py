@@ -5,12 +5,13 @@ removes POP_CK, which consumers would mistake for a receipt handle. The stored p
 in 0x02, which clients may omit.
 
 Source: RocketMQ `SendMessageProcessor`, `MessageExtEncoder`. Unlike in RocketMQ, delayed messages
-in a batch are refused rather than delivered immediately.
+in an ordinary batch are refused rather than delivered immediately.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import NamedTuple, Protocol
 
 from broker.messages.delays import is_delayed
@@ -26,6 +27,7 @@ from dledger.codes import (
 from dledger.errors import InvalidParameterError, MessageRejectedError, PermissionDeniedError
 from dledger.message import (
     RESERVED_PROPERTIES,
+    BatchElement,
     StoredBatch,
     StoredTemplate,
     add_to_batch,
@@ -153,6 +155,20 @@ def _shared(properties: str) -> dict[str, str]:
     return {name: value for name, value in named.items() if name not in RESERVED_PROPERTIES}
 
 
+def split_batch(header: SendFields, body: bytes) -> list[BatchElement]:
+    """Return the messages of a batch, with the user properties of the header added to each.
+
+    Raises:
+        MessageRejectedError: The batch is malformed, empty or has too many messages.
+    """
+    if shared := _shared(header.properties):
+        body = add_to_batch(body, shared)
+    elements = list(islice(iter_batch(body), BATCH_COUNT_MAX + 1))
+    if not 0 < len(elements) <= BATCH_COUNT_MAX:
+        raise MessageRejectedError(f"a batch must have 1 to {BATCH_COUNT_MAX} messages")
+    return elements
+
+
 class MessageEncoder:
     """Validator and encoder of incoming messages."""
 
@@ -205,14 +221,7 @@ class MessageEncoder:
             PermissionDeniedError: The batch is transactional.
             InvalidParameterError: The reconsume count is negative.
         """
-        if header.sys_flag & _TRANSACTION_BITS == _PREPARED:
-            raise PermissionDeniedError("a transactional message cannot be in a batch")
-        if header.reconsume_times < 0:
-            raise InvalidParameterError(
-                f"invalid reconsumeTimes {header.reconsume_times}: must not be negative"
-            )
-        sys_flag = header.sys_flag & ~_TRANSACTION_BITS
-        template = self.template(topic, sys_flag, header.reconsume_times, len(born_host))
+        template = self._template_for(header, topic, born_host)
         born = template.born(header.born_timestamp_ms, born_host)
         if is_batch:
             shared = _shared(header.properties)
@@ -233,6 +242,39 @@ class MessageEncoder:
         _check_stored((message,))
         unique_key = str(message.unique_key, "utf-8", "replace")
         return EncodedRequest([message], unique_key, has_ttl(raw), has_dedup_id(raw))
+
+    def encode_each(
+        self,
+        header: SendFields,
+        elements: Iterable[tuple[int, bytes | memoryview, bytes]],
+        *,
+        topic: str,
+        queue_id: int,
+        born_host: bytes,
+    ) -> EncodedRequest:
+        """Encode the flags, bodies and properties from `split_batch`, each as a single message.
+
+        Arguments and errors are as for `encode`.
+        """
+        template = self._template_for(header, topic, born_host)
+        born = template.born(header.born_timestamp_ms, born_host)
+        messages, any_has_ttl, any_has_id = [], False, False
+        for flag, body, raw in elements:
+            messages.append(self._encode_one(template, born, queue_id, flag, body, raw))
+            any_has_ttl |= has_ttl(raw)
+            any_has_id |= has_dedup_id(raw)
+        _check_stored(messages)
+        return EncodedRequest(messages, "", any_has_ttl, any_has_id)
+
+    def _template_for(self, header: SendFields, topic: str, born_host: bytes) -> StoredTemplate:
+        if header.sys_flag & _TRANSACTION_BITS == _PREPARED:
+            raise PermissionDeniedError("a transactional message cannot be in a batch")
+        if header.reconsume_times < 0:
+            raise InvalidParameterError(
+                f"invalid reconsumeTimes {header.reconsume_times}: must not be negative"
+            )
+        sys_flag = header.sys_flag & ~_TRANSACTION_BITS
+        return self.template(topic, sys_flag, header.reconsume_times, len(born_host))
 
     def plain(
         self, template: StoredTemplate, born_host: bytes, header: QueueSendFields, body: bytes

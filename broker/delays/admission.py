@@ -6,20 +6,18 @@ A delayed message waits in an internal queue until it is due.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from struct import Struct
 
-import msgspec
-
-from broker.append.validation import EncodedRequest
 from broker.config import TimersSection, parse_levels
 from broker.messages.delays import DelayRules, Schedule
 from broker.replicated.feature_levels import Level
-from broker.replicated.messages_command import SendIdentity
+from broker.replicated.messages_command import EncodedMessage, SendIdentity
+from broker.system_topics import TIMER_TOPIC
 from broker.topics.catalog import NotCreatedYetError
 from dledger.clock import Clock
 from dledger.codes import Refusal
-from dledger.errors import FlowControlError
+from dledger.errors import FlowControlError, MessageRejectedError
 from dledger.message import RecallHandle
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
@@ -38,11 +36,16 @@ class Delays:
         self._clock = clock
         self._broker_name = broker_name
         self._checked_index = -1  # the applied index at which there last was capacity
+        self._free_count = 0  # at that index
         levels = parse_levels(config.delay_levels)
         self.rules = DelayRules(levels, delay_max_ms=config.delay_max_s * 1000)
 
-    def plan(self, properties: str, *, topic: str, queue_id: int) -> Schedule | None:
+    def plan(
+        self, properties: str, *, topic: str, queue_id: int, must_wait: bool = False
+    ) -> Schedule | None:
         """Return a message's due time and the internal queue it waits in, or None if not delayed.
+
+        `must_wait` is as for `DelayRules.plan`.
 
         Raises:
             MessageRejectedError: The delay is not a number or is too long.
@@ -50,14 +53,35 @@ class Delays:
         if "DELAY" not in properties and "TIMER_DELIVER" not in properties:
             return None
         now_ms = self._clock.wall_ms()
-        return self.rules.plan(properties, topic=topic, queue_id=queue_id, now_ms=now_ms)
+        return self.rules.plan(
+            properties, topic=topic, queue_id=queue_id, now_ms=now_ms, must_wait=must_wait
+        )
 
-    def check_capacity(self) -> None:
-        """Raise `FlowControlError` if the waiting delayed messages reach a count or size limit."""
-        if self._checked_index == self._store.applied_index:
+    def plan_batch(self, each: Sequence[bytes], *, topic: str, queue_id: int) -> list[Schedule]:
+        """Return the schedules for the properties of a batch's messages, all in the same queue.
+
+        Raises:
+            MessageRejectedError: As for `plan`, or a message has no delay or a delay level.
+        """
+        now_ms, plan, schedules = self._clock.wall_ms(), self.rules.plan, []
+        for raw in each:
+            properties = raw.decode(errors="surrogateescape")  # which `plan` refuses
+            found = plan(properties, topic=topic, queue_id=queue_id, now_ms=now_ms, must_wait=True)
+            if found is None or found.topic != TIMER_TOPIC:
+                raise MessageRejectedError(
+                    "each message of a delayed batch needs a delay or a delivery time: send the "
+                    "others, and those with a delay level, separately"
+                )
+            schedules.append(found)
+        return schedules
+
+    def check_capacity(self, count: int = 1) -> None:
+        """Raise `FlowControlError` unless `count` more delayed messages may wait."""
+        if self._checked_index == self._store.applied_index and count <= self._free_count:
             return
         timers, config = self._store.timers, self._config
-        if timers.count() >= config.pending_max:
+        free_count = config.pending_max - timers.count()
+        if count > free_count:
             raise FlowControlError(
                 "too many delayed messages are waiting: timers.pending_max = "
                 f"{config.pending_max} is reached"
@@ -67,7 +91,7 @@ class Delays:
                 "too many delayed messages are waiting: timers.pending_bytes_max = "
                 f"{config.pending_bytes_max} is reached"
             ).because(Refusal.TIMERS_FULL)
-        self._checked_index = self._store.applied_index
+        self._checked_index, self._free_count = self._store.applied_index, free_count
 
     def topic_of(self, schedule: Schedule) -> TopicConfig:
         """Return the internal topic in which a delayed message waits until it is due.
@@ -108,20 +132,17 @@ class Delays:
             return by_id
         return _identity(identity, 0, queue_id, topic.name)
 
-    def recall_handle(self, topic: str, schedule: Schedule, unique_key: str) -> str:
+    def recall_handle(self, topic: str, due_ms: int, unique_key: str) -> str:
         """Return the handle with which a client can cancel a delayed message before delivery."""
-        return RecallHandle(topic, self._broker_name, schedule.deliver_ms, unique_key).encode()
+        return RecallHandle(topic, self._broker_name, due_ms, unique_key).encode()
 
 
-def as_scheduled(encoded: EncodedRequest, schedule: Schedule) -> EncodedRequest:
+def as_scheduled(message: EncodedMessage, due_ms: int) -> EncodedMessage:
     """Return a delayed message in the form in which it is stored until it is due.
 
     The due time replaces the tag hash, and the message's keys are not indexed.
     """
-    message = msgspec.structs.replace(
-        encoded.single, tag_hash=schedule.deliver_ms, unique_key=b"", keys=()
-    )
-    return EncodedRequest([message], encoded.unique_key)
+    return EncodedMessage(message.stored, due_ms)
 
 
 def _identity(identity: SendIdentity, topic_id: int, queue_id: int, name: str = "") -> SendIdentity:

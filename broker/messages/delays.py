@@ -70,13 +70,16 @@ class DelayRules:
         self._levels = tuple(levels)
         self._delay_max_ms = delay_max_ms
 
-    def plan(self, properties: str, *, topic: str, queue_id: int, now_ms: int) -> Schedule | None:
+    def plan(
+        self, properties: str, *, topic: str, queue_id: int, now_ms: int, must_wait: bool = False
+    ) -> Schedule | None:
         """Return where and until when a delayed message waits, or None if it is not delayed.
 
         Args:
             properties: The properties string as sent.
             topic, queue_id: The target queue.
             now_ms: The current time, truncated to milliseconds.
+            must_wait: Whether a message whose time has passed is scheduled too, for `now_ms`.
 
         Raises:
             MessageRejectedError: A delay is not a number or is too long.
@@ -99,14 +102,14 @@ class DelayRules:
                 _after(now_ms, self._levels[level - 1]),
             )
         deliver_ms = self._deliver_ms(named, now_ms)
-        if deliver_ms is None or deliver_ms <= now_ms:
+        if deliver_ms is None or (deliver_ms <= now_ms and not must_wait):
             return None
         if deliver_ms > _after(now_ms, self._delay_max_ms):
             raise MessageRejectedError(
                 f"a delay of {deliver_ms - now_ms} ms exceeds timers.delay_max_s = "
                 f"{self._delay_max_ms // 1000}"
             )
-        return _schedule(named, (topic, queue_id), (TIMER_TOPIC, 0), deliver_ms)
+        return _schedule(named, (topic, queue_id), (TIMER_TOPIC, 0), max(deliver_ms, now_ms))
 
     def plan_exactly(
         self, properties: dict[str, str], *, topic: str, queue_id: int, delay_ms: int, now_ms: int

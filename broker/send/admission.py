@@ -163,8 +163,8 @@ class SendAdmission:
         if not is_limited:
             return
         self._check_size(send)
-        if send.schedule is not None:
-            self._delays.check_capacity()
+        if send.due_ms:
+            self._delays.check_capacity(send.count)
             if not topic.name.startswith(RETRY_PREFIX):  # a consumer needs its retry to continue
                 context.gate.check_kept_data(DELAYED, topic.name, is_output=send.origin.is_output)
         elif send.target.name == HALF_TOPIC:
@@ -194,17 +194,19 @@ class SendAdmission:
     def _check_totals(self, sends: list[EncodedSend]) -> _Cost:
         """Apply the rules that depend on the amount that a request sends to one topic."""
         topic, origin = sends[0].topic, min(send.origin for send in sends)
-        count = stored_bytes = body_bytes = backlog_count = backlog_bytes = 0
+        count = body_bytes = needed_count = needed_bytes = backlog_count = backlog_bytes = 0
         for send in sends:
             size_bytes = send.encoded.size_bytes
             count += send.count
-            stored_bytes += size_bytes
             body_bytes += len(send.body)
+            # Delayed messages do not add up in the backlog, so each needs room only for itself.
+            needed_count += 1 if send.due_ms else send.count
+            needed_bytes += max(map(len, send.encoded.stored())) if send.due_ms else size_bytes
             if send.target is send.topic:  # other messages count once they are in the topic
                 backlog_count += send.count
                 backlog_bytes += size_bytes
         stored = (message for send in sends for message in send.encoded.stored())
-        backlog = self.backlogs.check(topic, origin, count, stored_bytes, stored)
+        backlog = self.backlogs.check(topic, origin, needed_count, needed_bytes, stored)
         self._context.quotas.check_send(topic, count, body_bytes, self._context.clock.monotonic())
         return _Cost(topic, count, body_bytes, backlog, backlog_count, backlog_bytes)
 

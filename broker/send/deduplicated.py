@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import groupby
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from broker.append.appender import Attached
-from broker.append.validation import EncodedRequest
 from broker.context import BrokerContext
 from broker.dedup.admission import Admission, Found, Lookup
 from broker.dedup.table import IdTable, digests_of
@@ -47,6 +47,8 @@ class Send:
         digests: The digest of each message's id.
         rows: The records of the new messages' ids, relative to the first of these messages.
         queue_offset, physical_offsets: The offsets of the new messages.
+        is_delayed: Whether the request has `EXT_DELAYED`.
+        due_ms: The due times of the new messages, if they are delayed.
     """
 
     def __init__(
@@ -57,6 +59,8 @@ class Send:
         header: SendHeader,
         body: bytes,
         ids: list[bytes],
+        *,
+        is_delayed: bool = False,
     ) -> None:
         """`header.batch` says whether `body` is a batch. The messages must not contain their ids.
 
@@ -73,6 +77,8 @@ class Send:
         self.header = header
         self.body = body
         self.origin = origin
+        self.is_delayed = is_delayed
+        self.due_ms: Sequence[int] = ()
         self.digests = digests_of(topic.name, ids)
         self.rows: list[IdRow] = []
         self.queue_offset = 0
@@ -222,7 +228,7 @@ class DeduplicatedSends:
                 each.new.messages,
                 partial(appended, each),
                 [*map(attached_ids, each.send.rows), *(attached if not number else ())],
-                flush_response if each.new.schedule is None else None,
+                None if each.new.due_ms else flush_response,
             )
             for number, each in enumerate(prepared)
         ]
@@ -267,17 +273,22 @@ class DeduplicatedSends:
         if topic is None:
             raise TopicNotFoundError(f"topic {send.topic.name} was deleted meanwhile")
         send.topic = topic
-        new = self._encoder.encode(topic, send.queue_id, send.origin, send.header, body, born_host)
+        new = self._encoder.encode(
+            topic,
+            send.queue_id,
+            send.origin,
+            send.header,
+            body,
+            born_host,
+            is_delayed=send.is_delayed,
+        )
         if new.count != len(digests) or new.encoded.has_dedup_id:
             raise MessageRejectedError("each message must have exactly one deduplication id")
-        deliver_ms = new.schedule.deliver_ms if new.schedule else 0
-        send.rows = self._rows(send, new.encoded, digests, deliver_ms)
+        send.rows, send.due_ms = self._rows(send, new, digests), new.due_ms
         return _Prepared(send, new, digests)
 
-    def _rows(
-        self, send: Send, encoded: EncodedRequest, digests: list[bytes], deliver_ms: int
-    ) -> list[IdRow]:
-        messages = encoded.messages
+    def _rows(self, send: Send, new: EncodedSend, digests: list[bytes]) -> list[IdRow]:
+        messages = new.encoded.messages
         if isinstance(messages, UniformMessages):
             keys, sizes = messages.unique_keys, messages.sizes
         else:
@@ -289,14 +300,13 @@ class DeduplicatedSends:
                 f"{UNIQUE_KEY_BYTES_MAX} bytes"
             )
         rows, position = [], 0
-        for first in range(0, len(digests), IDS_PER_ROW_MAX):
-            part = slice(first, first + IDS_PER_ROW_MAX)
+        for part, deliver_ms in _row_parts(new):
             row = IdRow(
                 send.topic.topic_id,
                 send.queue_id,
                 policy_of(send.topic).dedup_window_ms,
                 b"".join(digests[part]),
-                first,
+                part.start,
                 position,
                 tuple(sizes[part]),
                 b"\x02".join(keys[part]),
@@ -306,6 +316,16 @@ class DeduplicatedSends:
             rows.append(row)
             position += sum(row.sizes)
         return rows
+
+
+def _row_parts(new: EncodedSend) -> Iterator[tuple[slice, int]]:
+    """Yield the messages of each row of ids, and the due time that they share or 0."""
+    runs = [(due_ms, len(list(run))) for due_ms, run in groupby(new.due_ms)] or [(0, new.count)]
+    stop = 0
+    for due_ms, count in runs:
+        start, stop = stop, stop + count
+        for first in range(start, stop, IDS_PER_ROW_MAX):
+            yield slice(first, min(first + IDS_PER_ROW_MAX, stop)), due_ms
 
 
 def _new_messages(send: Send, seen: set[bytes]) -> tuple[list[bytes], bytes]:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
 
 from msgspec.structs import replace
 
-from broker.append.validation import EncodedRequest, MessageEncoder
+from broker.append.validation import EncodedRequest, MessageEncoder, split_batch
 from broker.delays.admission import Delays, as_scheduled
-from broker.messages.delays import Schedule
 from broker.replicated.messages_command import Messages
+from broker.replicated.uniform_messages import UniformMessages
 from dledger.model import TopicConfig
 from dledger.remoting.send_codec import SendHeader
 
@@ -52,7 +53,7 @@ class EncodedSend:
         header, body: As in the request. `header.batch` says whether `body` is a batch.
         target, target_queue_id: Where the messages are stored. That is an internal topic if the
             message is delayed or transactional.
-        schedule: The due time of a delayed message.
+        due_ms: The due time of each message, if they are delayed.
     """
 
     topic: TopicConfig
@@ -62,7 +63,7 @@ class EncodedSend:
     encoded: EncodedRequest
     target: TopicConfig
     target_queue_id: int
-    schedule: Schedule | None = None
+    due_ms: Sequence[int] = ()
 
     @property
     def count(self) -> int:
@@ -72,8 +73,10 @@ class EncodedSend:
     @property
     def messages(self) -> Messages:
         """The messages as they are appended to `target`."""
-        schedule = self.schedule
-        return (self.encoded if schedule is None else as_scheduled(self.encoded, schedule)).messages
+        messages = self.encoded.messages
+        if not self.due_ms or isinstance(messages, UniformMessages):  # these are never delayed
+            return messages
+        return list(map(as_scheduled, messages, self.due_ms))
 
 
 class SendEncoder:
@@ -91,11 +94,20 @@ class SendEncoder:
         header: SendHeader,
         body: bytes,
         born_host: bytes,
+        *,
+        is_delayed: bool = False,
     ) -> EncodedSend:
-        """Validate and encode a send. Raises like `MessageEncoder.encode` and `Delays.plan`."""
+        """Validate and encode a send. Raises like `MessageEncoder.encode` and `Delays.plan_batch`.
+
+        `is_delayed` says whether the request has `EXT_DELAYED`.
+        """
+        if header.batch and is_delayed:
+            return self._encode_delayed_batch(topic, queue_id, origin, header, body, born_host)
         target, fields, schedule = topic, header, None
         if not header.batch:
-            schedule = self._delays.plan(header.properties, topic=topic.name, queue_id=queue_id)
+            schedule = self._delays.plan(
+                header.properties, topic=topic.name, queue_id=queue_id, must_wait=is_delayed
+            )
         if schedule is not None:
             target, queue_id = self._delays.topic_of(schedule), schedule.queue_id
             fields = replace(header, properties=schedule.properties)
@@ -107,4 +119,28 @@ class SendEncoder:
             born_host=born_host,
             is_batch=header.batch,
         )
-        return EncodedSend(topic, origin, header, body, encoded, target, queue_id, schedule)
+        due_ms = () if schedule is None else (schedule.deliver_ms,)
+        return EncodedSend(topic, origin, header, body, encoded, target, queue_id, due_ms)
+
+    def _encode_delayed_batch(
+        self,
+        topic: TopicConfig,
+        queue_id: int,
+        origin: Origin,
+        header: SendHeader,
+        body: bytes,
+        born_host: bytes,
+    ) -> EncodedSend:
+        flags, bodies, sent = zip(*split_batch(header, body), strict=True)
+        schedules = self._delays.plan_batch(sent, topic=topic.name, queue_id=queue_id)
+        target, queue_id = self._delays.topic_of(schedules[0]), schedules[0].queue_id
+        properties = [schedule.properties.encode() for schedule in schedules]
+        encoded = self._encoder.encode_each(
+            header,
+            zip(flags, bodies, properties, strict=True),
+            topic=target.name,
+            queue_id=queue_id,
+            born_host=born_host,
+        )
+        due_ms = [schedule.deliver_ms for schedule in schedules]
+        return EncodedSend(topic, origin, header, body, encoded, target, queue_id, due_ms)

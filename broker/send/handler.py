@@ -8,7 +8,7 @@ possibly before this replica applies it.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from functools import partial
 
 from msgspec import field
@@ -41,6 +41,8 @@ from dledger.codes import (
     DEAD_LETTER_PREFIX,
     DEDUP_ID_PROPERTY,
     EXT_DEDUPLICATED,
+    EXT_DELAYED,
+    EXT_DUE_MS,
     EXT_OUTPUT,
     EXT_PRODUCER_ID,
     EXT_SEQUENCE,
@@ -125,10 +127,12 @@ class SendHeader(SendMessageHeaderV2, kw_only=True):
     Attributes:
         once: The unique key is the same in every retry, so it can be used to deduplicate.
         output: A running task makes the send; see `EXT_OUTPUT`.
+        delayed: Each message waits as a timer; see `EXT_DELAYED`.
     """
 
     once: bool = field(name=EXT_ONCE, default=False)
     output: bool = field(name=EXT_OUTPUT, default=False)
+    delayed: bool = field(name=EXT_DELAYED, default=False)
 
 
 class LongSendHeader(SendMessageHeader, kw_only=True):
@@ -136,6 +140,7 @@ class LongSendHeader(SendMessageHeader, kw_only=True):
 
     once: bool = field(name=EXT_ONCE, default=False)
     output: bool = field(name=EXT_OUTPUT, default=False)
+    delayed: bool = field(name=EXT_DELAYED, default=False)
 
 
 _Header = LongSendHeader | SendHeader
@@ -281,7 +286,9 @@ class SendHandlers:
             self._open(connection, command, header, topic, queue_id)
             return
         born_host = self.born_host(connection, command)
-        send = self._encoder.encode(topic, queue_id, _origin(header), header, body, born_host)
+        send = self._encoder.encode(
+            topic, queue_id, _origin(header), header, body, born_host, is_delayed=header.delayed
+        )
         if send.encoded.has_dedup_id:  # in a batch, where searching beforehand would slow others
             self._append_with_ids(connection, command, header, topic, *take_ids(header, body))
         else:
@@ -299,12 +306,12 @@ class SendHandlers:
     ) -> None:
         """Admit and append a send, unless it is a retry of a stored one, and respond."""
         context, appender = self._context, self._context.appender
-        topic, target, schedule = send.topic, send.target, send.schedule
+        topic, target = send.topic, send.target
         message_id = _message_id(send) if once else None
         is_retry = False
-        if identity is not None and (topic.attributes or schedule is not None):
+        if identity is not None and (topic.attributes or send.due_ms):
             has_seen = partial(appender.has_seen, target.topic_id, send.target_queue_id)
-            if schedule is not None:
+            if send.due_ms:
                 identity = self._delays.identity_of(identity, topic, queue_id, has_seen)
             is_retry = message_id is None and has_seen(identity)
         charge = self.admission.admit(() if is_retry else (send,))
@@ -324,13 +331,12 @@ class SendHandlers:
             ext = _receipt(offset_message_ids(self._store_host, physical_offsets), queue_id, first)
             if identity is not None or message_id is not None:
                 ext[EXT_DEDUPLICATED] = "1" if is_duplicate else "0"
-            connection.reply(
-                command, 0, ext if send.header.batch else ext | self._handles(command, send)
-            )
+            ext |= _due_times(send.due_ms) if send.header.batch else self._handles(command, send)
+            connection.reply(command, 0, ext)
 
         # `appended` reads this result. It is never called before the append returns.
         if message_id is None:
-            flush = connection.flush if schedule is None else None
+            flush = None if send.due_ms else connection.flush
             is_duplicate = appender.append(
                 target,
                 send.target_queue_id,
@@ -348,13 +354,15 @@ class SendHandlers:
 
     def _handles(self, command: Command, send: EncodedSend) -> dict[str, str]:
         """Return the response fields by which a producer refers to a single message later."""
-        key, schedule = send.encoded.unique_key, send.schedule
+        key = send.encoded.unique_key
         fields = {"transactionId": key} if key else {}
         # RocketMQ's clients can recall messages with a delivery time, but not with a delay level.
-        if schedule is not None and (
+        if send.due_ms and (
             send.target.name != system_topics.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
         ):
-            fields["recallHandle"] = self._delays.recall_handle(send.topic.name, schedule, key)
+            fields["recallHandle"] = self._delays.recall_handle(
+                send.topic.name, send.due_ms[0], key
+            )
         return fields
 
     def _append_with_ids(
@@ -372,7 +380,7 @@ class SendHandlers:
             queue_id = checked_queue(topic, header.queue_id)
         else:
             queue_id = self._choose_queue(topic, header, body if header.batch else b"")
-        send = Send(topic, queue_id, _origin(header), header, body, ids)
+        send = Send(topic, queue_id, _origin(header), header, body, ids, is_delayed=header.delayed)
         writer = self.deduplicated
 
         def stored(found: Found, error: DLedgerError | None) -> None:
@@ -381,7 +389,9 @@ class SendHandlers:
             elif header.batch and len(send.physical_offsets) == len(ids):
                 message_ids = offset_message_ids(self._store_host, send.physical_offsets)
                 ext = _receipt(message_ids, queue_id, send.queue_offset)
-                connection.reply(command, 0, {**ext, EXT_DEDUPLICATED: "0"})
+                connection.reply(
+                    command, 0, {**ext, **_due_times(send.due_ms), EXT_DEDUPLICATED: "0"}
+                )
             else:
                 results = writer.results([send], found)
                 has_body = is_own_client and any(result.is_duplicate for result in results)
@@ -549,7 +559,7 @@ def _message_id(send: EncodedSend) -> MessageId | None:
     """Return the id that recognizes the retries of a single message, or None for a batch."""
     if not (key := send.encoded.unique_key):
         return None
-    is_timed = send.schedule is not None or Property.TIMER_DELIVER_MS in send.header.properties
+    is_timed = bool(send.due_ms) or Property.TIMER_DELIVER_MS in send.header.properties
     return MessageId(send.topic.name, key, send.topic.topic_id, is_timed=is_timed)
 
 
@@ -589,6 +599,11 @@ def _receipt_of(results: list[StoredSend]) -> dict[str, str]:
     if first.recall_handle:
         ext["recallHandle"] = first.recall_handle
     return ext
+
+
+def _due_times(due_ms: Sequence[int]) -> dict[str, str]:
+    """Return the response field from which a producer makes the recall handles of a batch."""
+    return {EXT_DUE_MS: ",".join(map(str, due_ms))} if due_ms else {}
 
 
 def _receipt(ids: str, queue_id: int, queue_offset: int) -> dict[str, str]:

@@ -8,7 +8,6 @@ from collections.abc import Callable
 
 from broker import system_topics
 from broker.access.permissions import SUB, checks, of_topic, on_group
-from broker.append.validation import EncodedRequest
 from broker.context import BrokerContext
 from broker.delays.admission import Delays, as_scheduled
 from broker.handler_registry import HandledBy, handles, respond
@@ -166,7 +165,7 @@ class SendBackHandlers:
             store_host=self._store_host,
         )
         if schedule is not None:
-            encoded = as_scheduled(EncodedRequest([encoded], ""), schedule).single
+            encoded = as_scheduled(encoded, schedule.deliver_ms)
         return target, target_queue, encoded
 
     def _schedule_of(

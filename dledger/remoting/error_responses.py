@@ -27,6 +27,7 @@ _BACKLOG: Final = re.compile(r"its backlog of (\d{1,19}) plus \d+ would exceed \
 _PATTERNS: Final = {
     Refusal.NO_SUCH_QUEUE: re.compile(r"^request queueId\[\d+\] is illegal"),
     Refusal.TIMERS_FULL: re.compile(r"timers\.pending(_bytes)?_max"),
+    Refusal.DELAY_IN_BATCH: re.compile(r"^delayed messages in a batch are not supported"),
     Refusal.BACKLOG_FULL: re.compile(r"^\[BACKLOG\]"),
     Refusal.MESSAGE_GONE: re.compile(r"look message by offset failed"),
     Refusal.REPLY_NOT_DELIVERED: re.compile(r"^push reply message"),

@@ -1,6 +1,8 @@
-"""Detection of Apache RocketMQ brokers before 5.0, which lack some features."""
+"""Detection of Apache RocketMQ brokers, which lack some features, especially before 5.0."""
 
 from __future__ import annotations
+
+from enum import Enum, auto
 
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import PROBE_GROUP, RequestCode, ResponseCode
@@ -11,25 +13,42 @@ from dledger.remoting.headers import GetConsumerListHeader
 _OLD = ("V3", "V4")
 
 
+class Software(Enum):
+    """What a broker group runs."""
+
+    DLEDGER = auto()
+    ROCKETMQ = auto()
+    ROCKETMQ_BEFORE_5 = auto()
+
+
 class BrokerVersions:
     """Cache of each broker group's version. It assumes that no broker group is downgraded."""
 
     def __init__(self, session: ClientSession) -> None:
         self._session = session
-        self._is_old: dict[str, bool] = {}
+        self._known: dict[str, Software] = {}
 
-    async def is_before_5(self, broker_name: str) -> bool:
-        """Return whether a broker group runs Apache RocketMQ before 5.0.
+    def known(self, broker_name: str) -> Software | None:
+        """Return what a broker group runs, or None if `software` has not found that out yet."""
+        return self._known.get(broker_name)
+
+    async def software(self, broker_name: str) -> Software:
+        """Return what a broker group runs.
 
         Raises:
             BrokerResponseError, ConnectFailedError, ConnectionLostError, RequestTimeoutError: The
                 version request failed.
         """
-        known = self._is_old.get(broker_name)
-        if known is None:
-            known = not await self._is_ours(broker_name) and await self._is_old_by_name(broker_name)
-            self._is_old[broker_name] = known
-        return known
+        found = self._known.get(broker_name)
+        if found is None:
+            is_ours = await self._is_ours(broker_name)
+            found = Software.DLEDGER if is_ours else await self._by_name(broker_name)
+            self._known[broker_name] = found
+        return found
+
+    async def is_before_5(self, broker_name: str) -> bool:
+        """Return whether a broker group runs Apache RocketMQ before 5.0. Raises like `software`."""
+        return await self.software(broker_name) is Software.ROCKETMQ_BEFORE_5
 
     async def _is_ours(self, broker_name: str) -> bool:
         """Return whether a broker group runs dledger rather than Apache RocketMQ.
@@ -46,7 +65,10 @@ class BrokerVersions:
             return error.code == ResponseCode.SYSTEM_ERROR and error.definite
         return False
 
-    async def _is_old_by_name(self, broker_name: str) -> bool:
+    async def _by_name(self, broker_name: str) -> Software:
         response = await self._session.call_leader(broker_name, RequestCode.GET_BROKER_RUNTIME_INFO)
         info = decode_kv_table(response.body)
-        return "raftServing" not in info and info.get("brokerVersionDesc", "").startswith(_OLD)
+        if "raftServing" in info:
+            return Software.DLEDGER
+        is_old = info.get("brokerVersionDesc", "").startswith(_OLD)
+        return Software.ROCKETMQ_BEFORE_5 if is_old else Software.ROCKETMQ

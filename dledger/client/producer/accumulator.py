@@ -8,6 +8,9 @@ Messages without a queue or shard key wait in the topic's shared buffer and are 
 queues in whole batches. In a steady stream they also wait for the response to the previous batch
 (see `is_stream`).
 
+Delayed messages share batches only with each other, because the broker stores them in another
+queue. Other messages may pass them in a buffer, as they do in the broker.
+
 Layout of a message in a batch body (big endian):
 
     0      4      8     12     16          20      20+n        22+n
@@ -48,6 +51,7 @@ _LENGTH = struct.Struct(">h")
 _FIXED_BYTES = _HEAD.size + _LENGTH.size
 _is_alone = operator.attrgetter("alone")
 _keys = operator.attrgetter("keys")
+_is_delayed = operator.attrgetter("is_delayed")
 _dedup_ids = operator.attrgetter("dedup_ids")
 _STREAM_COUNT_MIN = 2
 _STREAM_COUNT_MAX = 256
@@ -56,14 +60,14 @@ _STREAM_LATENCY_MAX_S = 0.02
 _KEY_MARK = "UNIQ_KEY\x01"
 _KEY_BYTES = len(f"{_KEY_MARK}{'0' * 32}\x02")  # all generated keys have this size
 
-# Properties that brokers apply to a whole request, so their message cannot share a batch.
+# Properties that brokers apply to a whole request, so their message cannot be in an ordinary batch.
 _ALONE_PROPERTIES = frozenset(
     {"DELAY", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "TRAN_MSG"}
 )
 
 
 def needs_own_request(properties: dict[str, str]) -> bool:
-    """Return whether a message with these properties needs a request of its own."""
+    """Return whether a message with these properties cannot be in an ordinary batch."""
     return bool(properties) and not _ALONE_PROPERTIES.isdisjoint(properties)
 
 
@@ -85,6 +89,7 @@ class Pending(msgspec.Struct):
         attempts, unknown, refusals: Counts of attempts, unknown outcomes and refusals.
         dedup_ids: The deduplication id of each message, or none. Items with and without ids do not
             share a request.
+        is_delayed: Whether the message is sent with `EXT_DELAYED`.
     """
 
     future: asyncio.Future[Any]
@@ -103,6 +108,7 @@ class Pending(msgspec.Struct):
     target: Target = None
     shard_key: str | None = None
     dedup_ids: tuple[str, ...] = ()
+    is_delayed: bool = False
 
     @property
     def may_change_group(self) -> bool:
@@ -242,15 +248,22 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
         size + count * (_FIXED_BYTES + _KEY_BYTES) <= bytes_max
         and not any(map(_is_alone, first))
         and not any(map(_keys, first))
+        and (not any(map(_is_delayed, first)) or all(map(_is_delayed, first)))
         and (not any(map(_dedup_ids, first)) or all(map(_dedup_ids, first)))
     ):
         for _ in first:
             waiting.popleft()
         return first
     batch: list[Pending] = []
+    passed: list[Pending] = []
     count = size = 0
     while waiting:
         item = waiting[0]
+        if batch and item.is_delayed != batch[0].is_delayed:
+            if not item.is_delayed or len(passed) == count_max:
+                break
+            passed.append(waiting.popleft())
+            continue
         count += item.count
         size += item.size_bytes
         if batch and (
@@ -261,6 +274,7 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
         ):
             break
         batch.append(waiting.popleft())
+    put_back(waiting, passed)
     return batch
 
 

@@ -3,6 +3,10 @@
 A broker deduplicates a retry only if it has the same messages and goes to the same queue. After an
 attempt with an unknown outcome, the batch is therefore *bound*: it is neither split nor moved until
 it is acknowledged or its last message times out.
+
+A bound batch of delayed messages is split if it is refused, because the refusal may concern only
+one message, or only the batching. Its parts stay bound and keep their sequence numbers. The broker
+refuses them if it has stored the whole, and refuses the whole once it has stored a part.
 """
 
 from __future__ import annotations
@@ -20,6 +24,10 @@ from dledger.errors import BrokerResponseError, DLedgerError, SendFailedError
 HINTS_MAX: Final = 2  # consecutive hints at a leader to follow before probing all replicas
 STALE_ROUTE_ATTEMPTS_MAX: Final = 8  # with backoff, over a second for the nameservers to catch up
 _ATTEMPT_MIN_S: Final = 0.2
+# Refusals of a delayed batch that some of its messages might not get if they were sent alone.
+_OF_THE_BATCH: Final = frozenset(
+    {Refusal.DELAY_IN_BATCH, Refusal.TIMERS_FULL, Refusal.BACKLOG_FULL, Refusal.BACKLOG_NEARLY_FULL}
+)
 
 # Chooses further refusals, by their reason and the batch's message count, that are not retried.
 IsFinal: TypeAlias = Callable[[Refusal | None, int], bool]
@@ -32,6 +40,7 @@ class Action(Enum):
     MOVE = "select its queue again"
     SHRINK = "form batches of the size that the broker advises"
     SPLIT = "send it in halves, so that only the refused ones fail"
+    UNBATCH = "send each of its messages in a request of its own"
     FAIL = "fail its messages"
 
 
@@ -57,6 +66,7 @@ class BatchRetries:
     Args:
         error: The error to report if no attempt is made.
         may_leave: Whether another broker group is available.
+        is_bound: Whether the batch is a part of a bound batch.
 
     Attributes:
         error: The error to report if the batch fails now.
@@ -73,10 +83,11 @@ class BatchRetries:
         *,
         may_leave: bool,
         is_final: IsFinal | None = None,
+        is_bound: bool = False,
     ) -> None:
         self.error = error
         self.failures = 0
-        self.is_bound = False
+        self.is_bound = is_bound
         self._batch = batch
         self._config = config
         self.may_leave = may_leave and batch[0].may_change_group
@@ -126,8 +137,10 @@ class BatchRetries:
             deduplicates: Whether the broker group recognizes a retry.
         """
         batch = self._batch
-        if error.advised_count and self._may_split:
+        if error.advised_count and len(batch) > 1 and not self.is_bound:
             return Decision(Action.SHRINK)
+        if error.refusal in _OF_THE_BATCH and len(batch) > 1 and batch[0].is_delayed:
+            return Decision(Action.SPLIT if self.is_bound else Action.UNBATCH)
         kind = classify_error(error)
         self.error = error
         self.failures += 1
@@ -145,7 +158,7 @@ class BatchRetries:
 
     @property
     def _may_split(self) -> bool:
-        return len(self._batch) > 1 and not self.is_bound
+        return len(self._batch) > 1 and (not self.is_bound or self._batch[0].is_delayed)
 
     def _has_stale_route(self, error: DLedgerError) -> bool:
         """Return whether the topic may have shrunk, or been created again with fewer queues."""

@@ -19,7 +19,8 @@ from dledger.client.producer.accumulator import (
     encode_uniform_batch,
     needs_own_request,
 )
-from dledger.codes import DEDUP_ID_PROPERTY, PROPERTIES_BYTES_MAX
+from dledger.clock import Clock
+from dledger.codes import DEDUP_ID_PROPERTY, GROUP_TOPIC_PREFIXES, PROPERTIES_BYTES_MAX
 from dledger.dedup import check_dedup_id
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.message import (
@@ -169,11 +170,32 @@ def refuse_delay(message: Message) -> None:
         raise MessageRejectedError("a transactional message cannot be delayed")
 
 
+def _needs_timer(message: Message, clock: Clock) -> bool:
+    """Return whether a message has a delay or a future delivery time, and may join a batch.
+
+    A message whose time has passed is stored at once, and so keeps its place among the ordinary
+    messages. Delay levels, and retries that may become dead letters, need their own requests.
+    """
+    properties = message.properties
+    names = DELAY_PROPERTIES.intersection(properties)
+    if len(names) != 1 or Property.DELAY in names or message.topic.startswith(GROUP_TOPIC_PREFIXES):
+        return False
+    [name] = names
+    try:
+        return int(properties[name]) > (clock.wall_ms() if name == Property.TIMER_DELIVER_MS else 0)
+    except (TypeError, ValueError):
+        return False  # the broker refuses it
+
+
 class MessageEncoder:
     """Message encoder of one producer. It assigns each message's unique key exactly once."""
 
-    def __init__(self, config: ProducerConfig, unique_keys: UniqueKeyGenerator) -> None:
+    def __init__(
+        self, config: ProducerConfig, unique_keys: UniqueKeyGenerator, clock: Clock | None = None
+    ) -> None:
+        """Create an encoder. Without a clock, it encodes delayed messages for single requests."""
         self._config = config
+        self._clock = clock
         self._unique_keys = unique_keys
         self._tags: dict[str, bytes] = {}  # bounded cache of encoded tag properties
         # A body up to this size is accepted, is not compressed and always fits in a batch.
@@ -239,7 +261,8 @@ class MessageEncoder:
         key, properties = self._properties(message)
         pending = Pending(future, key, body, properties, message.flag)
         if message.properties and needs_own_request(message.properties):
-            pending.alone = True
+            pending.is_delayed = self._clock is not None and _needs_timer(message, self._clock)
+            pending.alone = not pending.is_delayed
         compress_min = self._config.compress_min_bytes
         if compress_min and len(body) >= compress_min:
             compressed, flags = compress_body(body)

@@ -193,7 +193,7 @@ class AsyncProducer(AsyncLifetime):
         self._sends = sends if (sends := SendHookRunner(hooks, group)) else None
         self._clock = clock
         self._unique_keys = unique_keys or UniqueKeyGenerator(clock)
-        self._encoder = MessageEncoder(self.config, self._unique_keys)
+        self._encoder = MessageEncoder(self.config, self._unique_keys, clock)
         self._ignored = IgnoredOptions(group)
         self._sender = BatchSender(self._session, self.config, group, clock)
         self._tracer = Tracer(self._session, group) if self.config.trace else None

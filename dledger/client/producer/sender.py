@@ -6,6 +6,9 @@ attempt.
 
 A batch with deduplication ids needs no sequence number: its ids identify the retries.
 
+Delayed messages. Apache RocketMQ would deliver a batch of them at once, so only a broker group that
+is known to run dledger gets one. Older versions refuse it, and then get the messages one by one.
+
 Fast path. Most first attempts succeed within milliseconds, so they run without a task. The callback
 runs in the loop iteration that reads the response. A task takes over only if the attempt fails or
 is slow.
@@ -31,12 +34,13 @@ import hashlib
 import logging
 import operator
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain, islice, repeat
-from typing import Any
+from typing import Any, cast
 
-from dledger.client.cluster.broker_versions import BrokerVersions
+from dledger.client.cluster.broker_versions import BrokerVersions, Software
 from dledger.client.cluster.session import SILENCE_S, ClientSession
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.accumulator import Pending, encode_elements, total_messages
@@ -54,10 +58,13 @@ from dledger.clock import Clock
 from dledger.codes import (
     AUTO_CREATE_TOPIC,
     EXT_DEDUPLICATED,
+    EXT_DELAYED,
+    EXT_DUE_MS,
     EXT_NO_FORWARD,
     EXT_OUTPUT,
     EXT_PRODUCER_ID,
     EXT_SEQUENCE,
+    Refusal,
     RequestCode,
     ResponseCode,
 )
@@ -67,7 +74,7 @@ from dledger.errors import (
     RemoteProtocolError,
     RequestTimeoutError,
 )
-from dledger.message import get_property
+from dledger.message import RecallHandle, get_property
 from dledger.model import MessageQueue, SendStatus
 from dledger.remoting.bodies.dedup import StoredSend, join_ids
 from dledger.remoting.bodies.migration import decode_body
@@ -238,6 +245,7 @@ _attempts = operator.attrgetter("attempts")
 _keys = operator.attrgetter("keys")
 _dedup_ids = operator.attrgetter("dedup_ids")
 _TIMERS = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
+UNBATCHED_S = 60.0  # until a broker group that refused a delayed batch is offered one again
 
 
 @dataclass(slots=True)
@@ -263,9 +271,33 @@ def _is_batch(items: list[Pending]) -> bool:
     return len(items) > 1 or bool(items[0].keys)
 
 
-def _may_have_timer(items: list[Pending]) -> bool:
-    """Check the raw bytes, which is quicker than decoding them. Few messages are delayed."""
-    return not _is_batch(items) and b"TIMER_D" in items[0].properties
+def _has_timer(item: Pending) -> bool:
+    """Return whether a message has a delay property that Apache RocketMQ before 5.0 ignores."""
+    raw = item.properties
+    return b"TIMER_D" in raw and any(get_property(raw, name) is not None for name in _TIMERS)
+
+
+def _unbatched(batch: list[Pending]) -> Outcome:
+    """Return the outcome by which the messages of a batch are sent again one by one."""
+    for item in batch:
+        item.alone = True
+    return Outcome(again=batch)
+
+
+def _recall_handles(queue: MessageQueue, batch: list[Pending], ext: Mapping[str, str]) -> list[str]:
+    """Return the recall handle of each item, or "" if it has none.
+
+    Raises:
+        KeyError, ValueError: The response lacks the due times of a delayed batch.
+    """
+    if len(batch) == 1:
+        return [ext.get("recallHandle", "")]
+    if not batch[0].is_delayed:
+        return [""] * len(batch)
+    return [
+        RecallHandle(queue.topic, queue.broker_name, int(due_ms), item.key).encode()
+        for item, due_ms in zip(batch, ext[EXT_DUE_MS].split(","), strict=True)
+    ]
 
 
 def send_header(
@@ -318,6 +350,7 @@ class BatchSender:
         self._isolation = Isolation()
         self._versions = BrokerVersions(session)
         self._without_deduplication: set[str] = set()  # broker groups that do not deduplicate
+        self._unbatched_until: dict[str, float] = {}  # by broker group; see `UNBATCHED_S`
         self._config = config
         self._group = group
         self._clock = clock
@@ -351,7 +384,7 @@ class BatchSender:
         loop = asyncio.get_running_loop()
         now = loop.time()
         in_time = min(batch[0].deadline - now, self._config.attempt_timeout_s) > 2 * SILENCE_S
-        if not in_time or _may_have_timer(batch):
+        if not in_time or (_has_timer(batch[0]) and not self._takes_timers(queue, batch)):
             return False
 
         request = self._make_request(queue, batch)
@@ -409,6 +442,7 @@ class BatchSender:
         *,
         may_leave: bool,
         attempt: Attempt | None = None,
+        bound_at: int | None = None,
     ) -> Outcome:
         """Send a batch to one queue with retries, and resolve its messages' futures.
 
@@ -420,14 +454,21 @@ class BatchSender:
                 any queue may take to the caller instead of waiting for this broker group's next
                 leader.
             attempt: The attempt started by `begin`, if any.
+            bound_at: The first sequence number, if the batch is a part of a bound batch.
         """
         name, now = queue.broker_name, asyncio.get_running_loop().time
-        if attempt is None and await self._would_be_early(name, batch):
-            return self._fail(batch, unsupported_delay_error(name))
-        request = self._make_request(queue, batch) if attempt is None else attempt.request
+        is_bound = bound_at is not None
+        if attempt is None and not is_bound and (unsent := await self._check_timers(queue, batch)):
+            return unsent
+        request = self._make_request(queue, batch, bound_at) if attempt is None else attempt.request
         unattempted = self._unattempted_error(queue, batch[0])
         retries = BatchRetries(
-            batch, self._config, unattempted, may_leave=may_leave, is_final=self.is_final
+            batch,
+            self._config,
+            unattempted,
+            may_leave=may_leave,
+            is_final=self.is_final,
+            is_bound=is_bound,
         )
         while attempt is not None or now() < retries.last_start:
             if retries.is_bound:
@@ -446,7 +487,7 @@ class BatchSender:
             attempt = None
             if isinstance(ended, Outcome):
                 return ended
-            if outcome := await self._recover(queue, batch, retries, address, ended):
+            if outcome := await self._recover(queue, batch, request, retries, address, ended):
                 return outcome
         expired, others = retries.by_expiry(now())
         self._fail(expired, retries.error)
@@ -482,6 +523,7 @@ class BatchSender:
         self,
         queue: MessageQueue,
         batch: list[Pending],
+        request: Request,
         retries: BatchRetries,
         address: str,
         error: DLedgerError,
@@ -496,6 +538,10 @@ class BatchSender:
         if action is Action.SHRINK:
             return Outcome(again=batch, count_max=error.advised_count)
         now = asyncio.get_running_loop().time()
+        if error.refusal is Refusal.DELAY_IN_BATCH:
+            self._unbatched_until[name] = now + UNBATCHED_S
+        if action is Action.UNBATCH:
+            return _unbatched(batch)
         self.hindrance = str(error)
         if classify_error(error).step is not Step.GIVE_UP:  # which holds up no other send
             self._last_failure = queue, now, self.hindrance
@@ -508,7 +554,8 @@ class BatchSender:
         if pauses:
             await asyncio.sleep(max(0.0, min(backoff_s(batch[0].attempts), deadline - now)))
         if action is Action.SPLIT:
-            return await self._in_halves(queue, batch, may_leave=retries.may_leave)
+            bound_at = cast("int", request[1].get(EXT_SEQUENCE, 0)) if retries.is_bound else None
+            return await self._in_halves(queue, batch, bound_at, may_leave=retries.may_leave)
         if action is Action.FAIL:
             return self._fail(batch, error)
         return Outcome(again=batch, moves=True) if action is Action.MOVE else None
@@ -521,20 +568,26 @@ class BatchSender:
             text += f", behind an earlier send to its queue that got: {failure}"
         return RequestTimeoutError(text)
 
-    def _make_request(self, queue: MessageQueue, batch: list[Pending]) -> Request:
-        """Return the code, header and body for all attempts, with the next sequence number."""
+    def _make_request(
+        self, queue: MessageQueue, batch: list[Pending], sequence: int | None = None
+    ) -> Request:
+        """Return the code, header and body for all attempts, by default with the next sequence."""
         body = batch[0].body if len(batch) == 1 else encode_elements(batch)
         code = RequestCode.SEND_BATCH_MESSAGE if _is_batch(batch) else RequestCode.SEND_MESSAGE_V2
         header = send_header(self._config, self._group, queue, batch, self._clock.wall_ms())
         header[EXT_NO_FORWARD] = "1"
         if self.outputs and queue.topic in self.outputs.copy().values():
             header[EXT_OUTPUT] = "true"
+        if batch[0].is_delayed:
+            header[EXT_DELAYED] = "true"
         if batch[0].dedup_ids:
             ids = chain.from_iterable(map(_dedup_ids, batch))
             return RequestCode.SEND_DEDUPLICATED, header, join_ids(ids, body)
         if self._config.idempotent:
             header[EXT_PRODUCER_ID] = self.producer_id
-            header[EXT_SEQUENCE] = self._take_sequence(queue, total_messages(batch))
+            if sequence is None:
+                sequence = self._take_sequence(queue, total_messages(batch))
+            header[EXT_SEQUENCE] = sequence
         return code, header, body
 
     async def _response(
@@ -582,16 +635,26 @@ class BatchSender:
         now_s = asyncio.get_running_loop().time()
         return not self._config.isolate_slow_groups or self._isolation.is_free(broker_name, now_s)
 
-    async def _would_be_early(self, broker_name: str, batch: list[Pending]) -> bool:
-        """Return whether the broker would ignore a message's delay and deliver it at once."""
-        item, timers = batch[0], _TIMERS if _may_have_timer(batch) else ()
-        if all(get_property(item.properties, name) is None for name in timers):
-            return False
-        try:
-            async with asyncio.timeout_at(item.deadline):
-                return await self._versions.is_before_5(broker_name)
-        except (DLedgerError, TimeoutError):
-            return False  # version unknown: assume a broker that supports delays
+    def _takes_timers(self, queue: MessageQueue, batch: list[Pending]) -> bool:
+        """Return whether a broker group is known to observe the delays of these messages."""
+        software = self._versions.known(queue.broker_name)
+        if len(batch) == 1:
+            return software in (Software.DLEDGER, Software.ROCKETMQ)
+        until = self._unbatched_until.get(queue.broker_name, 0.0)
+        return software is Software.DLEDGER and asyncio.get_running_loop().time() >= until
+
+    async def _check_timers(self, queue: MessageQueue, batch: list[Pending]) -> Outcome | None:
+        """Return the outcome of delayed messages that cannot be sent as they are, or else None.
+
+        A single message is sent if the broker group's version cannot be found out.
+        """
+        if not _has_timer(batch[0]):
+            return None
+        with suppress(DLedgerError, TimeoutError):
+            async with asyncio.timeout_at(batch[0].deadline):
+                if await self._versions.is_before_5(queue.broker_name):
+                    return self._fail(batch, unsupported_delay_error(queue.broker_name))
+        return None if len(batch) == 1 or self._takes_timers(queue, batch) else _unbatched(batch)
 
     def forget(self, topics: Container[str]) -> None:
         """Drop the sequence numbers of topics that have no batch in flight.
@@ -608,12 +671,14 @@ class BatchSender:
         return first
 
     async def _in_halves(
-        self, queue: MessageQueue, batch: list[Pending], *, may_leave: bool
+        self, queue: MessageQueue, batch: list[Pending], bound_at: int | None, *, may_leave: bool
     ) -> Outcome:
         """Send a refused batch in halves, repeatedly, so that only the invalid messages fail."""
         total, middle = Outcome(), len(batch) // 2
         for half, rest in ((batch[:middle], batch[middle:]), (batch[middle:], [])):
-            part = await self.deliver(queue, half, may_leave=may_leave)
+            part = await self.deliver(queue, half, may_leave=may_leave, bound_at=bound_at)
+            if bound_at is not None:
+                bound_at += total_messages(half)
             total.sent += part.sent
             total.done += part.done
             if part.again:
@@ -630,6 +695,7 @@ class BatchSender:
             offset = int(ext["queueOffset"])
             stored = MessageQueue(queue.topic, queue.broker_name, int(ext["queueId"]))
             ids = ext["msgId"].split(",")
+            handles = _recall_handles(queue, batch, ext)
         except (KeyError, ValueError) as exc:
             count_attempt(batch, definite=False)
             error = RemoteProtocolError(
@@ -644,7 +710,7 @@ class BatchSender:
         again = recognised == "1"
         if len(ids) != count:
             ids = [ids[0]] * count
-        ordinary = len(batch) > 1 and not any(map(_keys, batch))
+        ordinary = len(batch) > 1 and not batch[0].is_delayed and not any(map(_keys, batch))
         if ordinary and not again and not any(map(_attempts, batch)):
             # Fast path: an automatic batch on its first attempt. Other fields keep their defaults.
             offsets = range(offset, offset + count)
@@ -656,7 +722,7 @@ class BatchSender:
                     count -= 1  # the future was already resolved
             return Outcome(sent=count, done=batch)
         at = 0
-        for item in batch:
+        for item, handle in zip(batch, handles, strict=True):
             attempts = item.attempts + 1
             result: Any
             if item.keys:
@@ -681,7 +747,7 @@ class BatchSender:
                     *(item.key, ids[at], stored, offset + at, status, item.unknown, attempts),
                     deduplicated=again,
                     may_be_twice=twice and item.unknown > 0,
-                    recall_handle=ext.get("recallHandle", "") if count == 1 else "",
+                    recall_handle=handle,
                 )
                 at += 1
             if not item.future.done():

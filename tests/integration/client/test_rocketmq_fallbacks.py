@@ -119,6 +119,16 @@ async def test_a_delay_the_broker_would_ignore_is_rejected_before_sending():
             await producer.send(Message("t", b"x", properties={"DELAY": "3"}))
 
 
+async def test_rocketmq_gets_delayed_messages_one_by_one():
+    async with foreign(version="V5_1_4") as (cluster, replica, _):
+        async with AsyncProducer("p", nameserver=cluster.nameserver) as producer:
+            for _ in range(2):  # before and after the version is known
+                sends = [producer.send(Message("t", b"x"), queue=1, delay=7) for _ in range(5)]
+                offsets = [result.queue_offset for result in await asyncio.gather(*sends)]
+                assert offsets == list(range(offsets[0], offsets[0] + 5))
+        assert RequestCode.SEND_BATCH_MESSAGE not in replica.requests
+
+
 async def test_a_consumer_is_closed_if_the_broker_rejects_its_filter():
     """The consumer must release its connections, and a second start must fail."""
 

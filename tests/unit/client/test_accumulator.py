@@ -144,7 +144,17 @@ def test_large_bodies_are_compressed_and_not_batched() -> None:
     assert plain.sys_flag == 0
 
 
-def test_delayed_messages_are_not_batched() -> None:
+def test_ordinary_messages_pass_delayed_ones_but_not_the_reverse() -> None:
+    waiting = deque(pending(name.encode()) for name in "AbCdEfG")
+    for item in waiting:
+        item.is_delayed = item.body.isupper()
+    batches = []
+    while waiting:
+        batches.append(b"".join(i.body for i in take_batch(waiting, count_max=9, bytes_max=999)))
+    assert batches == [b"A", b"bdf", b"CEG"]
+
+
+def test_messages_with_a_delay_level_are_not_batched() -> None:
     assert encode(Message("t", b"x", properties={"DELAY": "3"})).alone
 
 
