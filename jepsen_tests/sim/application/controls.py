@@ -18,8 +18,10 @@ from broker.admin import peer_reports
 from broker.append.disk_space import GroupSpace
 from broker.append.task_arrivals import TaskArrivals
 from broker.append.write_gate import WriteGate
+from broker.delays.admission import Delays
 from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
 from broker.lite import sweeper
+from broker.messages.delays import Schedule
 from broker.other_groups import OlderVersionError
 from broker.repair.scrubber import Scrubber
 from broker.replicated import id_ranges
@@ -118,6 +120,14 @@ def _from_committed_offset(
     return unacknowledged.Unacknowledged(start, high - start)
 
 
+_plan_batch: Any = Delays.plan_batch
+
+
+def _due_with_the_first(self: Delays, each: Sequence[bytes], **target: Any) -> list[Schedule]:
+    schedules = _plan_batch(self, each, **target)
+    return [schedule._replace(deliver_ms=schedules[0].deliver_ms) for schedule in schedules]
+
+
 def _unverified_timer(self: TimerBodies, timer: Any, location: Any) -> Any:
     with _unverified():
         return _from_log(self, timer, location)
@@ -189,6 +199,11 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "acknowledged messages count as backlog while an older one is in flight",
         "backlog-limit hung-handler",
         (unacknowledged, "of_group", _from_committed_offset),
+    ),
+    "delayed-batch-has-one-due-time": application_fault(
+        "the delayed messages of a batch are all due with the first",
+        "delay",
+        (Delays, "plan_batch", _due_with_the_first),
     ),
     "delayed-damage-is-delivered": application_fault(
         "a delayed message is not verified before its delivery",

@@ -91,9 +91,8 @@ class Senders:
         """Begin the sends of a step, and return their records."""
         records = [self._record(step, number) for number in range(step.count)]
         messages = [self._message(step, sent) for sent in records]
-        options = self._options(step)
         if step.kind == "batch":
-            work = [self._send_batch(records, messages, options)]
+            work = [self._send_batch(records, messages, self._options(step, records[0]))]
         else:
             way = {
                 "single": self._send_single,
@@ -101,7 +100,10 @@ class Senders:
                 "transaction": self._send_transaction,
                 "outbox": self._insert_row,
             }[step.kind]
-            work = [way(*pair, options) for pair in zip(records, messages, strict=True)]
+            work = [
+                way(sent, message, self._options(step, sent))
+                for sent, message in zip(records, messages, strict=True)
+            ]
         self._sends += map(self._process.spawn, work)
         return records
 
@@ -135,7 +137,7 @@ class Senders:
             tag=step.tag,
             labels=Labels((message_id, "shop"), step.number, f"step {step.number}"),
             is_task=step.is_task and self._cluster.scenario.topic(step.topic).has_tasks,
-            delay_s=step.delay_s,
+            delay_s=step.delay_s and step.delay_s + number % 2,  # so due times differ in a batch
             ttl_s=step.ttl_s,
             sequence=f"{source} {step.key}" if is_ordered else "",
             batch=f"the batch m{step.number}" if step.kind == "batch" else "",
@@ -155,9 +157,9 @@ class Senders:
             message = message.with_ttl(step.ttl_s)
         return message
 
-    def _options(self, step: Send) -> dict[str, Any]:
+    def _options(self, step: Send, sent: Sent) -> dict[str, Any]:
         kind = self._cluster.scenario.topic(step.topic).kind
-        options: dict[str, Any] = {"delay": step.delay_s} if step.delay_s else {}
+        options: dict[str, Any] = {"delay": sent.delay_s} if sent.delay_s else {}
         if kind == "priority":
             options["priority"] = step.priority
         elif step.key and kind != "lite":
