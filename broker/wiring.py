@@ -67,11 +67,12 @@ from broker.offsets.commit_batcher import OffsetCommits
 from broker.offsets.handlers import OffsetHandlers
 from broker.offsets.resets import ResetHandlers
 from broker.other_groups import OtherGroups
-from broker.pop.ack_batcher import PendingChanges, PopAcks
 from broker.pop.acks import PopAckHandlers, PopDeadLetterHandlers
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import PopHandlers
+from broker.pop.lease_batcher import LeaseBatcher
 from broker.pop.leases import PopLeases
+from broker.pop.pending_changes import PendingChanges
 from broker.pull.handler import PullHandlers
 from broker.pull.latest_offset import SubscriptionTimeHandlers
 from broker.pull.message_lookup import QueryHandlers
@@ -299,6 +300,7 @@ def make_services(
     raft.add_listener(lock_clock)
     topics = TopicChanges(context, client, lambda: peer_groups.unknown)
     in_flight = PendingChanges(context.raft, context.log)
+    lease_batcher = LeaseBatcher(context, in_flight)
 
     def on_visibility(topic: str) -> None:
         pops.visibility_changed(topic)
@@ -310,7 +312,15 @@ def make_services(
     other_groups = OtherGroups(context, client)
     times = SubscriptionTimeHandlers(context, other_groups)
     pops = PopHandlers(
-        context, catalog, reader, resets.pending, leases, dead_letters, times, redirect=redirect
+        context,
+        catalog,
+        reader,
+        resets.pending,
+        leases,
+        dead_letters,
+        times,
+        batcher=lease_batcher,
+        redirect=redirect,
     )
     lite_subscriptions = LiteSubscriptions(context, catalog, reader)
     lite = LiteDelivery(
@@ -423,7 +433,7 @@ def make_services(
         pops,
         PopAckHandlers(
             context,
-            PopAcks(context.raft, context.gate, in_flight),
+            lease_batcher,
             dead_letters,
             in_flight,
             leases,

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from broker.context import BrokerContext
-from broker.pop.ack_batcher import PendingChanges, PoppedMessageKey
 from broker.pop.acks import StaleHandleError
 from broker.pop.dead_letters import PopDeadLetters
+from broker.pop.pending_changes import PendingChanges, PoppedMessageKey
 from broker.replicated import pop_table, queue_locks
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.attached_offsets import attached_offset

@@ -22,14 +22,14 @@ from broker import system_topics
 from broker.access.permissions import ACKS_IN_BODY, SUB, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
-from broker.pop.ack_batcher import PendingChanges, PopAcks
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import INVISIBLE_MAX_MS
+from broker.pop.lease_batcher import LeaseBatcher
 from broker.pop.leases import PopLeases
+from broker.pop.pending_changes import PendingChanges
 from broker.pop.selection import DeadLetterCandidate
-from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
-from broker.replicated.pop_commands import Ack, Acked, Change, ChangeVisibility
+from broker.replicated.pop_commands import Ack, Acked, Change
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import (
     SPAN_MAX,
@@ -47,7 +47,6 @@ from dledger.errors import (
     DLedgerError,
     FlowControlError,
     InvalidParameterError,
-    InvariantError,
     RequestError,
 )
 from dledger.message import NORMAL_MARK, ORDER_REVIVE_QUEUE, ReceiptHandle, decode_receipt
@@ -89,7 +88,7 @@ class PopAckHandlers:
     def __init__(
         self,
         context: BrokerContext,
-        acks: PopAcks,
+        batcher: LeaseBatcher,
         dead_letters: PopDeadLetters,
         in_flight: PendingChanges,
         leases: PopLeases,
@@ -102,7 +101,7 @@ class PopAckHandlers:
 
         Args:
             context: The broker context.
-            acks: The batcher of acknowledgements.
+            batcher: Proposes the acknowledgements and lease changes.
             dead_letters: Knows the messages being dead-lettered, which cannot be acknowledged.
             in_flight: Tracks the messages whose visibility is being changed.
             leases: Extends the leases of blocked workers.
@@ -111,7 +110,7 @@ class PopAckHandlers:
             redirect: Receives requests that had no effect because leadership was lost.
         """
         self._context = context
-        self._acks = acks
+        self._batcher = batcher
         self._dead_letters = dead_letters
         self._pending_changes = in_flight
         self._leases = leases
@@ -200,40 +199,27 @@ class PopAckHandlers:
         if self._context.store.level < Level.DATA_IN_LOG and message_key in self._pending_changes:
             # An ack-and-send that is still waiting for its batch would name the old lease.
             raise FlowControlError("the message is being acknowledged or changed; try again")
-        self._context.gate.check()
         changed = Change(
             *message_key[:3], key, header.queue_offset, header.invisible_ms, is_release
         )
-        now_ms, group_ms = self._context.clock.wall_ms(), self._context.group_clock.stamp_ms()
-        command_bytes = encode_entry(ChangeVisibility(now_ms, [changed], group_ms))
 
-        def done(result: object, error: DLedgerError | None) -> None:
-            self._pending_changes.end([message_key], error)
-            if error is not None:
+        def done(pop_ms: int | None, error: DLedgerError | None) -> None:
+            if not pop_ms:
+                error = error or StaleHandleError("the receipt handle has expired")
                 self._fail(connection, command, error)
                 return
-            if not isinstance(result, tuple):
-                raise InvariantError(f"changing visibility returned {result!r}")
-            if not result[0]:
-                self._fail(connection, command, StaleHandleError("the receipt handle has expired"))
-                return
             response = ChangeInvisibleTimeResponse(
-                pop_ms=result[0],
+                pop_ms=pop_ms,
                 invisible_ms=header.invisible_ms,
                 revive_queue=handle.revive_queue,
             )
             connection.reply(command, 0, to_ext(response))
             if not is_release:
-                run = LeasedRun(*message_key[:3], RunKey(header.queue_offset, result[0]))
+                run = LeasedRun(*message_key[:3], RunKey(header.queue_offset, pop_ms))
                 self._leases.watch(connection, command, [run], header.invisible_ms)
             self._on_visibility(header.topic)
 
-        self._pending_changes.begin([message_key])
-        try:
-            self._context.raft.propose(command_bytes, done)
-        except DLedgerError:
-            self._pending_changes.end([message_key])
-            raise
+        self._batcher.change(changed, done)
 
     def _add(
         self,
@@ -247,11 +233,11 @@ class PopAckHandlers:
         left, ended = len(acks), 0
         worst: DLedgerError | None = None
 
-        def done(acked: Acked | None, error: DLedgerError | None) -> None:
+        def done(acked: int | None, error: DLedgerError | None) -> None:
             nonlocal left, worst, ended
             left -= 1
-            ended += acked is Acked.DONE
-            if error is None and acked is Acked.STALE:
+            ended += acked == Acked.DONE
+            if error is None and acked == Acked.STALE:
                 error = StaleHandleError("the receipt handle has expired or is unknown")
             if error is not None and (worst is None or not error.definite):
                 worst = error
@@ -269,7 +255,7 @@ class PopAckHandlers:
 
         for ack in acks:
             try:
-                self._acks.add(ack, done, linger_s)
+                self._batcher.ack(ack, done, linger_s)
             except DLedgerError as refused:
                 done(None, refused)
 

@@ -16,7 +16,7 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
-from broker.pop.ack_batcher import PendingChanges, PoppedMessageKey
+from broker.pop.pending_changes import PendingChanges, PoppedMessageKey
 from broker.pop.selection import DeadLetterCandidate
 from broker.replicated import pop_table
 from broker.replicated.commands import encode_entry

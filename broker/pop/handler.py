@@ -1,9 +1,9 @@
 """Handlers for POP_MESSAGE, PEEK_MESSAGE, NOTIFICATION and POLLING_INFO. Leader only.
 
 A pop scans the topic's queues, selects messages and proposes the selection. The messages are
-delivered when the entry is applied. Until then, other pops of the same consumer group skip those
-queues. A pop that finds nothing waits until new messages arrive, unacked messages become
-visible again, or it times out.
+delivered when the entry is applied. Until then, other pops of the same consumer group select the
+messages that follow, and share the next entry. A pop that finds nothing waits until new messages
+arrive, unacked messages become visible again, or it times out.
 
 Source: RocketMQ `PopMessageProcessor`, `PopLongPollingService`, `NotificationProcessor`,
 `PeekMessageProcessor`. Unlike in RocketMQ, a group's retry topic is popped only if the request
@@ -12,6 +12,7 @@ names it.
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
@@ -27,7 +28,9 @@ from broker.messages.dead_letters import deliveries_max
 from broker.messages.priorities import follows_priority
 from broker.messages.retention_policy import policy_of
 from broker.pop.dead_letters import PopDeadLetters
+from broker.pop.lease_batcher import Done, LeaseBatcher
 from broker.pop.leases import PopLeases
+from broker.pop.pending_pops import PendingPops
 from broker.pop.request_state import (
     ANY_QUEUE,
     PopRequest,
@@ -35,7 +38,7 @@ from broker.pop.request_state import (
     is_worth_proposing,
     record_receiver,
 )
-from broker.pop.selection import Choice, PopCriteria, QueueView, Test
+from broker.pop.selection import RUNS_SEEN_MAX, Choice, PopCriteria, QueueView, Test
 from broker.pull.admission import (
     check_filter,
     check_group,
@@ -49,9 +52,8 @@ from broker.pull.latest_offset import SubscriptionTimeHandlers, end_at_subscript
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.bindings import is_routed
-from broker.replicated.commands import encode_entry
 from broker.replicated.offset_resets import PendingResets
-from broker.replicated.pop_commands import Part, PopMessages, Popped
+from broker.replicated.pop_commands import Part, Pop, Popped
 from broker.replicated.pop_table import RunKey, queue_key, queue_row
 from broker.runtime.alarm import Alarm
 from broker.runtime.consumer_activity import GroupQueue
@@ -91,6 +93,7 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 Found = Sequence[tuple[int, Choice]]
+_QueueRef = tuple[str, int, int]  # consumer group, topic ID and queue ID
 
 
 def response_fields(topic: str, found: Found, *, order: bool) -> dict[str, str]:
@@ -186,6 +189,7 @@ class PopHandlers(Service):
         dead_letters: PopDeadLetters,
         times: SubscriptionTimeHandlers,
         *,
+        batcher: LeaseBatcher,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
         """`redirect` receives requests that had no effect because leadership was lost."""
@@ -194,6 +198,7 @@ class PopHandlers(Service):
         self._reader = reader
         self._resets = resets
         self._times = times
+        self._batcher = batcher
         self._leases = leases
         self._dead_letters = dead_letters
         self._expired = ExpiredMessages(context, catalog)
@@ -201,12 +206,13 @@ class PopHandlers(Service):
         self.polls: LongPolls[PopRequest] = LongPolls(
             context, serve=self._run, respond_empty=self._respond_empty, redirect=redirect
         )
-        # (group, topic ID, queue ID) with a pop in flight, and those that other pops skipped.
-        self._busy: set[tuple[str, int, int]] = set()
-        self._contended: set[tuple[str, int, int]] = set()
-        # Scans by (group, topic ID). With one counter for all, topics that are popped in turns
-        # would always begin at the same queues, and the others would starve under a backlog.
-        self._rotations: dict[tuple[str, int], int] = {}
+        self._pending: dict[_QueueRef, PendingPops] = {}
+        # Pops that may not wait, but whose scan was incomplete.
+        self._deferred: list[PopRequest] = []
+        # By (group, topic ID): the rotation, and the applied index at which it last advanced. With
+        # one counter for all, topics that are popped in turns would always begin at the same
+        # queues, and the others would starve under a backlog.
+        self._rotations: dict[tuple[str, int], tuple[int, int]] = {}
         # By ID of a topic with waiting pops: the group clock time of the next redelivery.
         self._visible: dict[int, int] = {}
         self._alarm = Alarm(self._wake_visible)
@@ -335,6 +341,8 @@ class PopHandlers(Service):
                 self._wait(request, scan)
         elif scan.count or (scan.is_unfinished and self._has_time(request)):
             self._take(request, scan)
+        elif scan.is_incomplete and self._is_last_chance(request):
+            self._deferred.append(request)
         else:
             if scan.found:
                 self._propose_skip(request, scan)
@@ -358,6 +366,9 @@ class PopHandlers(Service):
         """Return whether a pop may keep scanning: until `SCAN_MAX_MS` after its deadline."""
         return self.polls.now_ms() < request.deadline_ms + SCAN_MAX_MS
 
+    def _is_last_chance(self, request: PopRequest) -> bool:
+        return self.polls.now_ms() >= request.deadline_ms and self._has_time(request)
+
     def _scan(self, request: PopRequest) -> QueueScan:
         """Select messages from the request's queues, one queue after another."""
         scan = QueueScan()
@@ -370,23 +381,25 @@ class PopHandlers(Service):
         now_ms = context.group_clock.now_ms()
         count_max, bytes_max = read_limits(context, criteria.group, request.count_max, BYTES_MAX)
         is_limited = policy_of(topic).has_backlog_limit
-        size = 0
         for queue_id in self._queues(request):
-            queue_ref = (criteria.group, topic.topic_id, queue_id)
-            if queue_ref in self._busy:
-                self._contended.add(queue_ref)
+            pending = self._pending.get((criteria.group, topic.topic_id, queue_id))
+            if pending and (
+                criteria.order or pending.is_held or len(pending.claimed) >= RUNS_SEEN_MAX
+            ):
+                pending.is_contended = True
+                scan.is_incomplete = not criteria.order
                 continue
-            if self._needs_subscription_time(request, queue_id):
+            if not pending and self._needs_subscription_time(request, queue_id):
                 scan.needs_subscription_time = True
                 break
             # Only a pop can pass expired messages, so they must trigger a notification.
             expiry = (
                 None if request.is_notification else self._expired.filter_for(criteria.group, topic)
             )
-            choice = self._view(request, queue_id).choose(
+            choice = self._view(request, queue_id, pending).choose(
                 now_ms,
                 count_max=count_max - scan.count,
-                bytes_max=bytes_max - size,
+                bytes_max=bytes_max - scan.size_bytes,
                 expiry=expiry,
             )
             for dead in choice.dead:
@@ -404,12 +417,12 @@ class PopHandlers(Service):
                 scan.found.append((queue_id, choice))
                 scan.is_unfinished |= choice.is_unfinished
             scan.count += len(choice.messages)
-            size += sum(message.size_bytes for message in choice.messages)
+            scan.size_bytes += sum([message.size_bytes for message in choice.messages])
             if expiry is not None and expiry.dead_letters and expiry.expired:
                 scan.expired_letters = expiry.expired
                 scan.is_unfinished = True
                 break
-            if scan.count >= count_max or size >= bytes_max:
+            if scan.count >= count_max or scan.size_bytes >= bytes_max:
                 break
         return scan
 
@@ -428,12 +441,16 @@ class PopHandlers(Service):
         return sorted(queues, key=lambda queue_id: not self._is_retry(request, queue_id))
 
     def _next_rotation(self, request: PopRequest) -> int:
-        """Return the number of the group's earlier pops from the topic, and count this one."""
-        key = (request.group, request.topic.topic_id)
-        if len(self._rotations) >= _ROTATIONS_MAX:
-            self._rotations.clear()
-        rotation = self._rotations.get(key, 0)
-        self._rotations[key] = rotation + 1
+        """Return the number from which the request's first queue follows.
+
+        It advances once for the pops that share an entry, which is cheapest with few queues.
+        """
+        key, index = (request.group, request.topic.topic_id), self._context.store.applied_index
+        rotation, advanced_index = self._rotations.get(key, (-1, -1))
+        if index != advanced_index:
+            if len(self._rotations) >= _ROTATIONS_MAX:
+                self._rotations.clear()
+            self._rotations[key] = (rotation := rotation + 1), index
         return rotation
 
     def _is_retry(self, request: PopRequest, queue_id: int) -> bool:
@@ -442,7 +459,7 @@ class PopHandlers(Service):
         row = queue_row(self._context.store.rows, key)
         return row is not None and row.attempt_id == attempt_id
 
-    def _view(self, request: PopRequest, queue_id: int) -> QueueView:
+    def _view(self, request: PopRequest, queue_id: int, pending: PendingPops | None) -> QueueView:
         store, topic = self._context.store, request.topic
 
         def first_offset() -> int:
@@ -457,7 +474,7 @@ class PopHandlers(Service):
             queue = GroupQueue(request.group, topic.name, queue_id)
             return end_at_subscription(self._context, self._reader, queue, request.since_ms)
 
-        return QueueView(store, request.criteria, topic, queue_id, first_offset)
+        return QueueView(store, request.criteria, topic, queue_id, first_offset, pending)
 
     def _take(self, request: PopRequest, scan: QueueScan) -> None:
         """Propose the selection, then deliver its messages, or scan again if there are none."""
@@ -500,92 +517,79 @@ class PopHandlers(Service):
                 error,
             )
 
-    def _propose(
-        self,
-        request: PopRequest,
-        scan: QueueScan,
-        decided: Callable[[Popped | None, DLedgerError | None], None],
-    ) -> None:
-        self._context.gate.check()
+    def _propose(self, request: PopRequest, scan: QueueScan, decided: Done[Popped]) -> None:
         group, topic = request.group, request.topic
         parts: list[Part] = [choice.part for _, choice in scan.found if choice.part is not None]
-        queue_refs = {(group, topic.topic_id, queue_id) for queue_id, _ in scan.found}
+        refs = [(group, topic.topic_id, part.queue_id) for part in parts]
+        queues = [self._pending.get(ref) or PendingPops() for ref in refs]
+
+        def done(popped: Popped | None, error: DLedgerError | None) -> None:
+            accepted = popped.accepted if popped else (False,) * len(parts)
+            for each in zip(refs, queues, parts, accepted, strict=True):
+                self._end_selection(*each)
+            passed = itertools.compress(scan.found, accepted)
+            self._expired.count(group, topic.name, sum([choice.expired for _, choice in passed]))
+            decided(popped, error)
+
+        def propose() -> None:
+            self._record_periods(request, parts)
+            attempt_id = request.criteria.attempt_id if request.criteria.order else ""
+            pop = Pop(group, request.invisible_ms, attempt_id, parts)
+            self._batcher.pop(pop, scan.size_bytes, done)
+
+        async def dead_letter_and_propose() -> None:
+            try:
+                await self._expired.dead_letter(group, scan.expired_letters)
+                propose()
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError as error:
+                done(None, error)
+            for pending in queues:
+                pending.is_held = False
+
         if scan.expired_letters:
-            self._busy |= queue_refs
-            storing = self._dead_letter_expired(request, scan, queue_refs, decided)
-            self._context.tasks.spawn(storing, "dead-letter-expired")
-            return
-        self._record_periods(request, parts)
-        command = PopMessages(
-            group,
-            self._context.clock.wall_ms(),
-            request.invisible_ms,
-            request.criteria.attempt_id if request.criteria.order else "",
-            parts,
-            self._context.group_clock.stamp_ms(),
-        )
-        self._busy |= queue_refs
+            self._context.gate.check()
+            self._context.tasks.spawn(dead_letter_and_propose(), "dead-letter-expired")
+        else:
+            propose()
+        for ref, pending, part in zip(refs, queues, parts, strict=True):
+            self._pending[ref] = pending
+            pending.add(part)
+            pending.is_held = bool(scan.expired_letters)
 
-        def done(result: object, error: DLedgerError | None) -> None:
-            self._free(queue_refs)
-            if error is None and not isinstance(result, Popped):
-                raise InvariantError(
-                    f"unexpected result of the command that pops messages: {result!r}"
-                )
-            if isinstance(result, Popped):
-                passed = itertools.compress(scan.found, result.accepted)
-                self._expired.count(group, topic.name, sum(choice.expired for _, choice in passed))
-            for queue_ref in sorted(queue_refs):
-                self._follow_reset(queue_ref)
-            decided(result if isinstance(result, Popped) else None, error)
-
-        try:
-            self._context.raft.propose(encode_entry(command), done)
-        except DLedgerError:
-            self._free(queue_refs)
-            raise
+    def _end_selection(
+        self, ref: _QueueRef, pending: PendingPops, part: Part, is_accepted: bool
+    ) -> None:
+        """After a refusal, the next selection starts from the applied state again."""
+        pending.remove(part)
+        if self._pending.get(ref) is pending and not (is_accepted and pending.count):
+            del self._pending[ref]
+        if pending.is_contended or not is_accepted:
+            pending.is_contended = False
+            self._wake(ref[1], ref[2])
+        deferred, self._deferred = self._deferred, []
+        for request in deferred:
+            asyncio.get_running_loop().call_soon(self.polls.resume, request)
+        self._follow_reset(ref)
 
     def _record_periods(self, request: PopRequest, parts: Iterable[Part]) -> None:
         """Record in the offset histories where the group starts and which filter it uses."""
         group, topic = request.group, request.topic
         manner = filtering(topic, *request.filter)
         for part in parts:
-            first = part.begin if part.seen_offset < 0 else None
+            first = part.begin if max(part.seen_offset, part.seen_cursor) < 0 else None
             if first is not None:
                 self._history.starts(group, topic, part.queue_id, first)
             self._history.advances(
                 GroupQueue(group, topic.name, part.queue_id), manner, first=first
             )
 
-    async def _dead_letter_expired(
-        self,
-        request: PopRequest,
-        scan: QueueScan,
-        queue_refs: set[tuple[str, int, int]],
-        decided: Callable[[Popped | None, DLedgerError | None], None],
-    ) -> None:
-        """Dead-letter the expired messages of a selection, and then propose the selection."""
-        expired, scan.expired_letters = scan.expired_letters, []
-        try:
-            await self._expired.dead_letter(request.group, expired)
-            self._propose(request, scan, decided)
-        except FATAL_ERRORS:
-            raise
-        except DLedgerError as error:
-            self._free(queue_refs)
-            decided(None, error)
-
-    def _follow_reset(self, queue_ref: tuple[str, int, int]) -> None:
+    def _follow_reset(self, queue_ref: _QueueRef) -> None:
         """Mark a queue's offset reset as completed, since pops use the new offset immediately."""
         target = self._resets.target(queue_ref)
         if target is not None and self._context.raft.is_serving:
             self._resets.record_reached(queue_ref, target)
-
-    def _free(self, queue_refs: set[tuple[str, int, int]]) -> None:
-        self._busy -= queue_refs
-        for queue_ref in sorted(queue_refs & self._contended):
-            self._contended.discard(queue_ref)
-            self._wake(queue_ref[1], queue_ref[2])
 
     # --- responses ------------------------------------------------------------------------------
 

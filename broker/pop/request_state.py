@@ -50,7 +50,7 @@ class PopRequest(WaitingRequest):
         self.since_ms: int | None = None  # with `from_newest`: when the group subscribed
         # Once `since_ms` is looked up: where the queues ended, in case it is still unknown.
         self.ends: dict[int, int] | None = None
-        self.rotation = 0  # the number of the group's earlier pops from the topic
+        self.rotation = 0  # determines the first queue to scan
         self.is_notification = False
         self.skipped_min = SKIPPED_PER_ENTRY_MIN  # for `is_worth_proposing`
 
@@ -63,7 +63,9 @@ class QueueScan:
         # Physical offset and size of the expired messages to dead-letter before proposing.
         self.expired_letters: list[tuple[int, int]] = []
         self.count = 0
+        self.size_bytes = 0
         self.rest = 0
+        self.is_incomplete = False  # it has passed over a queue that will be free soon
         self.needs_subscription_time = False  # to find the first offset of a queue
         self.visible_ms: int | None = None
         self.is_unfinished = False  # the scan stopped early without finding a message

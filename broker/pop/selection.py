@@ -1,5 +1,6 @@
-"""The leader's selection of messages from one queue for a pop. Reads applied state only.
+"""The leader's selection of messages from one queue for a pop. No I/O.
 
+It is based on the applied state, and on the earlier selections that are not applied yet.
 Redeliveries come first, then messages that were never delivered. The messages of one queue in one
 response form a single run (a start offset and a bitmap), because clients build their receipt
 handles from one start offset per queue.
@@ -15,6 +16,7 @@ from typing import Final, NamedTuple, Protocol
 
 from broker.filters.tags import TagCodes
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
+from broker.pop.pending_pops import PendingPops
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_commands import Part, Pick
 from broker.replicated.pop_table import (
@@ -192,8 +194,12 @@ class QueueView:
         topic: TopicConfig,
         queue_id: int,
         first_offset: Callable[[], int],
+        pending: PendingPops | None = None,
     ) -> None:
-        """Read the consumer group's position. `first_offset` supplies it if none is stored."""
+        """Read the consumer group's position. `first_offset` supplies it if none is stored.
+
+        An ordered pop must not follow `pending` selections.
+        """
         self._state = state
         self._is_new = state.level >= Level.USERS
         self._criteria = criteria
@@ -206,7 +212,13 @@ class QueueView:
         self._seen = valid_cursor(self._row, self._stored)
         self._run_count = 0 if self._row is None or self._seen < 0 else self._row.run_count
         self._min, self.offset_max = state.queue_bounds(topic.topic_id, queue_id)
-        begin = first_offset() if self._stored < 0 else self._stored
+        self._has_runs = self._seen >= 0
+        self._claimed = pending.claimed if pending else {}
+        if pending:
+            self._seen = pending.cursor
+            self._has_runs &= not pending.restarts
+            self._run_count += pending.count
+        begin = first_offset() if max(self._stored, self._seen) < 0 else self._stored
         self._begin = begin if self._seen < 0 else 0
         self.cursor = begin if self._seen < 0 else self._seen
 
@@ -219,7 +231,7 @@ class QueueView:
         """
         choice, builder = Choice(), _RunBuilder(count_max, bytes_max)
         stop = self.cursor
-        if self._seen < 0 or self._take_redeliveries(choice, builder, now_ms):
+        if not self._has_runs or self._take_redeliveries(choice, builder, now_ms):
             choice.is_full = self._run_count >= RUNS_MAX
             if not choice.is_full and builder.reaches(self.cursor):
                 stop = self._take_new(choice, builder, expiry)
@@ -237,8 +249,9 @@ class QueueView:
     def _take_redeliveries(self, choice: Choice, builder: _RunBuilder, now_ms: int) -> bool:
         """Select the messages due for redelivery. Return whether new messages may follow."""
         order = self._criteria.order
-        limit = self._run_count if order else RUNS_SEEN_MAX
-        runs = runs_by_time(self._state.rows, self._key, limit)
+        runs = runs_by_time(self._state.rows, self._key, self._run_count if order else 1)
+        if not order and runs and runs[0][0] <= now_ms:
+            runs = runs_by_time(self._state.rows, self._key, RUNS_SEEN_MAX + len(self._claimed))
         later = [until_ms for until_ms, _ in runs if until_ms > now_ms]
         choice.visible_ms = min(later, default=None)
         repeats = order and self._is_retry()
@@ -289,7 +302,7 @@ class QueueView:
         for key in keys:
             run = run_row(self._state.rows, self._key, key)
             for deliveries, bits in () if run is None else run.delivery_counts():
-                for offset, chosen in self._read(key.start, bits):
+                for offset, chosen in self._read(key.start, bits & ~self._claimed.get(key, 0)):
                     if chosen is not None:
                         chosen = chosen._replace(earlier=deliveries - is_repeated)
                     yield _Candidate(key, offset, chosen)

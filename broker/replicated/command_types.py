@@ -43,6 +43,7 @@ class CommandType(IntEnum):
     LEASE_RUNS = 0x54
     END_LEASES = 0x55
     CHANGE_BINDINGS = 0x56
+    POP_BATCH = 0x57
     PUT_SETTINGS = 0x60
     CHANGE_ACCESS = 0x61
     SET_FENCED = 0x62

@@ -66,6 +66,7 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     users.ChangeAccess: CommandType.CHANGE_ACCESS,
     fence.SetFenced: CommandType.SET_FENCED,
     pop_commands.PopMessages: CommandType.POP_MESSAGES,
+    pop_commands.PopBatch: CommandType.POP_BATCH,
     pop_commands.AckMessages: CommandType.ACK_MESSAGES,
     pop_commands.ChangeVisibility: CommandType.CHANGE_VISIBILITY,
     request_modes.SetRequestMode: CommandType.SET_REQUEST_MODE,

@@ -113,6 +113,26 @@ class PopMessages(msgspec.Struct, frozen=True, array_like=True):
     group_ms: U62 = 0
 
 
+class Pop(msgspec.Struct, frozen=True, array_like=True):
+    """One pop of a `PopBatch`. The fields are as in `PopMessages`."""
+
+    group: _Name
+    invisible_ms: U62
+    attempt_id: str
+    parts: list[Part]
+
+
+class PopBatch(msgspec.Struct, frozen=True, array_like=True):
+    """Command that applies pops in order, each like a `PopMessages`. Result: a tuple of `Popped`.
+
+    A selection may continue an earlier one of the same queue. Requires `Level.DATA_IN_LOG`.
+    """
+
+    now_ms: U62
+    pops: list[Pop]
+    group_ms: U62 = 0
+
+
 class Popped(NamedTuple):
     """Result of a pop: its pop time, and for each queue whether the selection was accepted."""
 
@@ -177,43 +197,67 @@ _decode_ack = msgspec.msgpack.Decoder(Ack).decode
 
 
 def apply_pop(batch: WriteBatch, command: PopMessages) -> Popped:
+    """Apply one pop. See `apply_pops`."""
+    pop = Pop(command.group, command.invisible_ms, command.attempt_id, command.parts)
+    return apply_pops(batch, PopBatch(command.now_ms, [pop], command.group_ms))[0]
+
+
+def apply_pops(batch: WriteBatch, command: PopBatch) -> tuple[Popped, ...]:
     """Mark the selected messages as in flight.
 
     Skip any queue whose state changed after the leader made the selection.
     """
-    checked = [_Checked.of(batch, command.group, part) for part in command.parts]
-    pop_ms = max([command.now_ms, *(part.pop_ms_min for part in checked if part is not None)])
-    until_ms = (command.group_ms or command.now_ms) + command.invisible_ms
-    for part in checked:
-        if part is not None:
-            part.apply(pop_ms, until_ms, command.attempt_id)
-    for topic in dict.fromkeys(p.topic for p, ok in zip(command.parts, checked, strict=True) if ok):
-        topic_groups.enter(batch, topic, command.group)
-    return Popped(pop_ms, tuple(part is not None for part in checked))
+    queues: dict[tuple[str, str, int], _PoppedQueue] = {}
+
+    def check(group: str, part: Part) -> _Checked | None:
+        name = group, part.topic, part.queue_id
+        if name not in queues:
+            if (topic := batch.topic(part.topic)) is None:
+                return None
+            queues[name] = _PoppedQueue(batch, group, topic.topic_id, part.queue_id)
+        checked = _Checked(batch, queues[name], part)
+        return checked if checked._fits() else None
+
+    results = []
+    for pop in command.pops:
+        checked = [check(pop.group, part) for part in pop.parts]
+        accepted = [part for part in checked if part is not None]
+        pop_ms = max([command.now_ms, *(part.pop_ms_min for part in accepted)])
+        until_ms = (command.group_ms or command.now_ms) + pop.invisible_ms
+        for part in accepted:
+            part.apply(pop_ms, until_ms, pop.attempt_id)
+        results.append(Popped(pop_ms, tuple([part is not None for part in checked])))
+    changed = [name for name, queue in queues.items() if queue.is_changed]
+    for name in changed:
+        if (row := queues[name].row) is not None:
+            store_queue(batch, *name, queues[name].key, row)
+    for group, topic_name in dict.fromkeys(name[:2] for name in changed):
+        topic_groups.enter(batch, topic_name, group)
+    return tuple(results)
+
+
+class _PoppedQueue:
+    """The state of one queue while a command's pops are applied to it."""
+
+    def __init__(self, batch: WriteBatch, group: str, topic_id: int, queue_id: int) -> None:
+        self.key = queue_key(group, topic_id, queue_id)
+        self.row: QueueRow | None = queue_row(batch.rows, self.key)
+        stored = batch.consumer_offset(group, topic_id, queue_id)
+        self.offset = -1 if stored is None else stored
+        self.is_changed = False
 
 
 class _Checked:
     """The effect of a pop on one queue, validated against the current state."""
 
-    def __init__(self, batch: WriteBatch, group: str, part: Part, topic_id: int) -> None:
+    def __init__(self, batch: WriteBatch, state: _PoppedQueue, part: Part) -> None:
         self.batch = batch
-        self.group = group
+        self.state = state
         self.part = part
         self.is_new = batch.level >= Level.USERS
-        self.queue = queue_key(group, topic_id, part.queue_id)
-        self.row: QueueRow | None = queue_row(batch.rows, self.queue)
-        stored = batch.consumer_offset(group, topic_id, part.queue_id)
-        self.offset = -1 if stored is None else stored
+        self.queue, self.row, self.offset = state.key, state.row, state.offset
         self.pop_ms_min = 0
         self.runs: list[RunRow] = []  # the runs of `taken`, then those of `dropped`
-
-    @classmethod
-    def of(cls, batch: WriteBatch, group: str, part: Part) -> _Checked | None:
-        topic = batch.topic(part.topic)
-        if topic is None:
-            return None
-        checked = cls(batch, group, part, topic.topic_id)
-        return checked if checked._fits() else None
 
     def _fits(self) -> bool:
         part, row = self.part, self.row
@@ -253,14 +297,14 @@ class _Checked:
             count += 1
         if self.is_new and not part.bits:
             attempt_id = row.attempt_id  # this attempt received no messages
-        row = QueueRow(
+        self.state.is_changed = True
+        self.state.row = QueueRow(
             max(row.cursor, part.stop),
             row.floor,
             count,
             max(row.newest_pop_ms, pop_ms),
             attempt_id,
         )
-        store_queue(self.batch, self.group, part.topic, part.queue_id, self.queue, row)
 
     def _run(self, until_ms: int, step: int) -> RunRow:
         """Return the row that records the messages of this pop as in flight until `until_ms`.
@@ -269,7 +313,7 @@ class _Checked:
         """
         part = self.part
         runs = self.runs[: len(part.taken)]
-        if not self.is_new:
+        if not runs or not self.is_new:
             deliveries = max((run.deliveries + 1 for run in runs), default=1)
             return RunRow(until_ms, deliveries, part.bits)
         times: dict[int, int] = {}

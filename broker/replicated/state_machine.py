@@ -77,6 +77,7 @@ _GROUP_TIME: Final[dict[type[msgspec.Struct], str]] = {
     pop_leases.EndLeases: "now_ms",
     pop_leases.RenewLeases: "group_ms",
     pop_commands.PopMessages: "group_ms",
+    pop_commands.PopBatch: "group_ms",
     pop_commands.ChangeVisibility: "group_ms",
     dedup_table.PutIds: "now_ms",
     dedup_table.MoveIds: "now_ms",
@@ -103,6 +104,7 @@ _MOVES: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any, _Queues], ob
 _ON_BATCH: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any], object]]] = {
     group_clock.TimeSeen: group_clock.apply_time,
     pop_commands.PopMessages: pop_commands.apply_pop,
+    pop_commands.PopBatch: pop_commands.apply_pops,
     pop_commands.AckMessages: pop_commands.apply_acks,
     pop_commands.ChangeVisibility: pop_commands.apply_changes,
     request_modes.SetRequestMode: request_modes.apply,

@@ -14,9 +14,10 @@ from broker.append.appender import Appender
 from broker.delays.delivery import TimerDelivery
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.offsets.commit_batcher import Committed, OffsetCommits
-from broker.pop.ack_batcher import PendingChanges, PoppedMessageKey
+from broker.pop.lease_batcher import Done, LeaseBatcher
+from broker.pop.pending_changes import PendingChanges, PoppedMessageKey
 from broker.replicated.group_clock import GroupClock
-from broker.replicated.pop_commands import Ack, Acked, _AckedQueue, _Checked
+from broker.replicated.pop_commands import Ack, Acked, Pop, Popped, _AckedQueue, _Checked
 from broker.replicated.pop_table import RunKey, offsets_of, pack_bits, run_row, unpack_bits
 from broker.replicated.pop_table import runs_by_time as runs_of
 from broker.send.backlog_limits import BacklogLimits
@@ -118,6 +119,27 @@ def _fits_at_any_time(self: _Checked) -> bool:
     return bool(fits)
 
 
+_batch_ack: Any = LeaseBatcher.ack
+_batch_pop: Any = LeaseBatcher.pop
+
+
+def _confirm_ack_at_once(self: LeaseBatcher, ack: Ack, callback: Done[int], *linger: float) -> None:
+    _batch_ack(self, ack, lambda *_outcome: None, *linger)
+    callback(Acked.DONE, None)
+
+
+def _deliver_refused_pop(
+    self: LeaseBatcher, pop: Pop, size_bytes: int, callback: Done[Popped]
+) -> None:
+    """Deliver a selection even if its entry fails or its queue has changed."""
+
+    def done(popped: Popped | None, _error: DLedgerError | None) -> None:
+        pop_ms = popped.pop_ms if popped else self._context.clock.wall_ms()
+        callback(Popped(pop_ms, (True,) * len(pop.parts)), None)
+
+    _batch_pop(self, pop, size_bytes, done)
+
+
 _cancel: Any = TimerDelivery.cancel
 
 
@@ -202,6 +224,16 @@ COMPONENT_FAULTS: dict[str, Regression] = {
         text="two deliveries of a message have the same receipt handle",
         patches=patched((_Checked, "_fits", _fits_at_any_time)),
         aim=aimed(features=("pops",), weights={"clock-jump": 1.0}),
+    ),
+    "ack-before-round": Regression(
+        text="an acknowledgement is confirmed while it waits for the next round of entries",
+        patches=patched((LeaseBatcher, "ack", _confirm_ack_at_once)),
+        aim=aimed(features=("pops",)),
+    ),
+    "refused-pop-delivered": Regression(
+        text="a pop of a batch is delivered although its lease was not stored",
+        patches=patched((LeaseBatcher, "pop", _deliver_refused_pop)),
+        aim=aimed(features=("pops",)),
     ),
     "first-commit": Regression(
         text="the first of several batched offset commits wins",

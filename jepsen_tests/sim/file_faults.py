@@ -111,14 +111,19 @@ def no_space_error(path: Path) -> OSError:
 
 
 def intercept_writes(environment: LmdbEnvironment, called: Callable[[], None]) -> None:
-    """Invoke `called` before each LMDB write transaction, which audit hooks miss.
+    """Invoke `called` before each LMDB write or reservation, which audit hooks miss.
 
     The callback may raise `DiskFullError` or `PowerLossError`.
     """
-    write = environment.write
+    write, reserve = environment.write, environment.reserve
 
     def guarded(operations: Any, *, bytes_estimate: int) -> None:
         called()
         write(operations, bytes_estimate=bytes_estimate)
 
+    def guarded_reserve(bytes_estimate: int) -> None:
+        called()
+        reserve(bytes_estimate)
+
     environment.write = guarded  # type: ignore[method-assign]
+    environment.reserve = guarded_reserve  # type: ignore[method-assign]

@@ -6,14 +6,14 @@ the batch's own changes, so applying a log entry can read, modify and write a ro
 
 from __future__ import annotations
 
-from bisect import bisect_left, insort
-from collections import defaultdict
 from collections.abc import Callable
-from itertools import takewhile
 from typing import Final
 
+from store.state.changed_rows import ChangedRows
 from store.state.lmdb_env import LmdbEnvironment, WriteTransaction
+from store.state.row_cache import Row
 
+CONSUMER_OFFSETS: Final = "consumer_offsets"  # not a feature's, but read and buffered alike
 LOCKS: Final = "locks"
 TRANSACTIONS: Final = "transactions"
 OFFSET_RESETS: Final = "offset_resets"
@@ -43,17 +43,19 @@ ROW_DATABASES: Final = (
     OFFSET_EPOCHS,
 )
 
-_ROW_ESTIMATE_BYTES: Final = 4096  # estimate: each changed row dirties one page
-_NODE_BYTES: Final = 16
-
 
 class RowReader:
-    """A reader of committed rows. A call that is not cached uses its own read transaction."""
+    """A reader of committed rows. A call that is not cached uses its own read transaction.
+
+    Attributes:
+        unwritten: The committed changes that LMDB does not have yet.
+    """
 
     _replace_callbacks: tuple[Callable[[], None], ...] = ()
 
     def __init__(self, environment: LmdbEnvironment) -> None:
         self._environment = environment
+        self.unwritten = ChangedRows()
 
     def on_replaced(self, callback: Callable[[], None]) -> None:
         """Register a callback that runs after a snapshot has replaced the whole state.
@@ -70,7 +72,9 @@ class RowReader:
 
     def get(self, database: str, key: bytes) -> bytes | None:
         """Return the value for `key`, or None."""
-        cache = self._environment.cache
+        unwritten, cache = self.unwritten.values[database], self._environment.cache
+        if key in unwritten:
+            return unwritten[key]
         if (database, key) in cache.values:
             return cache.values[database, key]
         with self._environment.read() as transaction:
@@ -89,6 +93,11 @@ class RowReader:
             start: Inclusive lower bound on the full key.
             limit: Maximum number of rows.
         """
+        return self.unwritten.scan(self._scan_stored, database, prefix, start, limit)
+
+    def _scan_stored(
+        self, database: str, prefix: bytes, start: bytes, limit: int | None
+    ) -> list[Row]:
         cache, begin = self._environment.cache, max(prefix, start)
         if (known := cache.scan(database, prefix, (begin, limit))) is not None:
             return list(known)
@@ -107,97 +116,50 @@ class RowReader:
 
 
 class RowChanges:
-    """A write batch's pending row changes, overlaid on the committed rows."""
+    """A write batch's pending row changes, overlaid on the committed rows.
 
-    def __init__(self, environment: LmdbEnvironment) -> None:
-        self._environment = environment
-        self._reader = RowReader(environment)
-        # Indexed by database and key. None marks a deletion.
-        self._changes: dict[str, dict[bytes, bytes | None]] = defaultdict(dict)
-        self._keys: dict[str, list[bytes]] = defaultdict(list)  # sorted
+    Attributes:
+        pending: The changes.
+    """
+
+    def __init__(self, committed: RowReader) -> None:
+        self._committed = committed
+        self.pending = ChangedRows()
 
     def get(self, database: str, key: bytes) -> bytes | None:
         """Return the value for `key`, including pending changes, or None."""
-        changes = self._changes[database]
-        return changes[key] if key in changes else self._reader.get(database, key)
+        changes = self.pending.values[database]
+        return changes[key] if key in changes else self._committed.get(database, key)
 
     def put(self, database: str, key: bytes, value: bytes) -> None:
         """Insert or replace a row."""
-        self._change(database, key, value)
+        self.pending.change(database, key, value)
 
     def delete(self, database: str, key: bytes) -> None:
         """Delete a row if it exists."""
-        self._change(database, key, None)
+        self.pending.change(database, key, None)
 
-    def _change(self, database: str, key: bytes, value: bytes | None) -> None:
-        changes = self._changes[database]
-        if key not in changes:
-            insort(self._keys[database], key)
-        changes[key] = value
+    def scan(self, database: str, prefix: bytes, *, start: bytes = b"", limit: int) -> list[Row]:
+        """Return rows like `RowReader.scan`, including pending changes."""
+        return self.pending.scan(self._scan_committed, database, prefix, start, limit)
 
-    def scan(
-        self, database: str, prefix: bytes, *, start: bytes = b"", limit: int
-    ) -> list[tuple[bytes, bytes]]:
-        """Return rows like `RowReader.scan`, including pending changes.
-
-        Cost: proportional to the rows returned plus the pending deletions skipped.
-        """
-        changes, keys = self._changes[database], self._keys[database]
-        stored = self._reader.scan(database, prefix, start=start, limit=limit)
-        found: list[tuple[bytes, bytes]] = []
-        at, position = 0, bisect_left(keys, max(prefix, start))
-        while len(found) < limit:
-            if at == len(stored) == limit:  # fetch the next page of committed rows
-                after = stored[-1][0] + b"\0"
-                stored, at = self._reader.scan(database, prefix, start=after, limit=limit), 0
-            changed = (
-                keys[position]
-                if position < len(keys) and keys[position].startswith(prefix)
-                else None
-            )
-            if at < len(stored) and (changed is None or stored[at][0] < changed):
-                found.append(stored[at])
-                at += 1
-            elif changed is not None:
-                value = changes[changed]
-                if value is not None:
-                    found.append((changed, value))
-                position += 1
-                at += at < len(stored) and stored[at][0] == changed
-            else:
-                break
-        return found
+    def _scan_committed(
+        self, database: str, prefix: bytes, start: bytes, limit: int | None
+    ) -> list[Row]:
+        return self._committed.scan(database, prefix, start=start, limit=limit)
 
     def changed_keys(self, database: str, prefix: bytes) -> list[bytes]:
         """Return the sorted keys with this prefix that have pending changes or deletions."""
-        keys = self._keys[database]
-        following = keys[bisect_left(keys, prefix) :]
-        return list(takewhile(lambda key: key.startswith(prefix), following))
+        return sorted([key for key in self.pending.values[database] if key.startswith(prefix)])
 
-    @property
-    def bytes_estimate(self) -> int:
-        """The estimated size of the pages that the changes will dirty."""
-        return sum(
-            _ROW_ESTIMATE_BYTES + 2 * len(value or b"")
-            for changes in self._changes.values()
-            for value in changes.values()
-        )
 
-    @property
-    def added_bytes(self) -> int:
-        """The size of the rows that are written, with LMDB's overhead for each."""
-        return sum(
-            _NODE_BYTES + len(key) + len(value or b"")
-            for changes in self._changes.values()
-            for key, value in changes.items()
-        )
-
-    def execute(self, transaction: WriteTransaction) -> None:
-        """Write the changes in `transaction`."""
-        for name, changes in self._changes.items():
-            database = self._environment.databases[name]
-            for key, value in sorted(changes.items(), key=lambda item: item[0]):
-                if value is None:
-                    transaction.delete(key, db=database)
-                else:
-                    transaction.put(key, value, db=database)
+def write_rows(
+    environment: LmdbEnvironment, transaction: WriteTransaction, rows: ChangedRows
+) -> None:
+    """Write changed rows in a transaction."""
+    for name, changes in rows.values.items():
+        for key in sorted(changes):
+            if (value := changes[key]) is None:
+                transaction.delete(key, db=environment.databases[name])
+            else:
+                transaction.put(key, value, db=environment.databases[name])

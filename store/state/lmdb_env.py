@@ -405,6 +405,11 @@ class LmdbEnvironment:
                     self._extend_file(self._allocated_bytes + _EXTEND_BYTES)
                 raise _translated(exc, self._path) from exc
 
+    def reserve(self, bytes_estimate: int) -> None:
+        """Allocate the space for a later `write` of up to `bytes_estimate`, or raise like it."""
+        self.check_intact()
+        self._reserve_space(_HEADROOM_BYTES_MIN + bytes_estimate)
+
     def sync(self) -> None:
         """Make all commits durable, blocking until done.
 

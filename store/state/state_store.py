@@ -38,7 +38,7 @@ from store.durable_io import make_directory
 from store.state import keys
 from store.state.checked_file import SUMS_FILE
 from store.state.clean_shutdown import CleanMark, page_cache_id, read_mark, write_mark
-from store.state.feature_tables import RowReader
+from store.state.feature_tables import CONSUMER_OFFSETS, RowReader
 from store.state.id_index import IdIndex
 from store.state.lmdb_env import (
     DATA_FILE,
@@ -359,11 +359,8 @@ class StateStore:
         name = group.encode()
         if config is None or not 0 < len(name) <= keys.NAME_BYTES_MAX or queue_id < 0:
             return None
-        with self._environment.read() as transaction:
-            value = transaction.get(
-                keys.consumer_offset_key(name, config.topic_id, queue_id),
-                db=self._environment.databases["consumer_offsets"],
-            )
+        key = keys.consumer_offset_key(name, config.topic_id, queue_id)
+        value = self.rows.get(CONSUMER_OFFSETS, key)
         return None if value is None else int(keys.CONSUMER_OFFSET.unpack(value)[0])
 
     def consumer_offsets(self, group: str) -> dict[tuple[str, int], int]:
@@ -372,7 +369,7 @@ class StateStore:
         if not 0 < len(name) <= keys.NAME_BYTES_MAX:
             return {}
         offsets = {}
-        for key, value in self._range("consumer_offsets", keys.group_prefix(name)):
+        for key, value in self.rows.scan(CONSUMER_OFFSETS, keys.group_prefix(name)):
             _, topic_id, queue_id = keys.split_consumer_offset_key(key)
             topic = self._tables.topic_names[topic_id]
             offsets[topic, queue_id] = int(keys.CONSUMER_OFFSET.unpack(value)[0])
@@ -382,27 +379,31 @@ class StateStore:
         """Return the existing consumer groups that have offsets in a topic. Cost: a seek each."""
         if (config := self._tables.topics.get(topic)) is None:
             return []
-        topic_id = keys.TOPIC_ID.pack(config.topic_id)
+        topic_id, unwritten = keys.TOPIC_ID.pack(config.topic_id), self.rows.unwritten
         with self._environment.read() as transaction:
-            cursor = transaction.cursor(self._environment.databases["consumer_offsets"])
+            cursor = transaction.cursor(self._environment.databases[CONSUMER_OFFSETS])
             return [
                 group
                 for group in self._tables.groups
-                if cursor.set_range(prefix := keys.group_prefix(group.encode()) + topic_id)
-                and cursor.key().startswith(prefix)
+                if (
+                    cursor.set_range(prefix := keys.group_prefix(group.encode()) + topic_id)
+                    and cursor.key().startswith(prefix)
+                )
+                or unwritten.written(CONSUMER_OFFSETS, prefix, limit=1)
             ]
 
     def groups_with_offsets(self) -> list[str]:
         """Return the names of all consumer groups with stored offsets, in key order."""
+        unwritten = self.rows.unwritten.values[CONSUMER_OFFSETS]
+        names = {keys.split_consumer_offset_key(key)[0] for key in unwritten}
         with self._environment.read() as transaction:
-            cursor = transaction.cursor(self._environment.databases["consumer_offsets"])
-            names = []
+            cursor = transaction.cursor(self._environment.databases[CONSUMER_OFFSETS])
             found = cursor.first()
             while found:
                 name = keys.split_consumer_offset_key(cursor.key())[0]
-                names.append(name.decode())
+                names.add(name)
                 found = cursor.set_range(keys.group_prefix(name) + b"\xff" * keys.QUEUE_KEY.size)
-        return names
+        return [name.decode() for name in sorted(names, key=keys.group_prefix)]
 
     # --- producers --------------------------------------------------------------------------
 
@@ -481,7 +482,7 @@ class StateStore:
             self._tables = self._new_batch().commit(flush=True)
 
     def _new_batch(self) -> WriteBatch:
-        return WriteBatch(self._environment, self._tables, self._unwritten, self.index)
+        return WriteBatch(self._environment, self._tables, self._unwritten, self.rows, self.index)
 
     # --- copies -----------------------------------------------------------------------------
 
@@ -533,6 +534,7 @@ class StateStore:
         _check_format(self._environment)
         self._tables = _load_tables(self._environment)
         self._unwritten = UnwrittenRows()
+        self.rows.unwritten.clear()
         self.ids.skip_to(self._tables.applied_index)
         self.rows.replaced()
 
@@ -569,7 +571,7 @@ class StateStore:
         hasher.update(msgspec.msgpack.encode(sorted(tables.bounds.items())))
         for name in DATABASE_NAMES:
             if name not in written_behind:
-                hasher.update(msgspec.msgpack.encode((name, list(self._range(name, b"")))))
+                hasher.update(msgspec.msgpack.encode((name, self.rows.scan(name, b""))))
         return hasher.hexdigest()
 
     def __repr__(self) -> str:
@@ -578,17 +580,6 @@ class StateStore:
             f"<StateStore {self._path} applied={tables.applied_index}/{tables.applied_term} "
             f"topics={len(tables.topics)} queues={len(tables.bounds)}>"
         )
-
-    def _range(self, database_name: str, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-        with self._environment.read() as transaction:
-            cursor = transaction.cursor(self._environment.databases[database_name])
-            positioned = cursor.set_range(prefix) if prefix else cursor.first()
-            while positioned:
-                key, value = cursor.item()
-                if not key.startswith(prefix):
-                    return
-                yield key, value
-                positioned = cursor.next()
 
 
 def _check_format(environment: LmdbEnvironment) -> None:

@@ -3,23 +3,33 @@
 A transaction that runs out of map or disk space can thus be retried or dropped without an undo
 step. The in-memory tables and the message index change only after a successful commit.
 
-A batch that only stores messages changes nothing but in-memory tables. It is *written behind*: LMDB
-gets its changes with the next batch that needs a transaction, or at the next `StateStore.flush`. A
-transaction dirties about 30 KB, far more than a few small messages add to the log. LMDB is always
-at some applied index, from which a restart replays the log.
+A batch that only changes messages, consumer offsets and rows is *written behind*: LMDB gets its
+changes with the next batch that needs a transaction, or at the next `StateStore.flush`. A
+transaction dirties about 30 KB, far more than a small entry adds to the log, and most rows of
+leased messages are deleted before then. The space for these changes is reserved when they are
+committed, so they never hold up a later batch. LMDB is always at some applied index, from which a
+restart replays the log.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
 
-from dledger.errors import invariant
+from dledger.errors import DiskFullError, invariant
 from dledger.model import GroupConfig, TopicConfig
 from store.state import keys, timer_table
-from store.state.feature_tables import ROW_DATABASES, RowChanges
+from store.state.feature_tables import (
+    ACCESS,
+    CONSUMER_OFFSETS,
+    ROW_DATABASES,
+    SETTINGS,
+    RowChanges,
+    RowReader,
+    write_rows,
+)
 from store.state.index_buffer import IndexChanges
 from store.state.lmdb_env import Database, LmdbEnvironment, ReadCursor, WriteTransaction
 from store.state.memory_tables import StateTables, UnwrittenRows
@@ -36,7 +46,7 @@ DATABASE_NAMES: Final = (
     "topics",
     "subscription_groups",
     "queues",
-    "consumer_offsets",
+    CONSUMER_OFFSETS,
     "producer_lanes",
     *timer_table.DATABASE_NAMES,
     *ROW_DATABASES,
@@ -47,6 +57,10 @@ _encode = msgspec.msgpack.Encoder().encode
 _CHANGE_ESTIMATE_BYTES: Final = 4096  # estimate: each small change dirties one page
 _SMALL_ESTIMATE_BYTES: Final = 1 << 20
 _PAGE_AMPLIFICATION: Final = 3  # half-full leaf pages, and their branch pages
+_OFFSET_ESTIMATE_BYTES: Final = 256
+# Limits of the rows and offsets that are written behind, and so of the time to write them.
+UNWRITTEN_ROWS_MAX: Final = 2048
+UNWRITTEN_BYTES_MAX: Final = 256 << 10
 
 
 class ConsumerOffset(NamedTuple):
@@ -73,8 +87,10 @@ class WriteBatch:
         environment: LmdbEnvironment,
         tables: StateTables,
         unwritten: UnwrittenRows,
+        rows: RowReader,
         index: MessageIndex,
     ) -> None:
+        self._committed = rows
         self._environment = environment
         self._unwritten = unwritten
         self._index = index
@@ -90,7 +106,7 @@ class WriteBatch:
         self.indexed = IndexChanges()
         self._producers = ProducerStateChanges(tables.producers)
         self.timers = timer_table.TimerChanges(environment)
-        self.rows = RowChanges(environment)
+        self.rows = RowChanges(rows)
 
     # --- topics and groups ------------------------------------------------------------------
 
@@ -209,9 +225,7 @@ class WriteBatch:
         key = keys.consumer_offset_key(name, topic_id, queue_id)
         value = self._offsets.get(key)
         if value is None and name not in self._dead_offset_groups:
-            database = self._environment.databases["consumer_offsets"]
-            with self._environment.read() as transaction:
-                value = transaction.get(key, db=database)
+            value = self._committed.get(CONSUMER_OFFSETS, key)
         return None if value is None else int(keys.CONSUMER_OFFSET.unpack(value)[0])
 
     def groups_in(self, topic_id: int) -> list[str]:
@@ -220,10 +234,10 @@ class WriteBatch:
         Cost: one seek for every consumer group with offsets in any topic.
         """
         keys_of = keys.split_consumer_offset_key
-        names = {name for name, of, _ in map(keys_of, self._offsets) if of == topic_id}
+        names = {name for name, of, _ in map(keys_of, self._newer_offsets()) if of == topic_id}
         topic = keys.TOPIC_ID.pack(topic_id)
         with self._environment.read() as transaction:
-            cursor = transaction.cursor(self._environment.databases["consumer_offsets"])
+            cursor = transaction.cursor(self._environment.databases[CONSUMER_OFFSETS])
             found = cursor.first()
             while found:
                 name = keys_of(cursor.key())[0]
@@ -239,10 +253,10 @@ class WriteBatch:
         `after` is the last position of the previous call, or empty.
         """
         keys_of, names = keys.split_consumer_offset_key, self._tables.topic_names
-        pending = {keys_of(key)[:2] for key in self._offsets}
+        pending = {keys_of(key)[:2] for key in self._newer_offsets()}
         stored: list[tuple[bytes, int]] = []
         with self._environment.read() as transaction:
-            cursor = transaction.cursor(self._environment.databases["consumer_offsets"])
+            cursor = transaction.cursor(self._environment.databases[CONSUMER_OFFSETS])
             found = cursor.set_range(after) if after else cursor.first()
             while found and len(stored) < limit:
                 group, topic_id, _ = keys_of(cursor.key())
@@ -255,6 +269,12 @@ class WriteBatch:
             if of in names
         )
         return sorted(pair for pair in pairs if pair[0] > after)[:limit]
+
+    def _newer_offsets(self) -> list[bytes]:
+        """Return the keys of the consumer offsets that LMDB may not have yet."""
+        dead = tuple(map(keys.group_prefix, self._dead_offset_groups))
+        unwritten = self._committed.unwritten.values[CONSUMER_OFFSETS]
+        return [*self._offsets, *(key for key in unwritten if not key.startswith(dead))]
 
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
         """Return a queue's minimum and maximum offset."""
@@ -408,16 +428,18 @@ class WriteBatch:
         Raises:
             DiskFullError: Nothing has changed.
         """
-        unwritten, tables = self._unwritten, self._tables
+        tables, store = self._tables, self._write_behind
         if flush or self._needs_transaction():
-            self._write()
-            unwritten.exists = False
-            unwritten.bounds.clear()
-            unwritten.producers.clear()
-        else:
-            unwritten.exists = True
-            unwritten.bounds.update(self._bounds)
-            unwritten.producers.update(self._producers.changed)
+            store = self._write
+        try:
+            store()
+        except DiskFullError:
+            if flush or not self._committed.unwritten.count:
+                raise
+            # The earlier batches have their space, and this one alone may need less.
+            earlier = self._environment, self._base, self._unwritten, self._committed, self._index
+            WriteBatch(*earlier)._write()
+            store()
         # Update shared in-memory state only after the transaction, so that a batch that failed on a
         # full disk can be applied again.
         self._producers.apply()
@@ -433,11 +455,15 @@ class WriteBatch:
         return tables
 
     def _needs_transaction(self) -> bool:
-        """Return whether the batch does more than store messages."""
+        """Return whether the batch cannot be written behind."""
         tables, base = self._tables, self._base
+        own, unwritten = self.rows.pending, self._committed.unwritten
         return bool(
-            self._offsets
-            or self.rows.bytes_estimate
+            len(self._offsets) * _CHANGE_ESTIMATE_BYTES > _SMALL_ESTIMATE_BYTES
+            or own.count + len(self._offsets) + unwritten.count > UNWRITTEN_ROWS_MAX
+            or own.added_bytes + unwritten.added_bytes > UNWRITTEN_BYTES_MAX
+            or own.values[SETTINGS]  # a replica needs these two before it has replayed its log
+            or own.values[ACCESS]
             or self.timers.bytes_estimate
             or self._changed_topics
             or self._changed_groups
@@ -445,6 +471,19 @@ class WriteBatch:
             or self._is_trimmed
             or (tables.level, tables.retained_offset) != (base.level, base.retained_offset)
         )
+
+    def _write_behind(self) -> None:
+        environment, unwritten = self._environment, self._unwritten
+        if self._offsets or self.rows.pending.count:
+            as_rows = _CHANGE_ESTIMATE_BYTES * len(self._offsets)
+            environment.reserve(self._bytes_estimate(environment.used_bytes) + as_rows)
+            rows = self._committed.unwritten
+            rows.update(self.rows.pending)
+            for key, value in self._offsets.items():
+                rows.change(CONSUMER_OFFSETS, key, value)
+        unwritten.exists = True
+        unwritten.bounds.update(self._bounds)
+        unwritten.producers.update(self._producers.changed)
 
     def _write(self) -> None:
         """Write this batch and those written behind in one transaction."""
@@ -455,28 +494,36 @@ class WriteBatch:
             if queue[0] not in dead
         ]
         producers = self._unwritten.producers | self._producers.changed
-        # Producer ids are random, so each producer state row dirties its own page.
-        pages = 8 + len(self._changed_topics) + len(self._changed_groups) + len(producers)
-        estimate = _CHANGE_ESTIMATE_BYTES * pages + 256 * (len(self._offsets) + len(bounds))
-        estimate += self._row_pages_bytes()
 
         def operations(transaction: WriteTransaction) -> None:
+            write_rows(self._environment, transaction, self._committed.unwritten)
             self._put_tables(transaction)
             databases = self._environment.databases
             transaction.cursor(databases["queues"]).putmulti(bounds)
             _put_rows(transaction, databases["producer_lanes"], producers)
             self._put_meta(transaction)
 
+        estimate = self._bytes_estimate(self._environment.live_bytes)
         self._environment.write(operations, bytes_estimate=estimate)
+        self._unwritten.exists = False
+        self._unwritten.bounds.clear()
+        self._unwritten.producers.clear()
+        self._committed.unwritten.clear()
 
-    def _row_pages_bytes(self) -> int:
-        """Return the estimated size of the pages that the changed timers and rows will dirty."""
-        estimate = self.timers.bytes_estimate + self.rows.bytes_estimate
-        if estimate <= _SMALL_ESTIMATE_BYTES:
-            return estimate
-        # Many rows share pages: at most every page is copied, which the snapshot's reserve covers.
-        added_bytes = self.timers.added_bytes + self.rows.added_bytes
-        return min(estimate, self._environment.live_bytes() + _PAGE_AMPLIFICATION * added_bytes)
+    def _bytes_estimate(self, state_bytes: Callable[[], int]) -> int:
+        """Return the size of the pages that this batch and those written behind may dirty."""
+        own, earlier, unwritten = self.rows.pending, self._committed.unwritten, self._unwritten
+        # Producer ids are random, so each producer state row dirties its own page.
+        pages = len(unwritten.producers) + len(self._producers.changed)
+        pages += 8 + len(self._changed_topics) + len(self._changed_groups)
+        offsets = len(self._offsets) + len(unwritten.bounds) + len(self._bounds)
+        rows_bytes = self.timers.bytes_estimate + own.bytes_estimate + earlier.bytes_estimate
+        if rows_bytes > _SMALL_ESTIMATE_BYTES:
+            # Many rows share pages: at most every page is copied, which the snapshot's reserve
+            # covers.
+            added_bytes = self.timers.added_bytes + own.added_bytes + earlier.added_bytes
+            rows_bytes = min(rows_bytes, state_bytes() + _PAGE_AMPLIFICATION * added_bytes)
+        return _CHANGE_ESTIMATE_BYTES * pages + _OFFSET_ESTIMATE_BYTES * offsets + rows_bytes
 
     def _put_tables(self, transaction: WriteTransaction) -> None:
         databases = self._environment.databases
@@ -484,7 +531,7 @@ class WriteBatch:
             _delete_prefix(transaction.cursor(databases["queues"]), keys.TOPIC_ID.pack(topic_id))
             self._delete_topic_offsets(transaction, topic_id)
         for group in self._dead_offset_groups:
-            cursor = transaction.cursor(databases["consumer_offsets"])
+            cursor = transaction.cursor(databases[CONSUMER_OFFSETS])
             _delete_prefix(cursor, keys.group_prefix(group))
         _put_table(transaction, databases["topics"], self._changed_topics, self._tables.topics)
         _put_table(
@@ -496,8 +543,8 @@ class WriteBatch:
         self.timers.execute(transaction)
         if self._offsets:
             offsets = sorted(self._offsets.items())
-            transaction.cursor(databases["consumer_offsets"]).putmulti(offsets)
-        self.rows.execute(transaction)
+            transaction.cursor(databases[CONSUMER_OFFSETS]).putmulti(offsets)
+        write_rows(self._environment, transaction, self.rows.pending)
 
     def _put_meta(self, transaction: WriteTransaction) -> None:
         tables = self._tables
@@ -514,7 +561,7 @@ class WriteBatch:
         transaction.cursor(self._environment.databases["meta"]).putmulti(rows)
 
     def _delete_topic_offsets(self, transaction: WriteTransaction, topic_id: int) -> None:
-        cursor = transaction.cursor(self._environment.databases["consumer_offsets"])
+        cursor = transaction.cursor(self._environment.databases[CONSUMER_OFFSETS])
         topic = keys.TOPIC_ID.pack(topic_id)
         found = cursor.first()
         while found:

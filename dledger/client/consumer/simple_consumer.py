@@ -55,13 +55,14 @@ class _FilteringReceiver(Receiver):
         self._from_newest = consume_from is ConsumeFrom.LATEST
         self._skips = TaskSet()
 
-    async def _pop(
+    async def lease(
         self,
         source: PopSource,
         subscription: Subscription,
         count: int,
         lease_s: float,
         timeout_s: float,
+        wait_s: float = 0.0,
     ) -> list[ReceivedMessage]:
         is_retry = source.topic == self.retry_topic
         if not is_retry:
@@ -70,7 +71,13 @@ class _FilteringReceiver(Receiver):
             own = [queue for queue in queues if queue.broker_name == source.broker_name]
             await self.initial_offsets.ensure_committed(self.offsets, own, timeout_s)
         popped = await self.popper.pop(
-            source, subscription, count, lease_s, timeout_s, from_newest=self._from_newest
+            source,
+            subscription,
+            count,
+            lease_s,
+            timeout_s,
+            from_newest=self._from_newest,
+            wait_s=wait_s,
         )
         if is_retry:
             return self._own_retries(popped)
@@ -241,6 +248,8 @@ class AsyncSimpleConsumer(LeasingConsumer):
     ) -> list[ReceivedMessage]:
         """Wait for messages and lease them for `invisible_s` seconds.
 
+        If the call is cancelled while it waits, a message that arrives for it is released.
+
         Args:
             max_messages: The maximum number of messages, from 1 to `config.receive_max` (32 by
                 default). The messages of one call usually come from one topic and broker group.
@@ -261,12 +270,12 @@ class AsyncSimpleConsumer(LeasingConsumer):
         self._check_receive(max_messages, invisible_s, wait_s)
         ready: PopSource | None = None
 
-        def pop(_wait_s: float, deadline: float) -> Awaitable[list[ReceivedMessage]]:
-            return self._poller.pop(max_messages, invisible_s, ready, deadline)
+        def pop(left_s: float, deadline: float) -> Awaitable[list[ReceivedMessage]]:
+            return self._poller.pop(max_messages, invisible_s, ready, deadline, left_s)
 
         async def wait(left_s: float) -> None:
             nonlocal ready
-            ready = await self._poller.wait(left_s)
+            ready = await self._poller.wait_for_pop(max_messages, invisible_s, left_s)
 
         return await self._receive(wait_s, pop, wait, has_topic=False)
 

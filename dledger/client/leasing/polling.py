@@ -1,4 +1,9 @@
-"""Receiving when a caller asks: the choice among the topics and broker groups."""
+"""Receiving when a caller asks: the choice among the topics and broker groups.
+
+With several sources, a long poll on each finds out which has messages, without leasing any. With
+one source besides the retry topic, the pop itself waits. That needs a subscription without a
+filter: a waiting pop would still skip messages after its filter has been replaced.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +13,10 @@ import math
 from typing import Final
 
 from dledger.client.config import SimpleConsumerConfig
+from dledger.client.consumer.filters import MATCH_ALL
 from dledger.client.leasing.pop_requests import PopSource
 from dledger.client.leasing.receiver import Receiver
+from dledger.client.leasing.waiting_pops import PopArguments, WaitingPops
 from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.message import ReceivedMessage
 from dledger.runtime.lifecycle import start_task
@@ -17,6 +24,7 @@ from dledger.runtime.lifecycle import start_task
 logger = logging.getLogger(__name__)
 
 _RETRY_TOPIC_CHECK_S: Final = 2.0
+_PAUSE_S: Final = 0.05  # after a long poll that has failed or ended early
 
 
 class Poller:
@@ -31,6 +39,7 @@ class Poller:
         # Long polls in flight, at most one per source. They outlive the call that started them.
         self._long_polls: dict[PopSource, asyncio.Task[bool]] = {}
         self._round_robin = 0
+        self._waiting_pops = WaitingPops(receiver)
 
     async def close(self) -> None:
         """End the long polls."""
@@ -38,17 +47,23 @@ class Poller:
         for long_poll in long_polls:
             long_poll.cancel()
         await asyncio.gather(*long_polls, return_exceptions=True)
+        await self._waiting_pops.close()
 
     async def pop(
-        self, count: int, lease_s: float, first: PopSource | None, deadline: float
+        self, count: int, lease_s: float, first: PopSource | None, deadline: float, wait_s: float
     ) -> list[ReceivedMessage]:
         """Pop from each source in turn, starting with `first`, until one returns messages.
+
+        After `wait_for_pop`, a single pop may instead wait for up to `wait_s`.
 
         Raises:
             DLedgerError: There are no messages, and a broker denied permission or none responded.
         """
         now = asyncio.get_running_loop().time
-        sources = self._available(await self._sources())
+        sources = await self._sources()
+        if wait_s and (found := await self._pop_waiting(sources, count, lease_s, wait_s)):
+            return found
+        sources = self._available(sources)
         sources.sort(key=lambda source: source != first)
         errors: list[DLedgerError] = []
         for source in sources:
@@ -72,13 +87,64 @@ class Poller:
             raise (denials or errors)[-1]
         return []
 
+    async def _pop_waiting(
+        self, sources: list[PopSource], count: int, lease_s: float, wait_s: float
+    ) -> list[ReceivedMessage]:
+        """Let a pop wait, if long polls on all other sources have found nothing so far."""
+        arguments = self._waiting_arguments(sources, count, lease_s)
+        others = [self._long_polls.get(source) for source in sources[1:]]
+        watched = [each for each in others if each is not None and not each.done()]
+        if arguments is None or len(watched) < len(others):
+            return []
+        now, wait_s = asyncio.get_running_loop().time, min(wait_s, self._config.poll_s)
+        until_s, timeout_s = now() + wait_s, min(wait_s, self._config.leader_wait_s)
+        try:
+            found = await self._waiting_pops.pop(arguments, wait_s, timeout_s, watched)
+        except DLedgerError:
+            found = []  # the next pop reports a lasting error
+        if found == [] and now() < until_s:
+            await asyncio.sleep(min(until_s - now(), _PAUSE_S))
+        return found or []
+
+    def _waiting_arguments(
+        self, sources: list[PopSource], count: int, lease_s: float
+    ) -> PopArguments | None:
+        """Return the arguments of a pop that may wait on the first source, if there is one."""
+        receiver = self._receiver
+        if not sources or any(source.topic != receiver.retry_topic for source in sources[1:]):
+            return None
+        source, subscription = sources[0], receiver.subscriptions.get(sources[0].topic)
+        if subscription is None or subscription.expression != MATCH_ALL:
+            return None
+        arguments = PopArguments(source, subscription, count, lease_s)
+        is_served = source.broker_name not in self._leaderless
+        return arguments if is_served and self._waiting_pops.may_start(arguments) else None
+
+    async def wait_for_pop(self, count: int, lease_s: float, left_s: float) -> PopSource | None:
+        """Wait like `wait` after an empty pop, or leave the waiting to the next one."""
+        sources = await self._sources()
+        is_failing = any(self._has_failed(source) for source in sources[1:])
+        if is_failing or self._waiting_arguments(sources, count, lease_s) is None:
+            return await self.wait(left_s)
+        for source in sources[1:]:
+            if source not in self._long_polls or self._long_polls[source].done():
+                self._start_long_poll(source, self._config.poll_s)
+        return None
+
+    def _has_failed(self, source: PopSource) -> bool:
+        poll = self._long_polls.get(source)
+        return poll is not None and poll.done() and (poll.cancelled() or bool(poll.exception()))
+
+    def _start_long_poll(self, source: PopSource, wait_s: float) -> None:
+        waiting = self._receiver.wait(source, wait_s)
+        self._long_polls[source] = start_task(waiting, f"wait {source}")
+
     async def wait(self, left_s: float) -> PopSource | None:
         """Long-poll every source; return one that has messages, or `None`."""
         wait_s = min(left_s, self._config.poll_s)
         for source in await self._sources():
             if source not in self._long_polls:
-                waiting = self._receiver.wait(source, wait_s)
-                self._long_polls[source] = start_task(waiting, f"wait {source}")
+                self._start_long_poll(source, wait_s)
         long_polls = dict(self._long_polls)
         if not long_polls:  # no subscriptions
             await asyncio.sleep(wait_s)
@@ -97,7 +163,7 @@ class Poller:
             elif long_poll.result():
                 ready = source
         if has_failed and ready is None:
-            await asyncio.sleep(min(left_s, 0.05))  # the next pop finds the leader
+            await asyncio.sleep(min(left_s, _PAUSE_S))  # the next pop finds the leader
         return ready
 
     async def _sources(self) -> list[PopSource]:

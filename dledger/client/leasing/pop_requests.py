@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -105,6 +106,7 @@ class Popper:
         timeout_s: float,
         *,
         from_newest: bool = False,
+        wait_s: float = 0.0,
     ) -> list[ReceivedMessage]:
         """Lease ("pop") the available messages. Each has its receipt handle in property POP_CK.
 
@@ -115,6 +117,7 @@ class Popper:
             lease_s: The lease duration.
             timeout_s: The timeout for finding the leader.
             from_newest: Start at the end of a queue in which the group has no offset.
+            wait_s: How long the broker waits for a message.
 
         Raises:
             BrokerResponseError: The broker refused the request.
@@ -127,7 +130,7 @@ class Popper:
             queue_id=ANY_QUEUE,
             message_count_max=count_max,
             invisible_ms=max(1, round(lease_s * 1000)),
-            poll_ms=0,
+            poll_ms=math.ceil(wait_s * 1000),
             born_ms=0,
             init_mode=1 if from_newest else 0,
             expression_type=subscription.expression_type,
@@ -135,7 +138,7 @@ class Popper:
         )
         ext = {**to_ext(header), **self._lease_fields}
         response = await self._request(
-            source, RequestCode.POP_MESSAGE, ext, wait_s=0, timeout_s=timeout_s
+            source, RequestCode.POP_MESSAGE, ext, wait_s=wait_s, timeout_s=timeout_s
         )
         if response.code in _NOTHING:
             return []

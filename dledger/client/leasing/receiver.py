@@ -51,6 +51,7 @@ class Receiver:
     Attributes:
         popper: Acknowledges the received messages and changes their leases.
         subscriptions: By topic, without the retry topic. The owner may change them.
+        accept: Must be applied to the result of `lease`, once the application is to get it.
     """
 
     def __init__(
@@ -60,7 +61,7 @@ class Receiver:
         self.subscriptions = subscriptions
         self.retry_topic = RETRY_PREFIX + popper.group
         self._retry = Subscription(self.retry_topic, MATCH_ALL, (), 0)
-        self._accept = accept
+        self.accept = accept
 
     def __repr__(self) -> str:
         return f"<Receiver {self.popper.group}>"
@@ -114,18 +115,19 @@ class Receiver:
         """Lease up to `count` messages that are available now. Raises like `Popper.pop`."""
         if (subscription := self._subscription(source)) is None:
             return []
-        return self._accept(await self._pop(source, subscription, count, lease_s, timeout_s))
+        return self.accept(await self.lease(source, subscription, count, lease_s, timeout_s))
 
-    async def _pop(
+    async def lease(
         self,
         source: PopSource,
         subscription: Subscription,
         count: int,
         lease_s: float,
         timeout_s: float,
+        wait_s: float = 0.0,
     ) -> list[ReceivedMessage]:
         """Make the request. A subclass can prepare it, and leave out messages."""
-        return await self.popper.pop(source, subscription, count, lease_s, timeout_s)
+        return await self.popper.pop(source, subscription, count, lease_s, timeout_s, wait_s=wait_s)
 
     def _subscription(self, source: PopSource) -> Subscription | None:
         is_retry = source.topic == self.retry_topic

@@ -145,7 +145,7 @@ def test_a_pop_is_retried_after_a_not_leader_error(tmp_path, monkeypatch):
         propose, refused = broker.raft.propose, []
 
         def refuse_once(command, callback):
-            if refused or command[0] != CommandType.POP_MESSAGES:
+            if refused or command[0] != CommandType.POP_BATCH:
                 propose(command, callback)
             else:
                 refused.append(command)
@@ -154,6 +154,59 @@ def test_a_pop_is_retried_after_a_not_leader_error(tmp_path, monkeypatch):
         monkeypatch.setattr(broker.raft, "propose", refuse_once)
         assert bodies(await popper.pop()) == ["x"]
         assert len(refused) == 1
+
+    with_broker(tmp_path, scenario)
+
+
+def test_concurrent_pops_all_get_a_message_and_share_entries(tmp_path):
+    async def scenario(broker, client, popper):
+        sent = [str(number) for number in range(80)]
+        for body in sent:
+            await send(client, body)
+        await popper.pop(count=1, invisible_ms=1)  # one redelivery, and the group exists
+        before = broker.raft.applied_index
+        await asyncio.sleep(0.01)
+        popped = await asyncio.gather(*(popper.pop(count=1) for _ in sent))
+        assert sorted(body for each in popped for body in bodies(each)) == sorted(sent)
+        assert broker.raft.applied_index - before < 10
+
+    with_broker(tmp_path, scenario)
+
+
+def test_concurrent_pops_share_many_redeliveries(tmp_path):
+    async def scenario(broker, client, popper):
+        sent = [str(number) for number in range(150)]
+        for body in sent:
+            await send(client, body)
+        broker._clock.hold()
+        for invisible_ms in (1000, 60_000):
+            pops = (popper.pop(count=1, invisible_ms=invisible_ms) for _ in sent)
+            popped = await asyncio.gather(*pops)
+            assert sorted(body for each in popped for body in bodies(each)) == sorted(sent)
+            broker._clock.advance(2)
+
+    with_broker(tmp_path, scenario)
+
+
+def test_pops_that_continue_a_refused_selection_select_again(tmp_path, monkeypatch):
+    async def scenario(broker, client, popper):
+        for body in "abc":
+            await send(client, body)
+        propose, held = broker.raft.propose, []
+
+        def hold_first(command, callback):
+            if held or command[0] != CommandType.POP_BATCH:
+                propose(command, callback)
+            else:
+                held.append(callback)
+
+        monkeypatch.setattr(broker.raft, "propose", hold_first)
+        pops = [asyncio.create_task(popper.pop(count=1))]
+        await until(lambda: held, "the first pop is proposed")
+        pops += [asyncio.create_task(popper.pop(count=1)) for _ in range(2)]
+        await pops_waiting(client, 0)  # follows the pops on their connection
+        held[0](None, NotLeaderError(None, 2))
+        assert sorted(bodies(each) for each in await asyncio.gather(*pops)) == [["a"], ["b"], ["c"]]
 
     with_broker(tmp_path, scenario)
 
@@ -352,12 +405,13 @@ def test_a_message_with_a_renewal_in_flight_is_not_dead_lettered(tmp_path):
         broker._clock.hold()
         ((_, handle),) = await popper.pop(invisible_ms=100)
         context = broker._services.context
-        held = context.raft = HeldRaft(context.raft)
+        held = context.raft = HeldRaft(raft := context.raft)
         keeping = asyncio.create_task(popper.change(handle, 60_000))
         await until(lambda: held.proposals, "the change is under way")
         other = TestClient(client.address)
         broker._clock.advance(0.1)  # the lease expires
         assert await Popper(other, "t").pop() == []
+        context.raft = raft
         held.release()
         assert await popper.ack(await keeping) == 0
         assert broker.store.topic("%DLQ%g") is None

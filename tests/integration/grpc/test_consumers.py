@@ -340,7 +340,7 @@ def test_messages_are_released_if_client_leaves_before_the_response(tmp_path):
         propose, held = broker.raft.propose, []
 
         def hold_first_pop(command, callback, *more):
-            if held or more or command[0] != CommandType.POP_MESSAGES:
+            if held or more or command[0] != CommandType.POP_BATCH:
                 propose(command, callback, *more)
             else:
                 held.append((command, callback))

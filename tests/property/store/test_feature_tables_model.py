@@ -1,4 +1,4 @@
-"""Feature table scans within a write batch, against a dict model."""
+"""Feature table scans over stored, unwritten and pending rows, against a dict model."""
 
 import tempfile
 from pathlib import Path
@@ -15,12 +15,15 @@ scans = st.tuples(st.sampled_from([b"", b"a", b"ab", b"b"]), st.one_of(st.just(b
 
 
 @settings(max_examples=80, deadline=None)
-@given(stored=changes, changed=changes, asked=st.lists(scans, min_size=1, max_size=4))
-def test_a_scan_matches_a_dict_model(stored, changed, asked):
+@given(
+    batches=st.lists(st.tuples(changes, st.booleans()), min_size=2, max_size=4),
+    asked=st.lists(scans, min_size=1, max_size=4),
+)
+def test_a_scan_matches_a_dict_model(batches, asked):
     with tempfile.TemporaryDirectory() as directory:
         store = StateStore.open(Path(directory), map_bytes=1 << 20, boot_id=lambda: "b")
         model = {}
-        for index, batch_changes in enumerate((stored, changed), 1):
+        for index, (batch_changes, is_flushed) in enumerate(batches, 1):
             with store.write() as batch:
                 batch.set_applied(index, 1)
                 for key, value in batch_changes.items():
@@ -38,4 +41,9 @@ def test_a_scan_matches_a_dict_model(stored, changed, asked):
                     for limit in (1, 2, 3, 99):
                         found = batch.rows.scan(POP, prefix, start=start, limit=limit)
                         assert found == expected[:limit]
+            if is_flushed:
+                store.flush()
+            expected = sorted(row for row in model.items() if row[1] is not None)
+            assert store.rows.scan(POP, b"") == expected
+            assert {key: store.rows.get(POP, key) for key in model} == model
         store.close()

@@ -2,6 +2,7 @@
 
 import random
 from contextlib import closing
+from functools import partial
 
 import pytest
 
@@ -10,13 +11,13 @@ from broker.dedup.index import StateRowIndex
 from broker.replicated import dedup_table
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.dedup_table import ExpireIds, IdRow, PutIds
-from store.state.feature_tables import DEDUP_IDS, RowChanges, RowReader
+from store.state.feature_tables import DEDUP_IDS, RowChanges, RowReader, write_rows
 from store.state.lmdb_env import MAP_BYTES_MAX, MAP_BYTES_MIN, LmdbEnvironment
 
 
 class Batch:
     def __init__(self, environment):
-        self.rows = RowChanges(environment)
+        self.rows = RowChanges(RowReader(environment))
         self.level = 3
 
 
@@ -43,7 +44,8 @@ def test_the_index_finds_exactly_the_stored_ids_while_it_is_rebuilt(tmp_path, mo
                 dedup_table.apply_put(batch, PutIds(now_ms, [row]), effects)
                 expiries.update(dict.fromkeys(digests, row.expires_ms))
             dedup_table.apply_expire(batch, ExpireIds(now_ms), effects)
-            environment.write(batch.rows.execute, bytes_estimate=batch.rows.bytes_estimate)
+            write = partial(write_rows, environment, rows=batch.rows.pending)
+            environment.write(write, bytes_estimate=batch.rows.pending.bytes_estimate)
             gone = [digest for digest, at_ms in expiries.items() if at_ms <= now_ms]
             expiries = {digest: at_ms for digest, at_ms in expiries.items() if at_ms > now_ms}
             index.rows_added()

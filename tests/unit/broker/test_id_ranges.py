@@ -7,7 +7,7 @@ import pytest
 
 from broker.replicated import id_ranges
 from broker.replicated.id_ranges import Ids
-from store.state.feature_tables import DEDUP_IDS, RowChanges
+from store.state.feature_tables import DEDUP_IDS, RowChanges, RowReader
 from store.state.lmdb_env import MAP_BYTES_MAX, MAP_BYTES_MIN, LmdbEnvironment
 
 HOUR_MS = 3_600_000
@@ -17,7 +17,7 @@ HOUR_MS = 3_600_000
 def rows(tmp_path):
     sizes = {"map_bytes": MAP_BYTES_MIN, "map_bytes_max": MAP_BYTES_MAX}
     with closing(LmdbEnvironment(tmp_path, database_names=(DEDUP_IDS,), **sizes)) as environment:
-        yield RowChanges(environment)
+        yield RowChanges(RowReader(environment))
 
 
 def expire(rows, now_ms):

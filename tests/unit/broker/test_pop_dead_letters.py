@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from broker.pop import dead_letters
-from broker.pop.ack_batcher import PendingChanges
 from broker.pop.dead_letters import POSTPONE_MS, PopDeadLetters
+from broker.pop.pending_changes import PendingChanges
 from broker.pop.selection import DeadLetterCandidate
 from broker.replicated.commands import decode_entry
 from broker.replicated.pop_commands import Change

@@ -43,7 +43,7 @@ def state_hash(store):
     tables = store._tables
     rows = [(tables.applied_index, tables.next_topic_id, tables.level, tables.retained_offset)]
     rows += [(tables.digest, tables.checkpoints)]
-    rows += [(name, *row) for name in TABLES for row in store._range(name, b"")]
+    rows += [(name, *row) for name in TABLES for row in store.rows.scan(name, b"")]
     rows += map(tuple, store.timers.due(1 << 62, count_max=10**6, bytes_max=1 << 40))
     for queue, (low, high) in sorted(store.queues.items()):
         rows.append((queue, store.read_unit_bytes(*queue, low, high - low)))

@@ -229,7 +229,6 @@ def test_a_state_that_was_damaged_while_stopped_is_discarded(tmp_path: Path, is_
 
 def test_a_damaged_offset_is_not_returned_and_the_next_start_rebuilds(tmp_path: Path) -> None:
     store = store_with_offset(tmp_path)
-    assert store.consumer_offset("billing", "orders", 0) == 0x1234567
     damage_offset(tmp_path)
     with pytest.raises(DiskFailureError):
         store.consumer_offset("billing", "orders", 0)

@@ -20,7 +20,7 @@ from store.state import keys
 from store.state.feature_tables import LOCKS
 from store.state.lmdb_env import DATA_FILE, LmdbEnvironment, WriteTransaction
 from store.state.state_store import MARK_FILE, StateStore
-from store.state.write_batch import ConsumerOffset, WriteBatch
+from store.state.write_batch import UNWRITTEN_ROWS_MAX, ConsumerOffset, WriteBatch
 
 
 def opened(path: Path, *, boot: str = "boot-1", map_bytes: int = 1 << 20) -> StateStore:
@@ -308,7 +308,7 @@ def test_malformed_key_records_raise_invariant_error(
 # --- writing behind -----------------------------------------------------------------------------
 
 
-def test_messages_reach_lmdb_with_the_next_flush_or_transaction(tmp_path: Path) -> None:
+def test_messages_and_offsets_reach_lmdb_with_the_next_flush_or_transaction(tmp_path: Path) -> None:
     def store_messages(first: int) -> None:
         with store.write() as batch:
             append(batch, 1, 1, first, 5)
@@ -333,13 +333,65 @@ def test_messages_reach_lmdb_with_the_next_flush_or_transaction(tmp_path: Path) 
         batch.put_consumer_offsets([ConsumerOffset("g", "a", 1, 10)])
         batch.set_applied(4, 7)
     store = after_crash()
+    assert (store.applied_index, store.consumer_offset("g", "a", 1)) == (2, None)
+    store_messages(5)
+    with store.write() as batch:
+        batch.put_consumer_offsets([ConsumerOffset("g", "a", 1, 10)])
+        batch.set_applied(4, 7)
+    with store.write() as batch:
+        batch.put_group(GroupConfig(name="other"))
+    store = after_crash()
     assert (store.applied_index, store.queue_bounds(1, 1)) == (4, (0, 10))
+    assert store.consumer_offset("g", "a", 1) == 10
     store_messages(10)
     with store.write() as batch:
         batch.delete_topic("a")
     store = after_crash()
     assert not store.queues
     store.close()
+
+
+def put_lock(store: StateStore, number: int) -> None:
+    with store.write() as batch:
+        batch.rows.put(LOCKS, b"%d" % number, b"x")
+
+
+def test_the_rows_that_are_written_behind_are_bounded(store: StateStore) -> None:
+    for number in range(UNWRITTEN_ROWS_MAX):
+        put_lock(store, number)
+    assert pair_count(store, LOCKS) == 0
+    put_lock(store, -1)
+    assert pair_count(store, LOCKS) == UNWRITTEN_ROWS_MAX + 1
+
+
+def test_unwritten_rows_do_not_hold_up_a_batch_on_a_full_disk(store, monkeypatch) -> None:
+    """There is room for either the earlier rows or the new batch."""
+    for number in range(100):
+        put_lock(store, number)
+    write = store._environment.write
+
+    def write_small(operations, *, bytes_estimate):
+        if bytes_estimate > 150 * 4096:
+            raise DiskFullError("full")
+        write(operations, bytes_estimate=bytes_estimate)
+
+    monkeypatch.setattr(store._environment, "write", write_small)
+    with store.write() as batch:
+        batch.set_retained(5)
+        for number in range(100):
+            batch.rows.delete(LOCKS, b"%d" % number)
+    assert (store.retained_offset, store.rows.scan(LOCKS, b"")) == (5, [])
+
+
+def test_a_row_without_space_is_refused_when_it_is_committed(store, monkeypatch) -> None:
+    def refuse(_bytes_estimate):
+        raise DiskFullError("full")
+
+    put_lock(store, 1)
+    monkeypatch.setattr(store._environment, "reserve", refuse)
+    with pytest.raises(DiskFullError):
+        put_lock(store, 2)
+    assert store.rows.scan(LOCKS, b"") == [(b"1", b"x")]
 
 
 # --- transactions -------------------------------------------------------------------------------

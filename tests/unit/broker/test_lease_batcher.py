@@ -1,18 +1,21 @@
-"""Tests for batching pop acknowledgements while earlier entries are in flight."""
+"""Tests for batching pops, acknowledgements and lease changes."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from broker.pop.ack_batcher import IN_FLIGHT_MAX, PENDING_MESSAGES_MAX, PendingChanges, PopAcks
+from broker.pop.lease_batcher import PENDING_MESSAGES_MAX, LeaseBatcher
+from broker.pop.pending_changes import PendingChanges
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
-from broker.replicated.pop_commands import Ack, Acked
+from broker.replicated.feature_levels import NEWEST, Level
+from broker.replicated.pop_commands import Ack, Acked, Change, Part, Pop, Popped
 from broker.replicated.pop_table import SPAN_MAX, RunKey, pack_bits
 from dledger.errors import DLedgerError, FlowControlError, NotLeaderError, RequestTimeoutError
 from tests.support.virtual_loop import run_virtual
@@ -38,9 +41,15 @@ class Raft:
             await asyncio.sleep(0)
 
 
-class Gate:
-    def check(self) -> None:
-        pass
+def batcher(raft: Raft, pending: PendingChanges | None = None, level: int = NEWEST) -> LeaseBatcher:
+    context = SimpleNamespace(
+        raft=raft,
+        gate=SimpleNamespace(check=lambda: None),
+        clock=SimpleNamespace(wall_ms=lambda: 5),
+        group_clock=SimpleNamespace(stamp_ms=lambda: 7),
+        store=SimpleNamespace(level=level),
+    )
+    return LeaseBatcher(context, PendingChanges(raft, raft) if pending is None else pending)
 
 
 def ack_of(start: int, count: int = 1) -> Ack:
@@ -53,12 +62,12 @@ def test_the_cost_per_ack_does_not_grow_with_the_number_of_acks() -> None:
     async def main() -> None:
         raft = Raft()
         in_flight = PendingChanges(raft, raft)
-        acks = PopAcks(raft, Gate(), in_flight)  # type: ignore[arg-type]
+        acks = batcher(raft, in_flight)
         done: list[Acked | None] = []
         began = time.process_time()
         for start in range(60_000):
-            acks.add(ack_of(start), lambda acked, _error: done.append(acked))
-        acks.add(ack_of(7), lambda acked, _error: done.append(acked))
+            acks.ack(ack_of(start), lambda acked, _error: done.append(acked))
+        acks.ack(ack_of(7), lambda acked, _error: done.append(acked))
         assert ("g", "t", 0, 7) in in_flight
         await raft.complete_all()
         assert done == [Acked.DONE] * 60_001
@@ -72,15 +81,15 @@ def test_the_number_of_messages_with_pending_acks_is_bounded() -> None:
     async def main() -> None:
         raft = Raft()
         in_flight = PendingChanges(raft, raft)
-        acks = PopAcks(raft, Gate(), in_flight)  # type: ignore[arg-type]
+        acks = batcher(raft, in_flight)
         done: list[Acked | None] = []
         with pytest.raises(FlowControlError):
             for number in range(PENDING_MESSAGES_MAX):
-                acks.add(ack_of(number * SPAN_MAX, SPAN_MAX), lambda acked, _e: done.append(acked))
+                acks.ack(ack_of(number * SPAN_MAX, SPAN_MAX), lambda acked, _e: done.append(acked))
         assert len(done) == 0
         await raft.complete_all()
         assert len(done) == PENDING_MESSAGES_MAX // SPAN_MAX
-        acks.add(ack_of(0), lambda acked, _error: done.append(acked))
+        acks.ack(ack_of(0), lambda acked, _error: done.append(acked))
         await raft.complete_all()
         assert len(done) == PENDING_MESSAGES_MAX // SPAN_MAX + 1
 
@@ -95,10 +104,10 @@ def test_a_rejected_entry_fails_every_ack_and_leaves_none_pending() -> None:
     async def main() -> None:
         raft = RejectingRaft()
         in_flight = PendingChanges(raft, raft)
-        acks = PopAcks(raft, Gate(), in_flight)  # type: ignore[arg-type]
+        acks = batcher(raft, in_flight)
         errors: list[DLedgerError | None] = []
         for start in range(2):
-            acks.add(ack_of(start), lambda _acked, error: errors.append(error))
+            acks.ack(ack_of(start), lambda _acked, error: errors.append(error))
         await raft.complete_all()
         assert [type(error) for error in errors] == [NotLeaderError] * 2
         assert len(in_flight) == 0
@@ -106,17 +115,38 @@ def test_a_rejected_entry_fails_every_ack_and_leaves_none_pending() -> None:
     asyncio.run(main())
 
 
-def test_acks_wait_while_the_in_flight_window_is_full() -> None:
+@pytest.mark.parametrize(
+    ("level", "pop_types"),
+    [(NEWEST, [CommandType.POP_BATCH]), (Level.TOPIC_POLICIES, [CommandType.POP_MESSAGES] * 3)],
+)
+def test_requests_that_arrive_during_a_round_share_the_next(level, pop_types) -> None:
     async def main() -> None:
-        raft = Raft()
-        acks = PopAcks(raft, Gate(), PendingChanges(raft, raft))  # type: ignore[arg-type]
-        done: list[Acked | None] = []
-        for start in range(IN_FLIGHT_MAX + 3):
-            acks.add(ack_of(start), lambda acked, _error: done.append(acked))
+        raft, results = Raft(), []
+        leases = batcher(raft, level=level)
+
+        def done(result: object, _error: object) -> None:
+            results.append(result)
+
+        leases.ack(ack_of(9), done)
+        await asyncio.sleep(0)
+        for start in range(3):
+            part = Part("t", 0, start, 0, 0, start + 1, start, b"\1")
+            leases.pop(Pop("g", 100, "", [part]), 10, done)
+            leases.change(Change("g", "t", 0, RunKey(start, 1), start, 100), done)
+            leases.ack(ack_of(start), done)
             await asyncio.sleep(0)
-        assert len(raft.proposed) == IN_FLIGHT_MAX
-        await raft.complete_all()
-        assert len(done) == IN_FLIGHT_MAX + 3
+        [(_, end_round)] = raft.proposed
+        end_round((0,), None)
+        await asyncio.sleep(0)
+        (_, acked), (_, changed), *popped = second = raft.proposed[1:]
+        types = [CommandType.ACK_MESSAGES, CommandType.CHANGE_VISIBILITY, *pop_types]
+        assert [command[0] for command, _ in second] == types
+        acked((0, 1, 2), None)
+        changed((11, 0, 13), None)
+        pops = [Popped(pop_ms, (True,)) for pop_ms in range(3)]
+        for (_, end), result in zip(popped, pops if popped[1:] else [tuple(pops)], strict=True):
+            end(result, None)
+        assert results == [0, 0, 1, 2, 11, 0, 13, *pops]
 
     asyncio.run(main())
 
@@ -124,11 +154,11 @@ def test_acks_wait_while_the_in_flight_window_is_full() -> None:
 def test_lingering_acks_are_proposed_with_the_first_urgent_ack() -> None:
     async def main() -> None:
         raft = Raft()
-        acks = PopAcks(raft, Gate(), PendingChanges(raft, raft))  # type: ignore[arg-type]
+        acks = batcher(raft)
         done: list[Acked | None] = []
 
         async def add(start: int, linger_s: float) -> list[int]:
-            acks.add(ack_of(start), lambda acked, _error: done.append(acked), linger_s)
+            acks.ack(ack_of(start), lambda acked, _error: done.append(acked), linger_s)
             await asyncio.sleep(0.01)
             return [len(decode_entry(command).acks) for command, _ in raft.proposed]
 

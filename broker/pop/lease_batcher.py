@@ -1,0 +1,180 @@
+"""Batching of pops, acknowledgements and lease changes, whichever client sent them.
+
+Replicating and syncing cost about the same for one request as for hundreds. So the requests that
+arrive while a round of entries is in flight share the next round. A round has one entry for each
+kind, and its entries are replicated and synced together. A request to an idle broker group waits
+only for the end of the loop iteration, unless it is an acknowledgement that may linger.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+import msgspec
+
+from broker.context import BrokerContext
+from broker.pop.pending_changes import PendingChanges, PoppedMessageKey
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from broker.replicated.pop_commands import (
+    ACKS_PER_COMMAND_MAX,
+    Ack,
+    AckMessages,
+    Change,
+    ChangeVisibility,
+    Pop,
+    PopBatch,
+    PopMessages,
+    Popped,
+)
+from broker.replicated.pop_table import offsets_of, unpack_bits
+from broker.task_health import FATAL_ERRORS
+from dledger.errors import DLedgerError, FlowControlError, InvariantError
+
+WAITING_MAX: Final = 65_536  # requests of one kind
+PENDING_MESSAGES_MAX: Final = 4 * WAITING_MAX  # one acknowledgement can cover many messages
+# The weights of an entry's requests add up to at most this. That bounds its size, and the time to
+# apply it and to respond.
+WEIGHT_MAX: Final = ACKS_PER_COMMAND_MAX
+_CHANGE_WEIGHT: Final = 8
+_PART_WEIGHT: Final = 8
+_DELIVERED_BYTES_PER_WEIGHT: Final = 2048
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+# Receives the result once it is committed and applied, or else the error.
+Done = Callable[[_Result | None, DLedgerError | None], None]
+
+
+class _Waiting(NamedTuple, Generic[_Item]):
+    item: _Item
+    weight: int
+    message_keys: Sequence[PoppedMessageKey]
+    callback: Done[Any]
+
+
+class LeaseBatcher:
+    """Proposer of pops, acknowledgements and lease changes. Call on the event loop.
+
+    Requests of one kind are applied in the order in which they are added. Each method raises
+    `NotLeaderError`, `DiskFullError` or `FlowControlError` if it refuses the request.
+    """
+
+    def __init__(self, context: BrokerContext, pending_changes: PendingChanges) -> None:
+        self._context = context
+        self._pending_changes = pending_changes
+        self._acks: deque[_Waiting[Ack]] = deque()
+        self._changes: deque[_Waiting[Change]] = deque()
+        self._pops: deque[_Waiting[Pop]] = deque()
+        self._in_flight = 0  # entries of the current round
+        self._due_s = math.inf  # deadline for starting the next round, in loop time
+        self._timer: asyncio.Handle | None = None
+        self._timer_s = math.inf
+
+    def ack(self, ack: Ack, callback: Done[int], linger_s: float = 0.0) -> None:
+        """Add an acknowledgement, which may wait `linger_s` for others. Result: an `Acked`."""
+        offsets = offsets_of(ack.key.start, unpack_bits(ack.bits))
+        keys = [(ack.group, ack.topic, ack.queue_id, offset) for offset in offsets]
+        self._add(self._acks, _Waiting(ack, 1, keys, callback), linger_s)
+
+    def change(self, change: Change, callback: Done[int]) -> None:
+        """Add a lease change. Result: the new pop time, or 0 for a stale handle."""
+        keys = [(change.group, change.topic, change.queue_id, change.offset)]
+        self._add(self._changes, _Waiting(change, _CHANGE_WEIGHT, keys, callback))
+
+    def pop(self, pop: Pop, size_bytes: int, callback: Done[Popped]) -> None:
+        """Add a pop whose messages have a total size of `size_bytes`."""
+        weight = size_bytes // _DELIVERED_BYTES_PER_WEIGHT
+        for part in pop.parts:
+            weight += _PART_WEIGHT + len(part.taken) + len(part.dropped)
+        self._add(self._pops, _Waiting(pop, weight, (), callback))
+
+    def _add(
+        self, queue: deque[_Waiting[_Item]], request: _Waiting[_Item], linger_s: float = 0.0
+    ) -> None:
+        self._context.gate.check()
+        if len(queue) >= WAITING_MAX:
+            raise FlowControlError(f"{len(queue)} requests wait for a log entry; retry later")
+        if request.message_keys:
+            pending = self._pending_changes
+            pending.drop_resolved()
+            if len(pending) >= PENDING_MESSAGES_MAX:
+                raise FlowControlError(
+                    f"{len(pending)} acknowledgements are in flight; retry later"
+                )
+            pending.begin(request.message_keys)
+        queue.append(request)
+        due_s = asyncio.get_running_loop().time() + linger_s if linger_s else 0.0
+        if due_s < self._due_s:
+            self._due_s = due_s
+            self._schedule()
+
+    def _schedule(self) -> None:
+        if self._in_flight or self._timer_s <= self._due_s:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        loop, self._timer_s = asyncio.get_running_loop(), self._due_s
+        if self._due_s > loop.time():
+            self._timer = loop.call_at(self._due_s, self._start_round)
+        else:
+            self._timer = loop.call_soon(self._start_round)
+
+    def _start_round(self) -> None:
+        """Propose the acknowledgements first, so that they win against redeliveries."""
+        context = self._context
+        acks, changes, pops = _take(self._acks), _take(self._changes), _take(self._pops)
+        self._timer, self._timer_s = None, math.inf
+        self._due_s = 0.0 if self._acks or self._changes or self._pops else math.inf
+        now_ms, group_ms = context.clock.wall_ms(), context.group_clock.stamp_ms()
+        self._in_flight += 1  # a refusal must not end the round yet
+        if acks:
+            self._propose(AckMessages([each.item for each in acks]), acks)
+        if changes:
+            items = [each.item for each in changes]
+            self._propose(ChangeVisibility(now_ms, items, group_ms), changes)
+        if context.store.level < Level.DATA_IN_LOG:
+            for each in pops:
+                pop = each.item
+                alone = pop.group, now_ms, pop.invisible_ms, pop.attempt_id, pop.parts, group_ms
+                self._propose(PopMessages(*alone), [each])
+        elif pops:
+            self._propose(PopBatch(now_ms, [each.item for each in pops], group_ms), pops)
+        self._end_entry()
+
+    def _propose(self, command: msgspec.Struct, requests: Sequence[_Waiting[Any]]) -> None:
+        def done(result: object, error: DLedgerError | None) -> None:
+            self._end_entry()
+            results = (result,) if isinstance(result, Popped) else result
+            if error is not None:
+                results = (None,) * len(requests)
+            if not isinstance(results, tuple) or len(results) != len(requests):
+                raise InvariantError(f"unexpected result of {type(command).__name__}: {result!r}")
+            for request, own in zip(requests, results, strict=True):
+                self._pending_changes.end(request.message_keys, error)
+                request.callback(own, error)
+
+        self._in_flight += 1
+        try:
+            self._context.raft.propose(encode_entry(command), done)
+        except DLedgerError as error:
+            done(None, error)
+            if isinstance(error, FATAL_ERRORS):
+                self._context.on_fatal(error)
+
+    def _end_entry(self) -> None:
+        self._in_flight -= 1
+        self._schedule()
+
+
+def _take(queue: deque[_Waiting[_Item]]) -> list[_Waiting[_Item]]:
+    """Remove and return the requests of the next entry: at least one, if there is any."""
+    taken: list[_Waiting[_Item]] = []
+    weight = 0
+    while queue and ((weight := weight + queue[0].weight) <= WEIGHT_MAX or not taken):
+        taken.append(queue.popleft())
+    return taken

@@ -1,0 +1,138 @@
+"""Tests of receives whose pop waits in the broker."""
+
+import asyncio
+import itertools
+from collections import Counter
+
+import pytest
+
+from dledger import AsyncAdmin, AsyncProducer, AsyncSimpleConsumer, Message
+from dledger.client.leasing.pop_requests import Popper
+from dledger.codes import RequestCode
+from dledger.testing import AsyncLocalCluster, LocalCluster
+from tests.support.waiting import until
+
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(1) as started:
+        yield started
+
+
+@pytest.fixture
+def topic(cluster):
+    cluster.create_topic(name := f"jobs-{next(NUMBERS)}", queue_count=2)
+    return name
+
+
+class Requests:
+    """The pops and long polls that consumers make."""
+
+    def __init__(self):
+        self.sent, self.waiting = Counter(), 0
+
+    async def until_waiting(self, count):
+        await until(lambda: self.waiting == count, f"{count} pops wait")
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    seen, request = Requests(), Popper._request
+
+    async def counted(self, source, code, ext, *, wait_s, timeout_s):
+        is_waiting = code == RequestCode.POP_MESSAGE and wait_s > 0
+        seen.sent[code] += 1
+        seen.waiting += is_waiting
+        try:
+            return await request(self, source, code, ext, wait_s=wait_s, timeout_s=timeout_s)
+        finally:
+            seen.waiting -= is_waiting
+
+    monkeypatch.setattr(Popper, "_request", counted)
+    return seen
+
+
+def consumer_of(cluster, topic, expression="*"):
+    subscriptions = {topic: expression}
+    return AsyncSimpleConsumer(topic, subscriptions=subscriptions, nameserver=cluster.nameserver)
+
+
+async def send(cluster, topic, *tags):
+    async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+        for tag in tags:
+            await producer.send(Message(topic, tag.encode(), tags=tag))
+
+
+async def abandon(consumer, requests, count=1, **arguments):
+    receiving = asyncio.create_task(consumer.receive(1, **arguments))
+    await requests.until_waiting(count)
+    await asyncio.sleep(0.01)
+    receiving.cancel()
+    await asyncio.wait([receiving])
+
+
+async def test_concurrent_receives_from_a_backlog_all_get_a_message(cluster, topic):
+    await send(cluster, topic, *map(str, range(32)))
+    async with consumer_of(cluster, topic) as consumer:
+        found = await asyncio.gather(*(consumer.receive(1, wait_s=0) for _ in range(32)))
+    assert sorted(int(message.body) for [message] in found) == list(range(32))
+
+
+async def test_a_new_message_costs_waiting_receivers_no_request(cluster, topic, requests):
+    async with consumer_of(cluster, topic) as consumer:
+        receives = [asyncio.create_task(consumer.receive(1)) for _ in range(8)]
+        await requests.until_waiting(8)
+        before = requests.sent[RequestCode.POP_MESSAGE]
+        await send(cluster, topic, *"abcdefgh")
+        found = await asyncio.gather(*receives)
+    assert sorted(message.tags for [message] in found) == list("abcdefgh")
+    assert requests.sent[RequestCode.POP_MESSAGE] == before
+
+
+async def test_a_cancelled_receive_neither_hides_nor_counts_a_message(cluster, topic, requests):
+    async with consumer_of(cluster, topic) as first, consumer_of(cluster, topic) as second:
+        await abandon(first, requests, invisible_s=3600)
+        await send(cluster, topic, "a")
+        await requests.until_waiting(0)
+        [message] = await second.receive(1)
+    assert message.reconsume_times == 0
+
+
+async def test_cancelled_receives_leave_one_pop_which_the_next_takes_over(cluster, topic, requests):
+    async with consumer_of(cluster, topic) as consumer:
+        for invisible_s in (30, 30, 31, 32, 30):
+            await abandon(consumer, requests, invisible_s=invisible_s)
+        assert await consumer.receive(1, wait_s=0.05) == []
+        receiving = asyncio.create_task(consumer.receive(1))
+        await send(cluster, topic, "a")
+        assert [message.tags for message in await receiving] == ["a"]
+        assert requests.waiting == 0
+
+
+@pytest.mark.parametrize("first", ["*", "a"])
+async def test_a_waiting_receive_follows_a_new_filter(cluster, topic, requests, first):
+    async with consumer_of(cluster, topic, first) as consumer:
+        receiving = asyncio.create_task(consumer.receive(1, wait_s=0.5))
+        await until(lambda: requests.waiting or requests.sent[RequestCode.NOTIFICATION])
+        await consumer.subscribe(topic, "b")
+        await send(cluster, topic, "a", "b")
+        found = await receiving or await consumer.receive(1)
+        assert [message.tags for message in found] == ["b"]
+
+
+async def test_a_replayed_dead_letter_interrupts_a_waiting_pop(requests):
+    async with AsyncLocalCluster(1) as cluster, AsyncAdmin(nameserver=cluster.nameserver) as admin:
+        await cluster.create_topic("t")
+        await send(cluster, "t", "a")
+        async with consumer_of(cluster, "t") as consumer:
+            await consumer.reject(*await consumer.receive(1))
+            [queue] = await until(lambda: admin.dead_letters().queues("t"))
+            await until(lambda: consumer._session.route("%RETRY%t"))
+            receiving = asyncio.create_task(consumer.receive(1, wait_s=10))
+            await requests.until_waiting(1)
+            async for letter in admin.dead_letters().read(queue):
+                await admin.dead_letters().replay(letter, "group")
+            assert [message.tags for message in await receiving] == ["a"]
+            assert requests.waiting == 1, "the pop has not timed out"
