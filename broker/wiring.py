@@ -310,6 +310,7 @@ def make_services(
         context, catalog, in_flight, store_host=store_host, on_dead_lettered=on_visibility
     )
     other_groups = OtherGroups(context, client)
+    imports = ImportHandlers(context, catalog, delays, store_host=store_host)
     times = SubscriptionTimeHandlers(context, other_groups)
     pops = PopHandlers(
         context,
@@ -428,8 +429,8 @@ def make_services(
         FenceHandlers(context),
         UserCopyHandlers(context, other_groups),
         RemainingMessagesHandlers(context, task_queues),
-        ExportHandlers(context, timers, other_groups, resets.pending),
-        ImportHandlers(context, catalog, delays, store_host=store_host),
+        ExportHandlers(context, timers, other_groups, resets.pending, imports),
+        imports,
         pops,
         PopAckHandlers(
             context,

@@ -11,8 +11,9 @@ from broker.admin.own_creations import OwnCreations
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of, protections
 from broker.other_groups import OlderVersionError, OtherGroups
-from broker.replicated import bindings
+from broker.replicated import bindings, topic_groups
 from broker.replicated.topic_generations import former_groups, generation_of
+from broker.system_topics import is_dead_letter_topic
 from broker.topics.consumption import Consumption, groups_for_copy
 from dledger.codes import RETRY_PREFIX, RequestCode
 from dledger.message.binding_rules import BindingRule
@@ -31,9 +32,13 @@ def may_span(topic: TopicConfig) -> bool:
     return not (topic.is_lite or topic.name.startswith(RETRY_PREFIX))
 
 
-async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreations) -> TopicReport:
-    """Return this broker group's report."""
-    answer = Answer() if query.is_narrow else await _describe_all(context, set(query.topics))
+async def build_report(
+    context: BrokerContext, query: TopicQuery, own: OwnCreations, others: Iterable[str]
+) -> TopicReport:
+    """Return this broker group's report. `others` are the broker groups that are known to exist."""
+    answer = Answer()
+    if not query.is_narrow:
+        answer = await _describe_all(context, set(query.topics), {query.source, *others})
     store, former, is_contended = context.store, list[str](), False
     for name in query.topics if query.is_creating else ():
         groups = groups_for_copy(context, name)
@@ -70,14 +75,26 @@ async def fetch_report(
     return decode_body(body, TopicReport)
 
 
-async def _describe_all(context: BrokerContext, wanted: Collection[str]) -> Answer:
+async def _describe_all(
+    context: BrokerContext, wanted: Collection[str], others: set[str]
+) -> Answer:
     consumption, answer, rows = await Consumption.load(context), Answer(), context.store.rows
+
+    def groups_of(topic: str) -> Iterable[str]:
+        """A dead-letter topic is created on demand, so it gets its groups only from reports.
+
+        They include the groups that a forgotten broker group can no longer report.
+        """
+        listed = topic_groups.groups_of(rows, topic) if is_dead_letter_topic(topic) else {}
+        inherited = (group for group, sources in listed.items() if others.isdisjoint(sources))
+        return {*consumption.own_groups_of(topic), *inherited}
+
     for number, topic in enumerate(list(context.store.topics.values()), 1):
         routed: Routed = {
             queue: bindings.rules_of(rows, topic.topic_id, queue) or []
             for queue in bindings.queues_of(rows, topic.topic_id)
         }
-        if (found := _describe(topic, wanted, consumption.own_groups_of, routed)) is not None:
+        if (found := _describe(topic, wanted, groups_of, routed)) is not None:
             answer[topic.name] = found
         if number % TOPICS_PER_ITERATION == 0:
             await asyncio.sleep(0)

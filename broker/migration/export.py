@@ -3,7 +3,8 @@
 The target commits its copies before this broker group gives up the originals, so a failure in
 between leaves duplicates and loses nothing. A moved timer is removed. For stored messages, the
 offset of `REPLAY_GROUP` records the progress, as it does when dead letters are replayed. For
-retries, the offset of their consumer group does.
+retries, the offset of their consumer group does. Retries that are not for the target's consumers
+stay, and are stored again behind the ones that move.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from itertools import takewhile
 from typing import Final
 
 from broker.access.permissions import SERVERS, UPDATE, on_cluster
@@ -20,6 +20,7 @@ from broker.context import BrokerContext
 from broker.delays.delivery import TimerDelivery
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of
+from broker.migration.imports import ImportHandlers
 from broker.migration.remaining import holds_user_messages, pending
 from broker.other_groups import OtherGroups
 from broker.replicated.commands import encode_commit_offsets
@@ -48,6 +49,7 @@ from store.state.timer_table import Timer
 
 BATCH_COUNT_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 512 * 1024
+_SEARCHES_MAX: Final = 10_000
 _ALL: Final = 1 << 62
 _NO_HOST: Final = pack_host("127.0.0.1", 0)  # the target stores its own
 
@@ -61,11 +63,15 @@ class ExportHandlers:
         timers: TimerDelivery,
         others: OtherGroups,
         resets: PendingResets,
+        imports: ImportHandlers,
     ) -> None:
         self._context = context
         self._timers = timers
         self._others = others
         self._resets = resets
+        self._imports = imports
+        # By retry topic ID, queue ID and subscriptions: a range without a wanted retry.
+        self._searched: dict[tuple[int, int, frozenset[str]], range] = {}
         self._lock = asyncio.Lock()  # a retried request must not copy the same batch
 
     @handles(Code.MOVE_MESSAGES, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
@@ -98,12 +104,29 @@ class ExportHandlers:
             for group, topics in request.topics.items():
                 topic = self._context.store.topic(RETRY_PREFIX + group)
                 if not count and topic and not self._reads_here(group, topics, topic):
-                    queue_ids = range(topic.read_queue_count)
-                    is_wanted = partial(_is_retry_for, topics)
-                    count = await self._move_pending(
-                        group, topic, queue_ids, request.target, is_wanted
-                    )
+                    count = await self._move_retries(group, topic, topics, request.target)
         connection.reply(command, body=encode_body(count))
+
+    async def _move_retries(
+        self, group: str, topic: TopicConfig, subscribed: list[str], target: str
+    ) -> int:
+        """Return the number of retries that were moved, stored again or searched."""
+        is_wanted = partial(_is_retry_for, subscribed)
+        if len(self._searched) >= _SEARCHES_MAX:
+            self._searched.clear()
+        for queue_id in range(topic.read_queue_count):
+            key = topic.topic_id, queue_id, frozenset(subscribed)
+            offsets = pending(self._context.store, group, topic, queue_id)
+            searched = self._searched.get(key, range(0))
+            first = searched.stop if offsets.start in searched else offsets.start
+            if not (rest := range(first, offsets.stop)[:BATCH_COUNT_MAX]):
+                continue
+            batch = self._read(topic.topic_id, queue_id, rest)
+            if any(map(is_wanted, batch)):
+                return await self._move_pending(group, topic, [queue_id], target, is_wanted)
+            self._searched[key] = range(offsets.start, first + len(batch))
+            return len(batch)
+        return 0
 
     def _reads_here(self, group: str, topics: list[str], retry_topic: TopicConfig) -> bool:
         """Return whether a group consumes a topic of this broker group, or has leased a retry."""
@@ -175,18 +198,21 @@ class ExportHandlers:
         target: str,
         is_wanted: Callable[[bytes], bool] = lambda _stored: True,
     ) -> int:
-        """Move and commit a batch of a group's uncommitted messages, up to an unwanted one."""
+        """Move and commit a batch of a group's uncommitted messages. Unwanted ones stay here."""
         context = self._context
         for queue_id in queue_ids:
-            offsets = pending(context.store, group, topic, queue_id)[:BATCH_COUNT_MAX]
-            candidates = self._read(topic.topic_id, queue_id, offsets) if offsets else []
-            if batch := list(takewhile(is_wanted, candidates)):
+            if offsets := pending(context.store, group, topic, queue_id)[:BATCH_COUNT_MAX]:
                 key = group, topic.topic_id, queue_id
                 if (reset := self._resets.target(key)) is not None:  # it would undo the commit
                     self._resets.record_reached(key, reset)
+                batch = self._read(topic.topic_id, queue_id, offsets)
                 age_ms = context.message_ages.age_ms
                 messages = [(_identified(stored), 0, age_ms(stored)) for stored in batch]
-                await self._send(target, messages)
+                moved = [each for each in messages if is_wanted(each[0])]
+                if moved:  # first, or each refusal by the target would add copies here
+                    await self._send(target, moved)
+                if staying := [each for each in messages if not is_wanted(each[0])]:
+                    await self._imports.store(ImportMessages(topics=[], messages=staying))
                 progress = (group, topic.name, queue_id, offsets.start + len(messages))
                 await context.raft.submit(encode_commit_offsets([progress]))
                 return len(messages)

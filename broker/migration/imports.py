@@ -61,14 +61,18 @@ class ImportHandlers:
 
     @handles(Code.IMPORT_MESSAGES, at=HandledBy.LEADER, requires=[SERVERS])
     async def import_messages(self, connection: Connection, command: Command) -> None:
+        """Respond once `store` has returned."""
+        await self.store(decode_body(command.body, ImportMessages))
+        connection.reply(command)
+
+    async def store(self, request: ImportMessages) -> None:
         """Store the messages. A delayed message that already waits here is skipped.
 
         A batch is refused if it would exceed the kept share, at which sends stop, or the limit of a
         dead-letter topic, beyond which its oldest messages are no longer kept.
 
-        Durability: committed on a majority before the response.
+        Durability: committed on a majority on return.
         """
-        request = decode_body(command.body, ImportMessages)
         async with self._lock:
             if self._context.fence.is_fenced:
                 raise FencedError(self._context.config.broker_name)
@@ -98,7 +102,6 @@ class ImportHandlers:
             await asyncio.gather(*(self._append(*queue, each) for queue, each in queues.items()))
             gate = self._context.gate  # the next measurement may be many batches away
             gate.kept = grown(gate.kept, stored_bytes, delayed_bytes)
-        connection.reply(command)
 
     def _check_room(self, stored_bytes: int, delayed_bytes: int) -> None:
         needed_bytes = stored_bytes + delayed_room_bytes(delayed_bytes)

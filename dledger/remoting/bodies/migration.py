@@ -135,7 +135,7 @@ class MoveMessages(Struct, frozen=True, kw_only=True):
 
 
 class MoveRetries(Struct, frozen=True, kw_only=True):
-    """Request of MOVE_RETRIES, which moves one batch. The response is the number moved.
+    """Request of MOVE_RETRIES, which handles one batch. The response is 0 if none is left.
 
     Attributes:
         target: The broker group that receives the retries.

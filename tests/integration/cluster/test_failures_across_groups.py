@@ -2,6 +2,7 @@
 
 import asyncio
 from functools import partial
+from importlib import import_module
 
 import pytest
 
@@ -84,8 +85,7 @@ async def test_a_5x_consumer_leaves_the_retry_of_another_topic_to_its_subscriber
             assert [each.body for each in await until(consumer.receive)] == [b"x"]
 
 
-async def test_a_retry_does_not_move_to_the_subscribers_of_another_topic(monkeypatch):
-    monkeypatch.setattr("broker.grpc.remote_retries.INTERVAL_S", 0.05)
+async def test_a_retry_does_not_move_to_the_subscribers_of_another_topic():
     async with (
         AsyncLocalCluster(1, 2) as cluster,
         AsyncAdmin(nameserver=cluster.nameserver) as admin,
@@ -118,10 +118,18 @@ async def test_a_dead_letter_topic_waits_for_a_group_of_a_retired_broker_group()
         retire = "broker-group", "retire", "broker-a", "--grace", 0
         await asyncio.to_thread(run_command, *retire, nameserver=cluster.nameserver)
         assert "audit" in (await admin.retention().waiting_for("%DLQ%g"))["broker-b"]
+        await cluster.stop("broker-a-0")
+        forget = "broker-group", "forget", "broker-a"
+        await asyncio.to_thread(run_command, *forget, nameserver=cluster.nameserver)
+        await cluster.add_group(1)
+
+        async def is_awaited():
+            return "audit" in (await admin.retention().waiting_for("%DLQ%g")).get("broker-c", ())
+
+        await until(is_awaited, "a later broker group waits too")
 
 
-async def test_no_retry_moves_into_a_retired_broker_group(monkeypatch):
-    monkeypatch.setattr("broker.grpc.remote_retries.INTERVAL_S", 0.05)
+async def test_no_retry_moves_into_a_retired_broker_group():
     async with (
         AsyncLocalCluster(1, 2) as cluster,
         AsyncAdmin(nameserver=cluster.nameserver) as admin,
@@ -143,3 +151,41 @@ async def test_no_retry_moves_into_a_retired_broker_group(monkeypatch):
         retries = MessageQueue("%RETRY%audit", "broker-a", 0)
         assert await admin.offset_max(retries) == 1
         assert not await admin.committed("audit", retries)
+
+
+async def test_retries_of_a_dropped_topic_do_not_hold_up_the_others(monkeypatch):
+    export = import_module("dledger.testing.server_loader.broker.migration.export")
+    monkeypatch.setattr(export, "BATCH_COUNT_MAX", 2)
+    async with (
+        AsyncLocalCluster(1, 2) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        place = {"nameserver": cluster.nameserver}
+        topics = ["old"] * 5 + ["t"]
+        for topic in ("old", "t"):
+            await cluster.create_topic(topic, queue_count=1, groups=["broker-a"])
+        both = {"old": "*", "t": "*"}
+        async with (
+            AsyncProducer(**place) as producer,
+            AsyncSimpleConsumer("g", subscriptions=both, **place) as consumer,
+        ):
+            for topic in topics:
+                await producer.send(Message(topic, topic.encode()))
+                await consumer.reject(*await consumer.receive(1))
+        await admin.delete_topic("t")
+        await cluster.create_topic("t", queue_count=1, groups=["broker-b"])
+        [queue] = await until(lambda: admin.dead_letters().queues("g"))
+        async for letter in admin.dead_letters().read(queue):
+            await admin.dead_letters().replay(letter, "group")
+        port_a, port_b = (int(each.rpartition(":")[2]) for each in cluster.grpc.split(";"))
+        async with grpc_consumer(port_b) as consumer:
+            assert [each.body for each in await until(consumer.receive)] == [b"t"]
+        source = MessageQueue("%RETRY%g", "broker-a", 0)
+
+        async def is_committed():
+            return await admin.committed("g", source) == len(topics)
+
+        await until(is_committed)
+        async with grpc_consumer(port_a) as consumer:
+            consumer.topic = "old"
+            assert [each.body for each in await consumer.receive()] == [b"old"] * 5
