@@ -125,18 +125,18 @@ class LeaseBatcher:
             self._timer = loop.call_soon(self._start_round)
 
     def _start_round(self) -> None:
-        """Propose the acknowledgements first, so that they win against redeliveries."""
+        """Propose lease changes before the acknowledgements that may follow them, and pops last."""
         context = self._context
         acks, changes, pops = _take(self._acks), _take(self._changes), _take(self._pops)
         self._timer, self._timer_s = None, math.inf
         self._due_s = 0.0 if self._acks or self._changes or self._pops else math.inf
         now_ms, group_ms = context.clock.wall_ms(), context.group_clock.stamp_ms()
         self._in_flight += 1  # a refusal must not end the round yet
-        if acks:
-            self._propose(AckMessages([each.item for each in acks]), acks)
         if changes:
             items = [each.item for each in changes]
             self._propose(ChangeVisibility(now_ms, items, group_ms), changes)
+        if acks:
+            self._propose(AckMessages([each.item for each in acks]), acks)
         if context.store.level < Level.DATA_IN_LOG:
             for each in pops:
                 pop = each.item

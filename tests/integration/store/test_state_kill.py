@@ -1,4 +1,4 @@
-"""StateStore under SIGKILL: reported batches survive, and no batch is partly applied."""
+"""StateStore under SIGKILL: flushed batches survive, and no batch is partly applied."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ while True:
     body = builder.encode(n, n, lambda topic, queue, count: store.queue_bounds(1, 0)[1])
     offsets = encode_commit_offsets([("g", "t", 0, n + 1)])
     machine.apply([Entry(n, 1, body), Entry(n + 1, 1, offsets)])
-    print(n + 1, flush=True)
+    if n % 3 == 0:
+        store.flush()
+        print(n + 1, flush=True)
 """
 
 

@@ -138,8 +138,8 @@ def test_requests_that_arrive_during_a_round_share_the_next(level, pop_types) ->
         [(_, end_round)] = raft.proposed
         end_round((0,), None)
         await asyncio.sleep(0)
-        (_, acked), (_, changed), *popped = second = raft.proposed[1:]
-        types = [CommandType.ACK_MESSAGES, CommandType.CHANGE_VISIBILITY, *pop_types]
+        (_, changed), (_, acked), *popped = second = raft.proposed[1:]
+        types = [CommandType.CHANGE_VISIBILITY, CommandType.ACK_MESSAGES, *pop_types]
         assert [command[0] for command, _ in second] == types
         acked((0, 1, 2), None)
         changed((11, 0, 13), None)
