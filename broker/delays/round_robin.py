@@ -43,16 +43,17 @@ class TopicRoundRobin:
         Only a single message may exceed `bytes_max`.
         """
         selection, skip = Selection(), set(skip)
-        count_at_round_start = None
+        count_at_round_start, is_alone = None, False
         while len(selection) < count_max and selection.size_bytes < bytes_max:
             if not self._round:
-                if count_at_round_start == len(selection):
-                    break  # a whole round found nothing
+                if is_alone or count_at_round_start == len(selection):
+                    break  # another round would find nothing that fits
                 count_at_round_start = len(selection)
                 self._round.extend(reader.due_topics(now_ms))
+                is_alone = len(self._round) == 1  # then it needs only one visit
                 continue
             topic = self._round[0]
-            share = min(TIMERS_PER_VISIT, count_max - len(selection))
+            share = min(count_max if is_alone else TIMERS_PER_VISIT, count_max - len(selection))
             free_bytes = bytes_max - selection.size_bytes
             timers = reader.due(
                 now_ms, count_max=share, bytes_max=free_bytes, skip=skip, topic=topic

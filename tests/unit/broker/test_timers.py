@@ -6,12 +6,14 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import pytest
 
 from broker.append.appender import Appender, AppenderConfig
 from broker.delays import delivery
 from broker.delays.delivery import TimerDelivery, TimerInFlightError
+from broker.delays.round_robin import TopicRoundRobin
 from broker.messages.delays import DelayRules
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_delete_topic, encode_put_topic, encode_raise_level
@@ -402,6 +404,16 @@ def test_timers_that_become_due_during_a_delivery_share_the_next_command(run: An
         await bench.proposals(1)
         bench.commit()
         assert bench.delivered == 4
+
+    run(script)
+
+
+def test_the_only_due_topic_is_read_once_for_a_command(run: Any) -> None:
+    async def script(bench: Bench) -> None:
+        await bench.park(*[5] * 200)
+        reader, later_ms = mock.Mock(wraps=bench.store.timers), bench.clock.wall_ms() + 1000
+        found = TopicRoundRobin().select(reader, later_ms, set(), count_max=256, bytes_max=1 << 20)
+        assert (len(found), reader.due.call_count) == (200, 1)
 
     run(script)
 
