@@ -607,9 +607,12 @@ class ClientSession:
                 if is_refusal and not has_moved and loop.time() + pause_s >= began + patience_s:
                     raise error
                 # An attempt without enough time would replace this error with a timeout.
-                if loop.time() + pause_s >= deadline - min(_ATTEMPT_MIN_S, limit / 4):
+                last_start = deadline - min(_ATTEMPT_MIN_S, limit / 4)
+                if loop.time() + pause_s >= last_start:
                     raise error
                 await asyncio.sleep(pause_s)
+                if is_refusal and loop.time() >= last_start:  # a busy machine oversleeps
+                    raise error
         except DLedgerError as last:
             if has_unknown_outcome:
                 last.definite = False  # type: ignore[misc]
