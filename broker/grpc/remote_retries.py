@@ -59,24 +59,21 @@ class RemoteRetries:
             self._context.tasks.health.record_failure(TASK, error)
 
     def _request(self, topics: dict[str, set[str]]) -> MoveRetries:
-        context = self._context
         wanted = {
             group: sorted(names)
             for group, names in topics.items()
-            if any(map(self._is_writable, names))
+            if any(map(self._is_open, names))
         }
-        target = context.config.broker_name
-        return MoveRetries(target=target, topics=wanted if self._is_in_service() else {})
+        return MoveRetries(target=self._context.config.broker_name, topics=wanted)
 
-    def _is_in_service(self) -> bool:
-        """Return False after a retirement, which closes all topics that producers send to."""
-        context = self._context
-        return any(
-            self._is_writable(name)
-            for name in context.store.topics
-            if not (name.startswith(GROUP_TOPIC_PREFIXES) or context.is_system_topic(name))
-        )
+    def _is_open(self, name: str) -> bool:
+        """Return whether a topic accepts sends here. No retry may move in after a retirement.
 
-    def _is_writable(self, name: str) -> bool:
-        topic = self._context.store.topic(name)
-        return topic is not None and bool(topic.permission & Permission.WRITE)
+        A retirement leaves dead-letter topics open. Their readers need no move, because all broker
+        groups create a dead-letter topic that has a reader.
+        """
+        context, topic = self._context, self._context.store.topic(name)
+        is_internal = context.is_system_topic(name) and name not in context.config.named_topics
+        if topic is None or is_internal or name.startswith(GROUP_TOPIC_PREFIXES):
+            return False
+        return bool(topic.permission & Permission.WRITE)

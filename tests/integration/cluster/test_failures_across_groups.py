@@ -143,6 +143,7 @@ async def test_no_retry_moves_into_a_retired_broker_group():
         await admin.retention().release("%DLQ%g", "audit")  # or the topic would be handed over
         run = partial(asyncio.to_thread, run_command, nameserver=cluster.nameserver)
         await run("broker-group", "retire", "broker-b", "--grace", 0)
+        await cluster.create_topic("later")
         await run("dlq", "replay", "audit")
         async with grpc_consumer(int(cluster.grpc.rpartition(":")[2])) as consumer:
             consumer.group, consumer.topic = "audit", "%DLQ%g"
