@@ -7,9 +7,11 @@ memory, and were verified when it first touched them. Every method may raise `Da
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Literal, NamedTuple, Self
+from typing import Any, Final, Literal, NamedTuple, Self
 
 from store.state.page_checksums import Leaf, PageChecksums
+
+_ALL_KEYS: Final = Leaf(b"", b"", None)  # an empty database has no page to verify
 
 
 class Database(NamedTuple):
@@ -74,10 +76,9 @@ class Transaction:
         leaf = self._changed.get((db.name, is_deletion))
         if leaf is None or key < leaf.low or (leaf.high is not None and key >= leaf.high):
             leaf = self._checksums.leaf(db.name, key)
-            if leaf is not None:
-                self._changed[db.name, is_deletion] = leaf
-                if is_deletion:
-                    self._checksums.verify_neighbors(db.name, leaf)
+            self._changed[db.name, is_deletion] = leaf or _ALL_KEYS
+            if leaf is not None and is_deletion:
+                self._checksums.verify_neighbors(db.name, leaf)
 
 
 class Cursor:
