@@ -192,7 +192,7 @@ class Retirement:
             await self._hand_over(succession)
             is_routed = self._name not in await self._migration.unrouted()
             await self._migration.set_routed(self._name, False)
-            if is_routed or succession.open_topics():  # older versions omit `named_topics`
+            if is_routed or succession.open_topics():
                 self._report(f"{self._name}: waiting {grace_s:g} s for producers to stop sending")
                 await asyncio.sleep(grace_s)
             await self._copy_ids(succession, marks_only=True)  # ahead of the retries
@@ -211,11 +211,16 @@ class Retirement:
         return self._moved
 
     async def _check(self) -> Succession:
-        """Refuse a retirement that would make sends fail, before anything is changed."""
+        """Refuse a retirement that would fail sends or lose messages, before any change."""
         if missing := await self._admin.find_unavailable():
             reasons = "; ".join(f"{name}: {why}" for name, why in missing.items())
             raise CommandError(f"all broker groups must be available to retire one; {reasons}")
         succession = await self._succession()
+        if succession.own.kept_room_bytes is None:
+            raise CommandError(
+                f"{self._name} runs an older version, which may overlook messages that it still "
+                "holds: upgrade it first"
+            )
         order_topics = await self._migration.order_topics()
         if pinned := [topic for topic, counts in order_topics.items() if self._name in counts]:
             raise CommandError(
