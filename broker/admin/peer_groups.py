@@ -141,7 +141,8 @@ class PeerGroups:
         for name in query.topics if query.is_creating else ():
             self.owners.record_announcement(query.source, name, now_s, is_lite=query.is_lite)
         await self._context.raft.read_barrier()
-        report = await build_report(self._context, query, self.creations, self._kept or ())
+        reachable = self.owners.responsive.intersection(self._kept or ())
+        report = await build_report(self._context, query, self.creations, reachable)
         connection.reply(command, body=encode_body(report))
 
     async def run(self) -> None:

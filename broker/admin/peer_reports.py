@@ -35,7 +35,7 @@ def may_span(topic: TopicConfig) -> bool:
 async def build_report(
     context: BrokerContext, query: TopicQuery, own: OwnCreations, others: Iterable[str]
 ) -> TopicReport:
-    """Return this broker group's report. `others` are the broker groups that are known to exist."""
+    """Return this broker group's report. `others` are the broker groups that have responded."""
     answer = Answer()
     if not query.is_narrow:
         answer = await _describe_all(context, set(query.topics), {query.source, *others})
@@ -83,7 +83,7 @@ async def _describe_all(
     def groups_of(topic: str) -> Iterable[str]:
         """A dead-letter topic is created on demand, so it gets its groups only from reports.
 
-        They include the groups that a forgotten broker group can no longer report.
+        They include the groups of a broker group that is down, which may be forgotten next.
         """
         listed = topic_groups.groups_of(rows, topic) if is_dead_letter_topic(topic) else {}
         inherited = (group for group, sources in listed.items() if others.isdisjoint(sources))

@@ -13,6 +13,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from itertools import groupby
 from typing import Final
 
 from broker.access.permissions import SERVERS, UPDATE, on_cluster
@@ -198,21 +199,25 @@ class ExportHandlers:
         target: str,
         is_wanted: Callable[[bytes], bool] = lambda _stored: True,
     ) -> int:
-        """Move and commit a batch of a group's uncommitted messages. Unwanted ones stay here."""
+        """Move and commit a batch of a group's uncommitted messages.
+
+        A batch of unwanted ones is stored here again instead. No batch has both kinds, or a refusal
+        of one would copy the other again and again.
+        """
         context = self._context
         for queue_id in queue_ids:
             if offsets := pending(context.store, group, topic, queue_id)[:BATCH_COUNT_MAX]:
                 key = group, topic.topic_id, queue_id
                 if (reset := self._resets.target(key)) is not None:  # it would undo the commit
                     self._resets.record_reached(key, reset)
-                batch = self._read(topic.topic_id, queue_id, offsets)
+                kinds = groupby(self._read(topic.topic_id, queue_id, offsets), is_wanted)
+                is_moved, batch = next(kinds)
                 age_ms = context.message_ages.age_ms
                 messages = [(_identified(stored), 0, age_ms(stored)) for stored in batch]
-                moved = [each for each in messages if is_wanted(each[0])]
-                if moved:  # first, or each refusal by the target would add copies here
-                    await self._send(target, moved)
-                if staying := [each for each in messages if not is_wanted(each[0])]:
-                    await self._imports.store(ImportMessages(topics=[], messages=staying))
+                if is_moved:
+                    await self._send(target, messages)
+                else:
+                    await self._imports.store(ImportMessages(topics=[], messages=messages))
                 progress = (group, topic.name, queue_id, offsets.start + len(messages))
                 await context.raft.submit(encode_commit_offsets([progress]))
                 return len(messages)
