@@ -80,6 +80,7 @@ async def test_a_new_leader_uses_the_pending_resets_of_its_snapshot(
         follower = next(broker for broker in brokers.values() if broker is not leader)
         # With unapplied entries at its next start, the follower would forward pulls.
         await until(lambda: follower.store.applied_index == leader.log.last_index, "applied")
+        follower.store.flush()
         config, last = follower.config, leader.log.last_index
         await brokers.pop(config.replica_id).crash()
         if known is not None:

@@ -38,8 +38,8 @@ async def test_time_queued_behind_other_sends_does_not_count_toward_the_timeout(
         cluster.group.send_delay_s = 0.02
         config = ProducerConfig(session=QUICK, send_timeout_s=1.5)
         async with AsyncProducer("p", nameserver=cluster.nameserver, config=config) as producer:
-            body, more = (b"x" * 5000, {}) if kind == "compressed" else (b"x", {"delay": 60})
-            sends = [producer.send(Message("t", body), **more) for _ in range(150)]
+            body, more = (b"x" * 5000, {}) if kind == "compressed" else (b"x", {"DELAY": "5"})
+            sends = [producer.send(Message("t", body, properties=more)) for _ in range(150)]
             results = await asyncio.gather(*sends)
     assert [result.queue_offset for result in results] == [*range(150)]
 
