@@ -231,7 +231,8 @@ class QueueBuffer:
 def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> list[Pending]:
     """Remove and return the next batch. It has at least one item unless `waiting` is empty.
 
-    A message whose future was cancelled is still sent.
+    A message whose future was cancelled is still sent. Other messages may pass a delayed one,
+    unless it has a queue or a shard key: it may be due already.
 
     Args:
         waiting: The buffer to take from.
@@ -260,7 +261,7 @@ def take_batch(waiting: deque[Pending], *, count_max: int, bytes_max: int) -> li
     while waiting:
         item = waiting[0]
         if batch and item.is_delayed != batch[0].is_delayed:
-            if not item.is_delayed or len(passed) == count_max:
+            if not item.is_delayed or item.pinned or len(passed) == count_max:
                 break
             passed.append(waiting.popleft())
             continue

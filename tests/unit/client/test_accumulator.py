@@ -154,6 +154,13 @@ def test_ordinary_messages_pass_delayed_ones_but_not_the_reverse() -> None:
     assert batches == [b"A", b"bdf", b"CEG"]
 
 
+def test_no_message_passes_a_delayed_one_with_a_shard_key() -> None:
+    waiting = deque(pending(name.encode()) for name in "aBc")
+    for item in waiting:
+        item.is_delayed, item.pinned = item.body.isupper(), True
+    assert [item.body for item in take_batch(waiting, count_max=9, bytes_max=999)] == [b"a"]
+
+
 def test_messages_with_a_delay_level_are_not_batched() -> None:
     assert encode(Message("t", b"x", properties={"DELAY": "3"})).alone
 
