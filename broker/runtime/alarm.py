@@ -11,15 +11,16 @@ class Alarm:
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.Handle | None = None
+        self._due_s = 0.0  # uvloop's handle for a time that has come does not have it
 
     def set(self, wait_ms: int) -> None:
         """Ring after `wait_ms`, unless the alarm is set for an earlier time."""
         loop = asyncio.get_running_loop()
         due_s = loop.time() + max(0, wait_ms) / 1000
-        if self._timer is None or due_s < self._timer.when():
+        if self._timer is None or due_s < self._due_s:
             self.cancel()
-            self._timer = loop.call_at(due_s, self.ring)
+            self._timer, self._due_s = loop.call_at(due_s, self.ring), due_s
 
     def cancel(self) -> None:
         """Undo `set`."""
