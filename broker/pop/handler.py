@@ -62,7 +62,7 @@ from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import HistoryRecorder, filtering
-from dledger.codes import EXT_FORWARDED, ResponseCode
+from dledger.codes import EXT_FORWARDED, EXT_POP_ID, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -266,8 +266,15 @@ class PopHandlers(Service):
 
     @handles(Code.POLLING_INFO, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def polling_info(self, connection: Connection, command: Command) -> None:
-        """Respond with the number of a consumer group's long-polling pops on a queue."""
+        """Respond with the number of a consumer group's long-polling pops on a queue.
+
+        With EXT_POP_ID, first end that pop of the same connection, if it is waiting.
+        """
         header = command.header(PollingInfoHeader)
+        if pop_id := command.ext.get(EXT_POP_ID):
+            for request in self.polls.table.of_connection(connection.id):
+                if request.command.ext.get(EXT_POP_ID) == pop_id:
+                    self.polls.end(request)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
         waiting = self.polls.table.waiting(topic.topic_id, header.queue_id)
         count = sum(request.group == header.consumer_group for request in waiting)
@@ -610,7 +617,7 @@ class PopHandlers(Service):
         ext["restNum"] = str(scan.rest)
         if not found:
             self._context.statistics.found_nothing()
-            code = ResponseCode.POLLING_TIMEOUT
+            code, ext[EXT_POP_ID] = ResponseCode.POLLING_TIMEOUT, "0"
             request.connection.reply(request.command, int(code), ext, "NO_MESSAGE_IN_QUEUE")
             return
         body = body_of(found, self._context.log.read)

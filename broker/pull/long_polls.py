@@ -115,6 +115,11 @@ class LongPolls(Service, Generic[Request]):
             if request.command is command:
                 self.table.remove(request)
 
+    def end(self, request: Request) -> None:
+        """Respond to a waiting request without messages, before its deadline."""
+        if self.table.remove(request):
+            self.attempt(self._respond_empty, request)
+
     def resume(self, request: Request) -> None:
         """Serve a request that is not in the table, unless nobody would get the response."""
         if not request.connection.is_closing:
@@ -163,8 +168,8 @@ class LongPolls(Service, Generic[Request]):
         self._set_alarm(self.now_ms())
 
     def _release(self) -> None:
-        for request in filter(self.table.remove, self.table):
-            self.attempt(self._respond_empty, request)
+        for request in self.table:
+            self.end(request)
 
     def _check_again(self, request: Request) -> None:
         """Refuse a waiting request if its topic or its consumer group may no longer be read."""

@@ -19,7 +19,7 @@ from dledger.client.consumer.subscription_check import (
 from dledger.client.hooks import HandleHook
 from dledger.client.leasing.ack_batcher import error_of
 from dledger.client.leasing.polling import Poller
-from dledger.client.leasing.pop_requests import Popper, PopSource, consumer_data
+from dledger.client.leasing.pop_requests import Popper, PopSource, Wait, consumer_data
 from dledger.client.leasing.receiver import Accept, Receiver
 from dledger.client.tasks import TaskSet
 from dledger.clock import Clock
@@ -62,7 +62,7 @@ class _FilteringReceiver(Receiver):
         count: int,
         lease_s: float,
         timeout_s: float,
-        wait_s: float = 0.0,
+        wait: Wait | None = None,
     ) -> list[ReceivedMessage]:
         is_retry = source.topic == self.retry_topic
         if not is_retry:
@@ -77,7 +77,7 @@ class _FilteringReceiver(Receiver):
             lease_s,
             timeout_s,
             from_newest=self._from_newest,
-            wait_s=wait_s,
+            wait=wait,
         )
         if is_retry:
             return self._own_retries(popped)
@@ -248,7 +248,8 @@ class AsyncSimpleConsumer(LeasingConsumer):
     ) -> list[ReceivedMessage]:
         """Wait for messages and lease them for `invisible_s` seconds.
 
-        If the call is cancelled while it waits, a message that arrives for it is released.
+        A waiting call can be given a message even while its process is frozen or cut off. That
+        message is redelivered after `invisible_s`. A cancelled call releases its messages.
 
         Args:
             max_messages: The maximum number of messages, from 1 to `config.receive_max` (32 by

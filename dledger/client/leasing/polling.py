@@ -2,7 +2,8 @@
 
 With several sources, a long poll on each finds out which has messages, without leasing any. With
 one source besides the retry topic, the pop itself waits. That needs a subscription without a
-filter: a waiting pop would still skip messages after its filter has been replaced.
+filter: a waiting pop would still skip messages after its filter has been replaced. It also
+needs a broker from which the pop can be withdrawn.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ class Poller:
 
     async def close(self) -> None:
         """End the long polls."""
+        await self._waiting_pops.close()
         long_polls = list(self._long_polls.values())
         for long_poll in long_polls:
             long_poll.cancel()
         await asyncio.gather(*long_polls, return_exceptions=True)
-        await self._waiting_pops.close()
 
     async def pop(
         self, count: int, lease_s: float, first: PopSource | None, deadline: float, wait_s: float
@@ -63,6 +64,8 @@ class Poller:
         sources = await self._sources()
         if wait_s and (found := await self._pop_waiting(sources, count, lease_s, wait_s)):
             return found
+        if self._waiting_pops.is_closed:
+            return []
         sources = self._available(sources)
         sources.sort(key=lambda source: source != first)
         errors: list[DLedgerError] = []
@@ -94,7 +97,7 @@ class Poller:
         arguments = self._waiting_arguments(sources, count, lease_s)
         others = [self._long_polls.get(source) for source in sources[1:]]
         watched = [each for each in others if each is not None and not each.done()]
-        if arguments is None or len(watched) < len(others):
+        if arguments is None or self._waiting_pops.is_closed or len(watched) < len(others):
             return []
         now, wait_s = asyncio.get_running_loop().time, min(wait_s, self._config.poll_s)
         until_s, timeout_s = now() + wait_s, min(wait_s, self._config.leader_wait_s)
@@ -116,9 +119,10 @@ class Poller:
         source, subscription = sources[0], receiver.subscriptions.get(sources[0].topic)
         if subscription is None or subscription.expression != MATCH_ALL:
             return None
-        arguments = PopArguments(source, subscription, count, lease_s)
-        is_served = source.broker_name not in self._leaderless
-        return arguments if is_served and self._waiting_pops.may_start(arguments) else None
+        name = source.broker_name
+        if name in self._leaderless or name not in receiver.popper.can_withdraw:
+            return None
+        return PopArguments(source, subscription, count, lease_s)
 
     async def wait_for_pop(self, count: int, lease_s: float, left_s: float) -> PopSource | None:
         """Wait like `wait` after an empty pop, or leave the waiting to the next one."""

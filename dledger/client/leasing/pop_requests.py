@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from dledger.client.cluster.session import ClientSession
@@ -19,6 +19,7 @@ from dledger.client.leasing.ack_batcher import AckBatcher, call_with_handle, err
 from dledger.codes import (
     EXT_EXTEND_IF_BLOCKED,
     EXT_NO_FORWARD,
+    EXT_POP_ID,
     RETRY_PREFIX,
     RequestCode,
     ResponseCode,
@@ -56,6 +57,7 @@ from dledger.remoting.pop_headers import (
     ChangeInvisibleTimeResponse,
     NotificationHeader,
     NotificationResponse,
+    PollingInfoHeader,
     PopMessageHeader,
     PopMessageResponse,
 )
@@ -77,6 +79,13 @@ class PopSource:
     broker_name: str
 
 
+class Wait(NamedTuple):
+    """How long a pop waits in the broker, and the ID by which it can be withdrawn."""
+
+    duration_s: float
+    pop_id: str
+
+
 class _Turns(asyncio.Lock):
     """The order of one message's requests, which are numbered from 1."""
 
@@ -88,12 +97,16 @@ class Popper:
     """The sender of one consumer group's pop requests.
 
     With `may_block`, brokers extend its leases while this process is connected but silent.
+
+    Attributes:
+        can_withdraw: The broker groups whose last empty response said that they support `withdraw`.
     """
 
     def __init__(self, session: ClientSession, group: str, *, may_block: bool = False) -> None:
         self._lease_fields = {EXT_EXTEND_IF_BLOCKED: "1"} if may_block else {}
         self.session = session
         self.group = group
+        self.can_withdraw: set[str] = set()
         self._acks = AckBatcher(session, group)
         self._changing: WeakValueDictionary[int, _Turns] = WeakValueDictionary()
 
@@ -106,7 +119,7 @@ class Popper:
         timeout_s: float,
         *,
         from_newest: bool = False,
-        wait_s: float = 0.0,
+        wait: Wait | None = None,
     ) -> list[ReceivedMessage]:
         """Lease ("pop") the available messages. Each has its receipt handle in property POP_CK.
 
@@ -117,13 +130,14 @@ class Popper:
             lease_s: The lease duration.
             timeout_s: The timeout for finding the leader.
             from_newest: Start at the end of a queue in which the group has no offset.
-            wait_s: How long the broker waits for a message.
+            wait: Lets the broker wait for a message.
 
         Raises:
             BrokerResponseError: The broker refused the request.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: There was no response. Any
                 messages that were leased are redelivered when their leases expire.
         """
+        wait_s = wait.duration_s if wait else 0.0
         header = PopMessageHeader(
             consumer_group=self.group,
             topic=source.topic,
@@ -137,12 +151,26 @@ class Popper:
             expression=subscription.expression,
         )
         ext = {**to_ext(header), **self._lease_fields}
+        if wait:
+            ext[EXT_POP_ID] = wait.pop_id
         response = await self._request(
             source, RequestCode.POP_MESSAGE, ext, wait_s=wait_s, timeout_s=timeout_s
         )
-        if response.code in _NOTHING:
-            return []
-        return self._messages(source, response)
+        if response.code not in _NOTHING:
+            return self._messages(source, response)
+        if EXT_POP_ID in response.ext:
+            self.can_withdraw.add(source.broker_name)
+        else:
+            self.can_withdraw.discard(source.broker_name)
+        return []
+
+    async def withdraw(self, source: PopSource, pop_id: str) -> None:
+        """Make a pop return without messages, if it is waiting now. Raises like `pop`."""
+        header = PollingInfoHeader(
+            consumer_group=self.group, topic=source.topic, queue_id=ANY_QUEUE
+        )
+        ext = {**to_ext(header), EXT_POP_ID: pop_id}
+        await self._request(source, RequestCode.POLLING_INFO, ext, wait_s=0, timeout_s=0)
 
     async def pop_lite(
         self, source: PopSource, header: PopLiteHeader, *, timeout_s: float

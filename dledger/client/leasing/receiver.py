@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 from dledger.client.consumer.filters import MATCH_ALL, Subscription
 from dledger.client.handler_validation import FailureLog
 from dledger.client.hooks import EVERYWHERE, HandleHook, run_receive_hooks
-from dledger.client.leasing.pop_requests import Popper, PopSource, is_permanent
+from dledger.client.leasing.pop_requests import Popper, PopSource, Wait, is_permanent
 from dledger.codes import RETRY_PREFIX
 from dledger.errors import DLedgerError, RouteNotFoundError
 from dledger.message import ReceivedMessage
@@ -124,10 +124,10 @@ class Receiver:
         count: int,
         lease_s: float,
         timeout_s: float,
-        wait_s: float = 0.0,
+        wait: Wait | None = None,
     ) -> list[ReceivedMessage]:
         """Make the request. A subclass can prepare it, and leave out messages."""
-        return await self.popper.pop(source, subscription, count, lease_s, timeout_s, wait_s=wait_s)
+        return await self.popper.pop(source, subscription, count, lease_s, timeout_s, wait=wait)
 
     def _subscription(self, source: PopSource) -> Subscription | None:
         is_retry = source.topic == self.retry_topic

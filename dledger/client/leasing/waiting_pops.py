@@ -1,19 +1,20 @@
 """Pops that wait in the broker, so that a new message goes straight to one of many receivers.
 
-The protocol cannot cancel a pop. One that its caller abandons is therefore handed to the next
-caller with the same arguments. If it gets messages before then, they are released.
+A pop that its caller abandons is withdrawn. If it gets messages before then, they are released.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from dledger.client.consumer.filters import Subscription
-from dledger.client.leasing.pop_requests import PopSource
+from dledger.client.leasing.pop_requests import PopSource, Wait
 from dledger.client.leasing.receiver import Receiver
+from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet
 from dledger.errors import DLedgerError
 from dledger.message import ReceivedMessage
@@ -21,7 +22,7 @@ from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
 
-_RELEASE_S: Final = 1.0  # how long `close` waits for releases
+_CLOSE_S: Final = 2.0  # how long `close` waits for withdrawals and releases
 _Pop = asyncio.Task[list[ReceivedMessage]]
 
 
@@ -39,21 +40,18 @@ class WaitingPops:
 
     def __init__(self, receiver: Receiver) -> None:
         self._receiver = receiver
-        self._running: set[_Pop] = set()
-        self._abandoned: dict[_Pop, PopArguments] = {}
-        self._releases = TaskSet()
+        self.is_closed = False
+        self._ids = itertools.count(1)
+        self._awaited: dict[_Pop, tuple[PopSource, str]] = {}
+        self._withdrawals = TaskSet()
 
     async def close(self) -> None:
-        """End the pops."""
-        pops = list(self._running)
-        for pop in pops:
-            pop.cancel()
-        await asyncio.gather(*pops, return_exceptions=True)
-        await self._releases.drain(_RELEASE_S)
-
-    def may_start(self, arguments: PopArguments) -> bool:
-        """Return False while an abandoned pop with other arguments waits: they must not pile up."""
-        return not self._abandoned or arguments in self._abandoned.values()
+        """Withdraw the pops, and release the messages that they still get."""
+        self.is_closed = True
+        for pop in list(self._awaited):
+            self._abandon(pop)
+        await self._withdrawals.drain(_CLOSE_S)
+        await asyncio.gather(*self._withdrawals.cancel(), return_exceptions=True)
 
     async def pop(
         self,
@@ -67,41 +65,43 @@ class WaitingPops:
         Raises:
             DLedgerError: As for `Receiver.pop`.
         """
-        pop = next((pop for pop, own in self._abandoned.items() if own == arguments), None)
-        limit_s = None if pop is None else wait_s  # the broker ends a new pop in time
-        if pop is None:
-            source, subscription, count, lease_s = arguments
-            leasing = self._receiver.lease(source, subscription, count, lease_s, timeout_s, wait_s)
-            self._running.add(pop := start_task(leasing, f"pop {source}"))
-            pop.add_done_callback(self._ended)
-        self._abandoned.pop(pop, None)
+        receiver, wait = self._receiver, Wait(wait_s, str(next(self._ids)))
+        source, subscription = arguments.source, arguments.subscription
+        pop = start_task(receiver.lease(*arguments, timeout_s, wait), f"pop {source}")
+        self._awaited[pop] = source, wait.pop_id
         try:
-            first = asyncio.FIRST_COMPLETED
-            await asyncio.wait([pop, *interrupts], timeout=limit_s, return_when=first)
+            await asyncio.wait([pop, *interrupts], return_when=asyncio.FIRST_COMPLETED)
+            is_current = receiver.subscriptions.get(source.topic) == subscription
+            if pop.done() and is_current and pop in self._awaited:
+                del self._awaited[pop]
+                return receiver.accept(pop.result())
         except asyncio.CancelledError:
-            self._abandon(pop, arguments)
+            self._abandon(pop)
             raise
-        subscription = arguments.subscription
-        if not pop.done() or self._receiver.subscriptions.get(subscription.topic) != subscription:
-            self._abandon(pop, arguments)
-            return None
-        return [] if pop.cancelled() else self._receiver.accept(pop.result())
+        self._abandon(pop)
+        return None
 
-    def _abandon(self, pop: _Pop, arguments: PopArguments) -> None:
-        self._abandoned[pop] = arguments
-        if pop.done():
-            self._ended(pop)
+    def _abandon(self, pop: _Pop) -> None:
+        if target := self._awaited.pop(pop, None):
+            self._withdrawals.spawn(self._withdraw(pop, *target), "withdraw pop")
 
-    def _ended(self, pop: _Pop) -> None:
-        self._running.discard(pop)
-        if self._abandoned.pop(pop, None) and not (pop.cancelled() or pop.exception()):
-            for message in pop.result():
-                self._releases.spawn(self._release(message), "release message")
+    async def _withdraw(self, pop: _Pop, source: PopSource, pop_id: str) -> None:
+        """Repeat the withdrawal until the pop ends: it may not have begun to wait yet."""
+        attempts = 0
+        try:
+            while not pop.done():
+                try:
+                    await self._receiver.popper.withdraw(source, pop_id)
+                except DLedgerError as error:
+                    logger.debug("cannot withdraw a pop: source=%s error=%s", source, error)
+                await asyncio.wait([pop], timeout=backoff_s(attempts := attempts + 1))
+        finally:
+            pop.cancel()
+        if not pop.cancelled() and pop.exception() is None:
+            await asyncio.gather(*map(self._release, pop.result()))
 
     async def _release(self, message: ReceivedMessage) -> None:
-        popper = self._receiver.popper
         try:
-            if not await popper.release(message):
-                await popper.change(message, 0)
+            await self._receiver.popper.release(message)
         except DLedgerError as error:  # it is redelivered when its lease expires
             logger.debug("cannot release a message: id=%s error=%s", message.message_id, error)

@@ -91,24 +91,35 @@ async def test_a_new_message_costs_waiting_receivers_no_request(cluster, topic, 
     assert requests.sent[RequestCode.POP_MESSAGE] == before
 
 
-async def test_a_cancelled_receive_neither_hides_nor_counts_a_message(cluster, topic, requests):
-    async with consumer_of(cluster, topic) as first, consumer_of(cluster, topic) as second:
-        await abandon(first, requests, invisible_s=3600)
+async def test_a_cancelled_receive_withdraws_its_pop(cluster, topic, requests):
+    async with consumer_of(cluster, topic) as consumer:
+        await abandon(consumer, requests, wait_s=3600)
+        await until(lambda: not requests.waiting, "the pop ends", within_s=10)
+        assert requests.sent[RequestCode.POLLING_INFO]
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+async def test_a_message_that_beats_the_withdrawal_is_released(
+    cluster, topic, requests, monkeypatch, is_closed
+):
+    async def send_instead(*_arguments):
         await send(cluster, topic, "a")
         await requests.until_waiting(0)
+
+    async with consumer_of(cluster, topic) as first, consumer_of(cluster, topic) as second:
+        monkeypatch.setattr("dledger.client.leasing.waiting_pops._CLOSE_S", 60)
+        monkeypatch.setattr(first._popper, "withdraw", send_instead)
+        await abandon(first, requests, invisible_s=3600)
+        await (first.close() if is_closed else requests.until_waiting(0))
         [message] = await second.receive(1)
     assert message.reconsume_times == 0
 
 
-async def test_cancelled_receives_leave_one_pop_which_the_next_takes_over(cluster, topic, requests):
+async def test_closing_ends_a_waiting_receive(cluster, topic, requests):
     async with consumer_of(cluster, topic) as consumer:
-        for invisible_s in (30, 30, 31, 32, 30):
-            await abandon(consumer, requests, invisible_s=invisible_s)
-        assert await consumer.receive(1, wait_s=0.05) == []
-        receiving = asyncio.create_task(consumer.receive(1))
-        await send(cluster, topic, "a")
-        assert [message.tags for message in await receiving] == ["a"]
-        assert requests.waiting == 0
+        receiving = asyncio.create_task(consumer.receive(1, wait_s=3600))
+        await requests.until_waiting(1)
+    assert await receiving == []
 
 
 @pytest.mark.parametrize("first", ["*", "a"])
@@ -135,4 +146,4 @@ async def test_a_replayed_dead_letter_interrupts_a_waiting_pop(requests):
             async for letter in admin.dead_letters().read(queue):
                 await admin.dead_letters().replay(letter, "group")
             assert [message.tags for message in await receiving] == ["a"]
-            assert requests.waiting == 1, "the pop has not timed out"
+            await until(lambda: requests.sent[RequestCode.POLLING_INFO], "the pop is withdrawn")
