@@ -40,10 +40,10 @@ from broker.pop.request_state import (
 )
 from broker.pop.selection import RUNS_SEEN_MAX, Choice, PopCriteria, QueueView, Test
 from broker.pull.admission import (
+    charge_quota,
     check_filter,
     check_group,
     check_not_lite,
-    count_fetched,
     read_limits,
     readable_topic,
 )
@@ -262,6 +262,7 @@ class PopHandlers(Service):
         request.count_max = max(1, min(header.message_count_max, COUNT_MAX))
         request.rotation = self._next_rotation(request)
         scan = self._scan(request)
+        charge_quota(self._context, request.group, scan.count, scan.size_bytes)
         self._respond(request, scan, self._context.clock.wall_ms())
 
     @handles(Code.POLLING_INFO, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
@@ -347,6 +348,8 @@ class PopHandlers(Service):
             else:
                 self._wait(request, scan)
         elif scan.count or (scan.is_unfinished and self._has_time(request)):
+            # Before the delivery, or concurrent pops would all get the same unused quota.
+            charge_quota(self._context, request.group, scan.count, scan.size_bytes)
             self._take(request, scan)
         elif scan.is_incomplete and self._is_last_chance(request):
             self._deferred.append(request)
@@ -624,7 +627,7 @@ class PopHandlers(Service):
         count = sum(len(choice.messages) for _, choice in found)
         size_bytes = sum(len(part) for part in body)
         group, topic = request.group, request.topic.name
-        count_fetched(self._context, group, topic, count, size_bytes)
+        self._context.statistics.fetched(group, topic, count, size_bytes)
         record_receiver(self._context, request, found, pop_ms)
         request.connection.reply(request.command, 0, ext, "FOUND", body)
 

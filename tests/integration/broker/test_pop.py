@@ -173,6 +173,19 @@ def test_concurrent_pops_all_get_a_message_and_share_entries(tmp_path):
     with_broker(tmp_path, scenario)
 
 
+def test_concurrent_pops_share_their_groups_quota(tmp_path):
+    async def scenario(broker, client, popper):
+        await send(client, *map(str, range(100)))
+        group = {"groupName": "g", "attributes": {"quota.messages_per_second": "10"}}
+        code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
+        assert (await client.call(code, None, json.dumps(group).encode())).code == 0
+        broker._clock.hold()
+        responses = await asyncio.gather(*(popper.ask(count=16) for _ in range(8)))
+        assert 10 <= sum(len(popper.read(each)) for each in responses) <= 11
+
+    with_broker(tmp_path, scenario)
+
+
 def test_concurrent_pops_share_many_redeliveries(tmp_path):
     async def scenario(broker, client, popper):
         sent = [str(number) for number in range(150)]
