@@ -40,7 +40,6 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_PRIORITY_MAX: Final = 9
 PREFETCH_MAX: Final = 32
-_HOLD_S: Final = 0.1  # how long a task may wait in a worker that has no explicit prefetch
 _CLOSE_S: Final = 10.0
 _current_run: Final[ContextVar[_Run | None]] = ContextVar("dledger_taskiq_run", default=None)
 
@@ -62,7 +61,7 @@ class DLedgerBroker(AsyncBroker):
         *,
         queue_name: str = "taskiq",
         lease_s: float = 30.0,
-        prefetch: int | None = None,
+        prefetch: int = 1,
         max_priority: int | None = None,
         tls: TlsConfig | bool | None = None,
         access_key: str | None = None,
@@ -75,10 +74,9 @@ class DLedgerBroker(AsyncBroker):
             queue_name: Name of both the topic and the workers' consumer group.
             lease_s: Time after which a dead worker's tasks go to other workers, 1 to 86,400. A
                 worker whose event loop is blocked counts as dead only after about three minutes.
-            prefetch: Number of tasks that a worker receives at once, 1 to 32. By default the number
-                follows the worker's concurrency, and a task that does not start within 0.1 s
-                returns to the queue. With a fixed number above 1, a task may wait behind a long
-                task while other workers are idle.
+            prefetch: Number of tasks that a worker receives at once, 1 to 32. Higher values speed
+                up short tasks, but a task may then wait behind a long task while other workers are
+                idle.
             max_priority: The highest priority, 1 to 255; higher labels count as this one. By
                 default a queue keeps its range, or gets 0 to 9 when a task first has a priority.
 
@@ -86,7 +84,7 @@ class DLedgerBroker(AsyncBroker):
             ConfigError: `lease_s`, `prefetch` or `max_priority` is out of range.
         """
         super().__init__()
-        if prefetch is not None and not 1 <= prefetch <= PREFETCH_MAX:
+        if not 1 <= prefetch <= PREFETCH_MAX:
             raise ConfigError("prefetch", prefetch, f"must be from 1 to {PREFETCH_MAX}")
         if not 1 <= lease_s <= 86_400:
             raise ConfigError("lease_s", lease_s, "must be from 1 to 86400")
@@ -257,23 +255,11 @@ class _Connection:
 
 
 class _Listener:
-    """The prefetch buffer of one `listen` call. It is filled only while Taskiq asks for a task.
+    """The prefetch buffer of one `listen` call. It is filled only while Taskiq asks for a task."""
 
-    Taskiq does not tell a broker its concurrency, but it asks for a task whenever it has room for
-    one. Without an explicit prefetch, the size of a fetch therefore starts at 1, and doubles while
-    Taskiq takes all tasks quickly and asks for more. Tasks that it has not taken after `_HOLD_S`
-    return to the queue, and the size falls to the number that it took. After the queue has been
-    empty, the size starts at 1 again, so that idle workers share a burst of tasks.
-    """
-
-    def __init__(self, receiver: Receiver, leases: LeaseManager, prefetch: int | None) -> None:
+    def __init__(self, receiver: Receiver, leases: LeaseManager, prefetch: int) -> None:
         self._leases = leases
-        self._prefetch = prefetch or 1
-        self._is_adaptive = prefetch is None
-        self._loop = asyncio.get_running_loop()
-        self._hold: asyncio.TimerHandle | None = None  # runs from an arrival to the next fetch
-        self._hold_began_s = self._asked_s = 0.0
-        self._taken_count = 0  # since `_hold` began
+        self._prefetch = prefetch
         self._buffer: deque[Lease] = deque()
         self._is_asked = self._is_closed = False
         self._changed = asyncio.Event()
@@ -282,42 +268,11 @@ class _Listener:
         self._fetcher.start()
 
     def _credit(self) -> int:
-        if not self._is_asked or self._buffer:
-            return 0
-        if self._is_adaptive and self._loop.time() - self._asked_s > _HOLD_S:
-            self._prefetch = 1
-        return self._prefetch
+        return self._prefetch if self._is_asked and not self._buffer else 0
 
     def _arrived(self, leases: list[Lease]) -> None:
         self._buffer.extend(leases)
         self._changed.set()
-        if self._is_adaptive and leases and self._hold is None:
-            self._hold = self._loop.call_later(_HOLD_S, self._shrink)
-            self._hold_began_s, self._taken_count = self._loop.time(), 0
-
-    def _grow(self) -> None:
-        """Double the prefetch if Taskiq would have taken twice as many tasks in time."""
-        if self._hold is not None and self._loop.time() - self._hold_began_s < _HOLD_S / 2:
-            self._prefetch = min(PREFETCH_MAX, max(self._prefetch, 2 * self._taken_count))
-        self._end_hold()
-
-    def _shrink(self) -> None:
-        """Return the tasks for which Taskiq has no room, so that other workers can run them."""
-        self._end_hold()
-        self._prefetch = max(1, min(self._prefetch, self._taken_count))
-        # A blocked event loop can run this before the waiting `next`, which must not starve.
-        self._release(kept_count=1 if self._is_asked else 0)
-
-    def _end_hold(self) -> None:
-        if self._hold is not None:
-            self._hold.cancel()
-            self._hold = None
-
-    def _release(self, *, kept_count: int = 0) -> None:
-        leases = list(self._buffer)
-        self._buffer = deque(leases[:kept_count])
-        for lease in leases[kept_count:]:
-            self._leases.end(lease, Disposition.REQUEUE)
 
     async def next(self) -> Lease | None:
         """Wait for the next message; return `None` once the listener is closed."""
@@ -325,12 +280,10 @@ class _Listener:
             if self._buffer:
                 lease = self._buffer.popleft()
                 if not lease.is_lost:
-                    self._taken_count += 1
                     return lease
                 self._leases.end(lease, Disposition.REQUEUE)
                 continue
-            self._grow()
-            self._is_asked, self._asked_s = True, self._loop.time()
+            self._is_asked = True
             self._changed.clear()
             self._scheduler.changed()
             try:
@@ -344,8 +297,8 @@ class _Listener:
         self._is_closed = True
         self._changed.set()
         await self._fetcher.stop()
-        self._end_hold()
-        self._release()
+        while self._buffer:
+            self._leases.end(self._buffer.popleft(), Disposition.REQUEUE)
 
 
 class _Run:

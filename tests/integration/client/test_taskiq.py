@@ -183,27 +183,6 @@ async def test_prefetched_tasks_that_never_started_keep_their_attempts(cluster):
     assert sorted(ran) == [0, 1, 2, 3]
 
 
-async def test_a_full_worker_leaves_its_prefetched_tasks_to_an_idle_one(cluster):
-    async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
-        await admin.create_group(GroupConfig(name="shared", retry_max=0))
-    busy = DLedgerBroker(cluster.nameserver, queue_name="shared")
-    idle, record, ran = recording(cluster, "shared")
-    started, finish = [], asyncio.Event()
-
-    async def wait(value):
-        started.append(value)
-        await finish.wait()
-
-    busy.register_task(wait, "record")
-    await asyncio.gather(*(record.kiq(number) for number in range(20)))
-    async with working(busy, max_async_tasks=4):
-        await until(lambda: len(started) == 4)
-        async with working(idle):
-            await until(lambda: len(ran) == 16)
-        finish.set()
-    assert sorted(started + ran) == list(range(20))
-
-
 async def test_labels_choose_the_queue_and_the_priority(cluster):
     sender, record, _ = recording(cluster, "web")
     worker, _, ran = recording(cluster, "ranked")
