@@ -351,7 +351,7 @@ class PopHandlers(Service):
             # Before the delivery, or concurrent pops would all get the same unused quota.
             charge_quota(self._context, request.group, scan.count, scan.size_bytes)
             self._take(request, scan)
-        elif scan.is_incomplete and self._is_last_chance(request):
+        elif scan.is_incomplete and self._may_defer(request):
             self._deferred.append(request)
         else:
             if scan.found:
@@ -376,7 +376,8 @@ class PopHandlers(Service):
         """Return whether a pop may keep scanning: until `SCAN_MAX_MS` after its deadline."""
         return self.polls.now_ms() < request.deadline_ms + SCAN_MAX_MS
 
-    def _is_last_chance(self, request: PopRequest) -> bool:
+    def _may_defer(self, request: PopRequest) -> bool:
+        """Return whether a pop is past its deadline, but may still scan again."""
         return self.polls.now_ms() >= request.deadline_ms and self._has_time(request)
 
     def _scan(self, request: PopRequest) -> QueueScan:

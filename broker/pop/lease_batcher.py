@@ -101,7 +101,8 @@ class LeaseBatcher:
             raise FlowControlError(f"{len(queue)} requests wait for a log entry; retry later")
         if request.message_keys:
             pending = self._pending_changes
-            pending.drop_resolved()
+            if len(pending) >= PENDING_MESSAGES_MAX:
+                pending.drop_resolved()
             if len(pending) >= PENDING_MESSAGES_MAX:
                 raise FlowControlError(
                     f"{len(pending)} acknowledgements are in flight; retry later"
