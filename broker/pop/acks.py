@@ -4,7 +4,7 @@ ACK_MESSAGE, BATCH_ACK_MESSAGE and CHANGE_MESSAGE_INVISIBLETIME refuse a superse
 with NO_MESSAGE, which clients read as "does not exist". BURY_POPPED, a dledger extension,
 dead-letters a message and acknowledges it in one log entry. Acknowledging or dead-lettering a
 message that is already acknowledged succeeds. RELEASE_POPPED, also an extension, returns a message
-without counting its delivery.
+without counting its delivery. CHANGE_LEASES, a third one, changes or releases several leases.
 
 Source: RocketMQ `AckMessageProcessor`, `ChangeInvisibleTimeProcessor`. RocketMQ accepts a stale
 handle and ignores it.
@@ -12,7 +12,8 @@ handle and ignores it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from struct import Struct
 from typing import Final
 
@@ -49,14 +50,23 @@ from dledger.errors import (
     InvalidParameterError,
     RequestError,
 )
-from dledger.message import NORMAL_MARK, ORDER_REVIVE_QUEUE, ReceiptHandle, decode_receipt
-from dledger.remoting.bodies.pop import BatchAckEntry, decode_batch_ack
+from dledger.message import NORMAL_MARK, ORDER_REVIVE_QUEUE, decode_receipt
+from dledger.remoting.bodies.pop import (
+    CHANGE_REFUSED,
+    CHANGE_UNKNOWN,
+    BatchAckEntry,
+    LeaseChange,
+    decode_batch_ack,
+    decode_lease_changes,
+    encode_change_results,
+)
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import Int32, to_ext
 from dledger.remoting.pop_headers import (
     AckMessageHeader,
     ChangeInvisibleTimeHeader,
     ChangeInvisibleTimeResponse,
+    ChangeLeasesHeader,
 )
 from dledger.remoting.server import Connection
 
@@ -70,6 +80,12 @@ class StaleHandleError(RequestError):
     """
 
     response_code = ResponseCode.NO_MESSAGE
+
+
+class ReleaseNotSupportedError(RequestError):
+    """The broker group's feature level is too low to undo the count of a delivery."""
+
+    response_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
 
 
 class PartlyAcknowledgedError(RequestError):
@@ -129,7 +145,7 @@ class PopAckHandlers:
         """
         header = command.header(AckMessageHeader)
         handle = decode_receipt(header.handle, header.queue_offset)
-        bits = pack_bits(1 << _bit_index(handle, header.queue_offset))
+        bits = pack_bits(1 << _bit_index(handle.start, header.queue_offset))
         ack = self._checked(
             header.consumer_group,
             header.topic,
@@ -173,34 +189,52 @@ class PopAckHandlers:
     @handles(Code.RELEASE_POPPED, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
     def release(self, connection: Connection, command: Command) -> None:
         """Set a new lease, and undo the count of the message's current delivery."""
-        if self._context.store.level < Level.TOPIC_POLICIES:
-            code = int(ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
-            remark = "RELEASE_POPPED needs all replicas of the broker group to be upgraded"
-            connection.reply(command, code, remark=remark)
-        else:
-            self._change(connection, command, is_release=True)
+        self._change(connection, command, is_release=True)
+
+    @handles(Code.CHANGE_LEASES, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
+    def change_leases(self, connection: Connection, command: Command) -> None:
+        """Change or release several leases, and respond with a result for each.
+
+        Raises:
+            DLedgerError: The request was refused and nothing was proposed.
+
+        Durability: a change whose result is a pop time is committed on a majority.
+        """
+        header = command.header(ChangeLeasesHeader)
+        group, topic = header.consumer_group, header.topic
+        changes = decode_lease_changes(command.body)
+        self._context.gate.check()
+        results, left = [CHANGE_REFUSED] * len(changes), len(changes)
+
+        def done(at: int, pop_ms: int | None, error: DLedgerError | None) -> None:
+            nonlocal left
+            if pop_ms:
+                results[at] = pop_ms
+            elif error is not None and not error.definite:
+                results[at] = CHANGE_UNKNOWN
+            left -= 1
+            if not left:
+                connection.reply(command, body=encode_change_results(results))
+                self._changed(connection, command, header, zip(changes, results, strict=True))
+
+        for at, change in enumerate(changes):
+            try:
+                self._batcher.change(self._checked_change(group, topic, change), partial(done, at))
+            except DLedgerError as refused:
+                done(at, None, refused)
 
     # --- helpers --------------------------------------------------------------------------------
 
     def _change(self, connection: Connection, command: Command, *, is_release: bool) -> None:
         header = command.header(ChangeInvisibleTimeHeader)
-        if not 0 <= header.invisible_ms <= INVISIBLE_MAX_MS:
-            raise InvalidParameterError(
-                f"invalid invisibleTime {header.invisible_ms}: expected 0 to {INVISIBLE_MAX_MS} ms"
-            )
         handle = decode_receipt(header.handle, header.queue_offset)
-        _bit_index(handle, header.queue_offset)
-        key = RunKey(handle.start, handle.pop_ms)
-        # Apply the same checks as to an acknowledgement.
-        self._checked(header.consumer_group, header.topic, header.queue_id, key, b"\1")
-        message_key = (header.consumer_group, header.topic, header.queue_id, header.queue_offset)
-        if self._dead_letters.is_in_flight(message_key):
-            raise StaleHandleError("the message is being moved to the dead letters")
-        if self._context.store.level < Level.DATA_IN_LOG and message_key in self._pending_changes:
-            # An ack-and-send that is still waiting for its batch would name the old lease.
-            raise FlowControlError("the message is being acknowledged or changed; try again")
-        changed = Change(
-            *message_key[:3], key, header.queue_offset, header.invisible_ms, is_release
+        change = LeaseChange(
+            header.queue_id,
+            handle.start,
+            handle.pop_ms,
+            header.queue_offset,
+            header.invisible_ms,
+            is_release,
         )
 
         def done(pop_ms: int | None, error: DLedgerError | None) -> None:
@@ -214,12 +248,47 @@ class PopAckHandlers:
                 revive_queue=handle.revive_queue,
             )
             connection.reply(command, 0, to_ext(response))
-            if not is_release:
-                run = LeasedRun(*message_key[:3], RunKey(header.queue_offset, pop_ms))
-                self._leases.watch(connection, command, [run], header.invisible_ms)
-            self._on_visibility(header.topic)
+            self._changed(connection, command, header, [(change, pop_ms)])
 
-        self._batcher.change(changed, done)
+        self._batcher.change(
+            self._checked_change(header.consumer_group, header.topic, change), done
+        )
+
+    def _checked_change(self, group: str, topic: str, change: LeaseChange) -> Change:
+        level = self._context.store.level
+        if change.is_release and level < Level.TOPIC_POLICIES:
+            raise ReleaseNotSupportedError(
+                "RELEASE_POPPED needs all replicas of the broker group to be upgraded"
+            )
+        if not 0 <= change.invisible_ms <= INVISIBLE_MAX_MS:
+            raise InvalidParameterError(
+                f"invalid invisibleTime {change.invisible_ms}: expected 0 to {INVISIBLE_MAX_MS} ms"
+            )
+        key, queue_id, offset = RunKey(change.start, change.pop_ms), change.queue_id, change.offset
+        # Apply the same checks as to an acknowledgement.
+        self._checked(group, topic, queue_id, key, pack_bits(1 << _bit_index(key.start, offset)))
+        if level < Level.DATA_IN_LOG and (group, topic, queue_id, offset) in self._pending_changes:
+            # An ack-and-send that is still waiting for its batch would name the old lease.
+            raise FlowControlError("the message is being acknowledged or changed; try again")
+        return Change(group, topic, queue_id, key, offset, change.invisible_ms, change.is_release)
+
+    def _changed(
+        self,
+        connection: Connection,
+        command: Command,
+        header: ChangeLeasesHeader | ChangeInvisibleTimeHeader,
+        results: Iterable[tuple[LeaseChange, int]],
+    ) -> None:
+        """Watch the new leases of a worker that may block, and wake the waiting pops."""
+        runs: dict[int, list[LeasedRun]] = {}  # by lease duration
+        for change, pop_ms in results:
+            if pop_ms > 0 and not change.is_release:
+                key = RunKey(change.offset, pop_ms)
+                run = LeasedRun(header.consumer_group, header.topic, change.queue_id, key)
+                runs.setdefault(change.invisible_ms, []).append(run)
+        for lease_ms, alike in runs.items():
+            self._leases.watch(connection, command, alike, lease_ms)
+        self._on_visibility(header.topic)
 
     def _add(
         self,
@@ -292,8 +361,8 @@ class PopAckHandlers:
         respond(connection, command, error, self._redirect)
 
 
-def _bit_index(handle: ReceiptHandle, queue_offset: int) -> int:
-    index = queue_offset - handle.start
+def _bit_index(start: int, queue_offset: int) -> int:
+    index = queue_offset - start
     if not 0 <= index < SPAN_MAX:
         raise InvalidParameterError(
             f"offset {queue_offset} is outside the offset range of the receipt handle"

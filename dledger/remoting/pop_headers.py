@@ -67,6 +67,13 @@ class ChangeInvisibleTimeHeader(Struct, kw_only=True):
     invisible_ms: Int64 = field(name="invisibleTime")
 
 
+class ChangeLeasesHeader(Struct, kw_only=True):
+    """CHANGE_LEASES: the consumer group and the topic of the leases in the body."""
+
+    consumer_group: str = field(name="consumerGroup")
+    topic: str
+
+
 class ChangeBindingsHeader(Struct, kw_only=True):
     """CHANGE_BINDINGS: the task queue, named by its consumer group, and the exchange's topic."""
 

@@ -251,6 +251,7 @@ def body_of(code, names, places):
             "subscriptionData": subscription,
         },
         Code.BATCH_ACK_MESSAGE: encode_batch_ack("broker-a", [ack]),
+        Code.CHANGE_LEASES: [[0, 0, 1, 0, 10_000, False]],
         Code.QUERY_ASSIGNMENT: asked,
         Code.SET_MESSAGE_REQUEST_MODE: {**asked, "mode": "POP", "popShareQueueNum": 0},
         Code.UPDATE_AND_CREATE_TOPICS: b'{"topicConfigList":[%b]}' % config,

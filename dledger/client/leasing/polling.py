@@ -11,12 +11,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from dledger.client.config import SimpleConsumerConfig
 from dledger.client.consumer.filters import MATCH_ALL
 from dledger.client.leasing.pop_requests import PopSource
 from dledger.client.leasing.receiver import Receiver
+from dledger.client.leasing.shared_pops import SharedPops
 from dledger.client.leasing.waiting_pops import PopArguments, WaitingPops
 from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.message import ReceivedMessage
@@ -25,6 +27,7 @@ from dledger.runtime.lifecycle import start_task
 logger = logging.getLogger(__name__)
 
 _RETRY_TOPIC_CHECK_S: Final = 2.0
+_CLOSE_S: Final = 2.0  # how long `close` waits for withdrawals and releases
 _PAUSE_S: Final = 0.05  # after a long poll that has failed or ended early
 
 
@@ -40,11 +43,16 @@ class Poller:
         # Long polls in flight, at most one per source. They outlive the call that started them.
         self._long_polls: dict[PopSource, asyncio.Task[bool]] = {}
         self._round_robin = 0
+        self._is_closed = False
         self._waiting_pops = WaitingPops(receiver)
+        self._shared_pops = SharedPops(receiver.popper, self._lease_shared, config.receive_max)
 
     async def close(self) -> None:
         """End the long polls."""
-        await self._waiting_pops.close()
+        self._is_closed = True
+        self._shared_pops.stop()
+        await self._waiting_pops.close(_CLOSE_S)
+        await self._shared_pops.close(_CLOSE_S)
         long_polls = list(self._long_polls.values())
         for long_poll in long_polls:
             long_poll.cancel()
@@ -55,24 +63,46 @@ class Poller:
     ) -> list[ReceivedMessage]:
         """Pop from each source in turn, starting with `first`, until one returns messages.
 
-        After `wait_for_pop`, a single pop may instead wait for up to `wait_s`.
+        Concurrent calls share these pops. After `wait_for_pop`, a single pop may instead wait for
+        up to `wait_s`.
 
         Raises:
             DLedgerError: There are no messages, and a broker denied permission or none responded.
         """
         now = asyncio.get_running_loop().time
+        until_s = now() + wait_s
+        shared = await self._shared_pops.pop(count, lease_s, first, deadline)
+        if shared and (accepted := self._receiver.accept(shared)):
+            return accepted
         sources = await self._sources()
-        if wait_s and (found := await self._pop_waiting(sources, count, lease_s, wait_s)):
-            return found
-        if self._waiting_pops.is_closed:
-            return []
+        waited = await self._pop_waiting(sources, count, lease_s, until_s - now())
+        if waited or self._is_closed or (shared == [] and waited is None):
+            return waited or []
+        return await self._pop_in_turn(self._receiver.pop, sources, count, lease_s, first, deadline)
+
+    async def _lease_shared(
+        self, count: int, lease_s: float, first: PopSource | None, deadline: float
+    ) -> list[ReceivedMessage]:
+        lease, sources = self._receiver.lease_available, await self._sources()
+        return await self._pop_in_turn(lease, sources, count, lease_s, first, deadline)
+
+    async def _pop_in_turn(
+        self,
+        pop: Callable[[PopSource, int, float, float], Awaitable[list[ReceivedMessage]]],
+        sources: list[PopSource],
+        count: int,
+        lease_s: float,
+        first: PopSource | None,
+        deadline: float,
+    ) -> list[ReceivedMessage]:
+        now = asyncio.get_running_loop().time
         sources = self._available(sources)
         sources.sort(key=lambda source: source != first)
         errors: list[DLedgerError] = []
         for source in sources:
             timeout_s = min(self._config.leader_wait_s, deadline - now())
             try:
-                found = await self._receiver.pop(source, count, lease_s, timeout_s)
+                found = await pop(source, count, lease_s, timeout_s)
             except DLedgerError as error:
                 logger.debug(
                     "cannot receive messages from a broker group: source=%s error=%s", source, error
@@ -92,13 +122,17 @@ class Poller:
 
     async def _pop_waiting(
         self, sources: list[PopSource], count: int, lease_s: float, wait_s: float
-    ) -> list[ReceivedMessage]:
-        """Let a pop wait, if long polls on all other sources have found nothing so far."""
+    ) -> list[ReceivedMessage] | None:
+        """Let a pop wait, if long polls on all other sources have found nothing so far.
+
+        Returns:
+            The messages, or `None` if no pop may wait.
+        """
         arguments = self._waiting_arguments(sources, count, lease_s)
         others = [self._long_polls.get(source) for source in sources[1:]]
         watched = [each for each in others if each is not None and not each.done()]
-        if arguments is None or self._waiting_pops.is_closed or len(watched) < len(others):
-            return []
+        if arguments is None or wait_s <= 0 or self._is_closed or len(watched) < len(others):
+            return None
         now, wait_s = asyncio.get_running_loop().time, min(wait_s, self._config.poll_s)
         until_s, timeout_s = now() + wait_s, min(wait_s, self._config.leader_wait_s)
         try:

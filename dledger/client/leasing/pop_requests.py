@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -16,6 +17,7 @@ from dledger.client.consumer.filters import Subscription
 from dledger.client.consumer.redelivery import BrokerRedelivery
 from dledger.client.consumer.subscription_check import to_subscription_data
 from dledger.client.leasing.ack_batcher import AckBatcher, call_with_handle, error_of
+from dledger.client.leasing.change_batcher import ChangeBatcher, Outcome
 from dledger.codes import (
     EXT_EXTEND_IF_BLOCKED,
     EXT_NO_FORWARD,
@@ -49,6 +51,7 @@ from dledger.message.delivery_state import DeliveryState
 from dledger.model import ConsumeFrom, MessageQueue
 from dledger.remoting.bodies.clients import ConsumerData
 from dledger.remoting.bodies.lite import EXT_EVICTED, PopLiteHeader
+from dledger.remoting.bodies.pop import LeaseChange
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import to_ext
@@ -61,6 +64,8 @@ from dledger.remoting.pop_headers import (
     PopMessageHeader,
     PopMessageResponse,
 )
+
+logger = logging.getLogger(__name__)
 
 ANY_QUEUE = -1
 _GRACE_S = 5.0  # added to the broker's long-poll timeout
@@ -108,6 +113,7 @@ class Popper:
         self.group = group
         self.can_withdraw: set[str] = set()
         self._acks = AckBatcher(session, group)
+        self._changes = ChangeBatcher(session, group, self._lease_fields)
         self._changing: WeakValueDictionary[int, _Turns] = WeakValueDictionary()
 
     async def pop(
@@ -265,6 +271,17 @@ class Popper:
             turns.last_change = max(turns.last_change, number)
         return is_released
 
+    async def release_unused(self, messages: Sequence[ReceivedMessage]) -> None:
+        """Release messages that nobody receives. If that fails, their leases expire."""
+
+        async def release(message: ReceivedMessage) -> None:
+            try:
+                await self.release(message)
+            except DLedgerError as error:
+                logger.debug("cannot release a message: id=%s error=%s", message.message_id, error)
+
+        await asyncio.gather(*map(release, messages))
+
     async def uncount(self, message: ReceivedMessage, state: DeliveryState, least_ms: int) -> None:
         """Undo the count of a delivery once, unless its broker group is down.
 
@@ -329,6 +346,21 @@ class Popper:
 
     async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:
         handle, topic = self._handle(message)
+
+        def record(
+            pop_ms: int, lease_ms: int = invisible_ms, revive_queue: int = handle.revive_queue
+        ) -> None:
+            message.properties[Property.POP_CHECKPOINT] = handle._replace(
+                start=handle.offset, pop_ms=pop_ms, invisible_ms=lease_ms, revive_queue=revive_queue
+            ).encode()
+
+        is_release = code is RequestCode.RELEASE_POPPED
+        change = LeaseChange(
+            handle.queue_id, handle.start, handle.pop_ms, handle.offset, invisible_ms, is_release
+        )
+        outcome = await self._changes.change(handle.broker_name, topic, change, record)
+        if outcome is Outcome.CHANGED:
+            return
         header = ChangeInvisibleTimeHeader(
             consumer_group=self.group,
             topic=topic,
@@ -338,14 +370,14 @@ class Popper:
             invisible_ms=invisible_ms,
         )
         ext = {**to_ext(header), **self._lease_fields}
-        response = await call_with_handle(self.session, handle, code, ext)
+        try:
+            response = await call_with_handle(self.session, handle, code, ext)
+        except DLedgerError as error:
+            if outcome is Outcome.UNKNOWN:
+                error.definite = False  # type: ignore[misc]
+            raise
         changed = response.header(ChangeInvisibleTimeResponse)
-        message.properties[Property.POP_CHECKPOINT] = handle._replace(
-            start=handle.offset,
-            pop_ms=changed.pop_ms,
-            invisible_ms=changed.invisible_ms,
-            revive_queue=changed.revive_queue,
-        ).encode()
+        record(changed.pop_ms, changed.invisible_ms, changed.revive_queue)
 
     def source_of(self, message: ReceivedMessage) -> MessageQueue:
         """Return the queue from which `message` was popped, which may be in the retry topic."""

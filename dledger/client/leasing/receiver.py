@@ -113,9 +113,15 @@ class Receiver:
         self, source: PopSource, count: int, lease_s: float, timeout_s: float = _LEADER_WAIT_S
     ) -> list[ReceivedMessage]:
         """Lease up to `count` messages that are available now. Raises like `Popper.pop`."""
+        return self.accept(await self.lease_available(source, count, lease_s, timeout_s))
+
+    async def lease_available(
+        self, source: PopSource, count: int, lease_s: float, timeout_s: float
+    ) -> list[ReceivedMessage]:
+        """Pop like `pop`, but leave `accept` to the caller."""
         if (subscription := self._subscription(source)) is None:
             return []
-        return self.accept(await self.lease(source, subscription, count, lease_s, timeout_s))
+        return await self.lease(source, subscription, count, lease_s, timeout_s)
 
     async def lease(
         self,

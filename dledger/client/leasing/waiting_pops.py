@@ -9,7 +9,7 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Collection
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from dledger.client.consumer.filters import Subscription
 from dledger.client.leasing.pop_requests import PopSource, Wait
@@ -22,7 +22,6 @@ from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
 
-_CLOSE_S: Final = 2.0  # how long `close` waits for withdrawals and releases
 _Pop = asyncio.Task[list[ReceivedMessage]]
 
 
@@ -40,17 +39,15 @@ class WaitingPops:
 
     def __init__(self, receiver: Receiver) -> None:
         self._receiver = receiver
-        self.is_closed = False
         self._ids = itertools.count(1)
         self._awaited: dict[_Pop, tuple[PopSource, str]] = {}
         self._withdrawals = TaskSet()
 
-    async def close(self) -> None:
-        """Withdraw the pops, and release the messages that they still get."""
-        self.is_closed = True
+    async def close(self, timeout_s: float) -> None:
+        """Withdraw the pops, and release the messages that they get within `timeout_s`."""
         for pop in list(self._awaited):
             self._abandon(pop)
-        await self._withdrawals.drain(_CLOSE_S)
+        await self._withdrawals.drain(timeout_s)
         await asyncio.gather(*self._withdrawals.cancel(), return_exceptions=True)
 
     async def pop(
@@ -98,10 +95,4 @@ class WaitingPops:
         finally:
             pop.cancel()
         if not pop.cancelled() and pop.exception() is None:
-            await asyncio.gather(*map(self._release, pop.result()))
-
-    async def _release(self, message: ReceivedMessage) -> None:
-        try:
-            await self._receiver.popper.release(message)
-        except DLedgerError as error:  # it is redelivered when its lease expires
-            logger.debug("cannot release a message: id=%s error=%s", message.message_id, error)
+            await self._receiver.popper.release_unused(pop.result())

@@ -1,16 +1,16 @@
-"""Bodies of BATCH_ACK_MESSAGE, QUERY_ASSIGNMENT, SET_MESSAGE_REQUEST_MODE and CHANGE_BINDINGS."""
+"""Bodies of the requests of pop consumers: batches, assignments, request modes and bindings."""
 
 from __future__ import annotations
 
 import base64
 import binascii
 from collections.abc import Sequence
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Struct, field
 
-from dledger.errors import MalformedBodyError
+from dledger.errors import MalformedBodyError, RemoteProtocolError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.codec import decode_json
@@ -18,6 +18,12 @@ from dledger.remoting.bodies.codec import decode_json
 ACKS_MAX = 4096
 _BITS_TEXT_MAX = 4096
 BINDINGS_MAX: Final = 1024  # of one queue to one exchange
+CHANGES_MAX: Final = 256
+# The results of a lease change, other than its new pop time.
+CHANGE_REFUSED: Final = 0
+CHANGE_UNKNOWN: Final = -1
+
+_Unsigned = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class BatchAckEntry(Struct, kw_only=True):
@@ -57,6 +63,23 @@ class BatchAck(Struct, kw_only=True):
 
     broker_name: str = field(name="brokerName", default="")
     acks: list[BatchAckEntry] = []
+
+
+class LeaseChange(Struct, frozen=True, array_like=True):
+    """One item of CHANGE_LEASES (dledger extension).
+
+    Attributes:
+        queue_id, start, pop_ms, offset: From the message's receipt handle.
+        invisible_ms: The new lease duration.
+        is_release: Also undo the count of the delivery, as RELEASE_POPPED does.
+    """
+
+    queue_id: _Unsigned
+    start: _Unsigned
+    pop_ms: _Unsigned
+    offset: _Unsigned
+    invisible_ms: int
+    is_release: bool
 
 
 class QueryAssignment(Struct, kw_only=True):
@@ -116,6 +139,38 @@ def decode_batch_ack(data: bytes) -> BatchAck:
 def encode_batch_ack(broker_name: str, acks: Sequence[BatchAckEntry]) -> bytes:
     """Encode the body of BATCH_ACK_MESSAGE."""
     return msgspec.json.encode(BatchAck(broker_name=broker_name, acks=list(acks)))
+
+
+def encode_lease_changes(changes: Sequence[LeaseChange]) -> bytes:
+    """Encode the request body of CHANGE_LEASES."""
+    return msgspec.json.encode(changes)
+
+
+def decode_lease_changes(data: bytes) -> list[LeaseChange]:
+    """Decode the request body of CHANGE_LEASES, or raise `MalformedBodyError`."""
+    try:
+        changes = msgspec.json.decode(data, type=list[LeaseChange])
+    except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+        raise MalformedBodyError(f"invalid lease changes: {error}") from error
+    if not 1 <= len(changes) <= CHANGES_MAX:
+        raise MalformedBodyError(f"{len(changes)} lease changes: expected 1 to {CHANGES_MAX}")
+    return changes
+
+
+def encode_change_results(results: Sequence[int]) -> bytes:
+    """Encode the response body of CHANGE_LEASES, which has a result for each change."""
+    return msgspec.json.encode(results)
+
+
+def decode_change_results(data: bytes, count: int) -> list[int]:
+    """Decode the results of `count` lease changes, or raise `RemoteProtocolError`."""
+    try:
+        results = msgspec.json.decode(data, type=list[int])
+    except (msgspec.DecodeError, UnicodeError) as error:
+        raise RemoteProtocolError(f"invalid results of lease changes: {error}") from error
+    if len(results) != count:
+        raise RemoteProtocolError(f"{len(results)} results of lease changes: expected {count}")
+    return results
 
 
 def decode_query_assignment(data: bytes) -> QueryAssignment:

@@ -105,12 +105,14 @@ async def test_a_message_that_beats_the_withdrawal_is_released(
     async def send_instead(*_arguments):
         await send(cluster, topic, "a")
         await requests.until_waiting(0)
+        is_beaten.set()
 
+    is_beaten = asyncio.Event()
     async with consumer_of(cluster, topic) as first, consumer_of(cluster, topic) as second:
-        monkeypatch.setattr("dledger.client.leasing.waiting_pops._CLOSE_S", 60)
+        monkeypatch.setattr("dledger.client.leasing.polling._CLOSE_S", 60)
         monkeypatch.setattr(first._popper, "withdraw", send_instead)
         await abandon(first, requests, invisible_s=3600)
-        await (first.close() if is_closed else requests.until_waiting(0))
+        await (first.close() if is_closed else is_beaten.wait())
         [message] = await second.receive(1)
     assert message.reconsume_times == 0
 
