@@ -22,18 +22,13 @@ class Database(NamedTuple):
 
 
 class Transaction:
-    """A transaction. Leaving its `with` block commits it, or aborts it after an exception.
+    """A transaction. Leaving its `with` block commits it, or aborts it after an exception."""
 
-    Attributes:
-        changed_keys: The keys that were put or deleted, by the name of their database.
-    """
-
-    __slots__ = ("_changed", "_checksums", "_raw", "changed_keys")
+    __slots__ = ("_changed", "_checksums", "_raw")
 
     def __init__(self, raw: Any, checksums: PageChecksums) -> None:
         self._raw = raw
         self._checksums = checksums
-        self.changed_keys: dict[bytes | None, list[bytes]] = {}
         # The leaf of each database's last put, and of its last deletion.
         self._changed: dict[tuple[bytes | None, bool], Leaf] = {}
 
@@ -71,8 +66,7 @@ class Transaction:
         return Cursor(self._raw.cursor(db.handle), self, self._checksums, db)
 
     def verify_change(self, db: Database, key: bytes, *, is_deletion: bool) -> None:
-        """Note a row's change, and verify the pages that it reads unless the last one has."""
-        self.changed_keys.setdefault(db.name, []).append(key)
+        """Verify the pages that a row's change reads, unless the last change has read them."""
         leaf = self._changed.get((db.name, is_deletion))
         if leaf is None or key < leaf.low or (leaf.high is not None and key >= leaf.high):
             leaf = self._checksums.leaf(db.name, key)

@@ -2,16 +2,20 @@
 
 Each feature owns one database and defines the encoding of its rows. Within a write batch, reads see
 the batch's own changes, so applying a log entry can read, modify and write a row.
+
+Reads go through a cache, which has every change that LMDB does not have yet. A batch changes the
+cache at once. If the batch is aborted, the cache is rebuilt from the committed changes.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Final
 
 from store.state.changed_rows import ChangedRows
 from store.state.lmdb_env import LmdbEnvironment, WriteTransaction
-from store.state.row_cache import Row
+from store.state.row_cache import AFTER_ALL, AFTER_PREFIX, OVERHEAD_BYTES, Row, RowCache
 
 CONSUMER_OFFSETS: Final = "consumer_offsets"  # not a feature's, but read and buffered alike
 LOCKS: Final = "locks"
@@ -43,12 +47,16 @@ ROW_DATABASES: Final = (
     OFFSET_EPOCHS,
 )
 
+CACHE_BYTES_MAX: Final = 8 << 20  # the caches are emptied when they have grown by this much
+_CACHED_READ_BYTES_MAX: Final = 64 << 10  # a larger read would only displace other rows
+
 
 class RowReader:
-    """A reader of committed rows. A call that is not cached uses its own read transaction.
+    """A reader of the current rows. A call that is not cached uses its own read transaction.
 
     Attributes:
         unwritten: The committed changes that LMDB does not have yet.
+        pending: The changes of the open write batch.
     """
 
     _replace_callbacks: tuple[Callable[[], None], ...] = ()
@@ -56,6 +64,8 @@ class RowReader:
     def __init__(self, environment: LmdbEnvironment) -> None:
         self._environment = environment
         self.unwritten = ChangedRows()
+        self.pending = ChangedRows()
+        self._caches: dict[str, RowCache] = {}
 
     def on_replaced(self, callback: Callable[[], None]) -> None:
         """Register a callback that runs after a snapshot has replaced the whole state.
@@ -72,15 +82,13 @@ class RowReader:
 
     def get(self, database: str, key: bytes) -> bytes | None:
         """Return the value for `key`, or None."""
-        unwritten, cache = self.unwritten.values[database], self._environment.cache
-        if key in unwritten:
-            return unwritten[key]
-        if (database, key) in cache.values:
-            return cache.values[database, key]
-        with self._environment.read() as transaction:
-            value = transaction.get(key, db=self._environment.databases[database])
-        cache.put_value(database, key, value)
-        return value
+        cache = self._caches.get(database) or self._new_cache(database)
+        if key in cache.values:
+            return cache.values[key]
+        if key < cache.complete_until(key):
+            return None
+        rows = self._read(database, key, key + b"\0", 1)
+        return rows[0][1] if rows else None
 
     def scan(
         self, database: str, prefix: bytes, *, start: bytes = b"", limit: int | None = None
@@ -93,60 +101,93 @@ class RowReader:
             start: Inclusive lower bound on the full key.
             limit: Maximum number of rows.
         """
-        return self.unwritten.scan(self._scan_stored, database, prefix, start, limit)
+        cache = self._caches.get(database) or self._new_cache(database)
+        start, stop = max(start, prefix), prefix + AFTER_PREFIX
+        if limit is None:
+            limit = sys.maxsize
+        until = cache.complete_until(start)
+        if until >= stop:
+            return cache.rows(start, stop, limit)
+        rows = cache.rows(start, until, limit)
+        if len(rows) < limit:
+            rows += self._read(database, until, stop, limit - len(rows))
+        return rows
 
-    def _scan_stored(
-        self, database: str, prefix: bytes, start: bytes, limit: int | None
-    ) -> list[Row]:
-        cache, begin = self._environment.cache, max(prefix, start)
-        if (known := cache.scan(database, prefix, (begin, limit))) is not None:
-            return list(known)
-        rows: list[tuple[bytes, bytes]] = []
+    def _read(self, database: str, start: bytes, stop: bytes, limit: int) -> list[Row]:
+        """Return the first rows of the range [start, stop), from LMDB and the cache.
+
+        The cache becomes complete up to the next stored row, which covers later insertions.
+        """
+        cache, missing, count, size_bytes = self._caches[database], [], 0, 0
         with self._environment.read() as transaction:
             cursor = transaction.cursor(self._environment.databases[database])
-            found = cursor.set_range(begin) if begin else cursor.first()
-            while found and (limit is None or len(rows) < limit):
-                key, value = cursor.item()
-                if not key.startswith(prefix):
-                    break
-                rows.append((bytes(key), bytes(value)))
-                found = cursor.next()
-        cache.put_scan(database, prefix, (begin, limit), rows)
+            key = cursor.key() if cursor.set_range(start) else AFTER_ALL
+            while key < stop and count < limit:
+                if key not in cache.values:
+                    missing.append(row := cursor.item())
+                    size_bytes += OVERHEAD_BYTES + len(key) + len(row[1])
+                count += cache.values.get(key, b"") is not None
+                key = cursor.key() if cursor.next() else AFTER_ALL
+        rows = sorted(missing + cache.rows(start, min(key, stop), limit))[:limit]
+        if size_bytes <= _CACHED_READ_BYTES_MAX:
+            cache.complete(start, key, missing)
+            self._limit_cache()
         return rows
+
+    def _new_cache(self, database: str) -> RowCache:
+        changes = self.unwritten.values[database] | self.pending.values[database]
+        cache = self._caches[database] = RowCache(changes)
+        return cache
+
+    def _limit_cache(self) -> None:
+        if sum([cache.added_bytes for cache in self._caches.values()]) > CACHE_BYTES_MAX:
+            self._caches.clear()
+
+    # --- for the store and its write batch ------------------------------------------------------
+
+    def change(self, database: str, key: bytes, value: bytes | None) -> None:
+        """Insert, replace or delete a row in the open write batch."""
+        self.pending.change(database, key, value)
+        if cache := self._caches.get(database):
+            cache.change(key, value)
+
+    def write_behind(self) -> None:
+        """Commit the pending changes without writing them."""
+        self.unwritten.update(self.pending)
+        self.pending.clear()
+
+    def mark_written(self, changes: ChangedRows) -> None:
+        """Clear `unwritten` or `pending`, after a transaction has written it."""
+        for database, cache in self._caches.items():
+            cache.drop_deleted(changes.values[database])
+        changes.clear()
+        self._limit_cache()
+
+    def reset(self) -> None:
+        """Drop the pending changes and the cache, as after an abort or a direct change to LMDB."""
+        self.pending.clear()
+        self._caches.clear()
 
 
 class RowChanges:
-    """A write batch's pending row changes, overlaid on the committed rows.
+    """A write batch's access to the rows.
 
     Attributes:
-        pending: The changes.
+        get, scan: As in `RowReader`.
+        pending: The batch's changes.
     """
 
-    def __init__(self, committed: RowReader) -> None:
-        self._committed = committed
-        self.pending = ChangedRows()
-
-    def get(self, database: str, key: bytes) -> bytes | None:
-        """Return the value for `key`, including pending changes, or None."""
-        changes = self.pending.values[database]
-        return changes[key] if key in changes else self._committed.get(database, key)
+    def __init__(self, rows: RowReader) -> None:
+        self.get, self.scan, self.pending = rows.get, rows.scan, rows.pending
+        self._change = rows.change
 
     def put(self, database: str, key: bytes, value: bytes) -> None:
         """Insert or replace a row."""
-        self.pending.change(database, key, value)
+        self._change(database, key, value)
 
     def delete(self, database: str, key: bytes) -> None:
         """Delete a row if it exists."""
-        self.pending.change(database, key, None)
-
-    def scan(self, database: str, prefix: bytes, *, start: bytes = b"", limit: int) -> list[Row]:
-        """Return rows like `RowReader.scan`, including pending changes."""
-        return self.pending.scan(self._scan_committed, database, prefix, start, limit)
-
-    def _scan_committed(
-        self, database: str, prefix: bytes, start: bytes, limit: int | None
-    ) -> list[Row]:
-        return self._committed.scan(database, prefix, start=start, limit=limit)
+        self._change(database, key, None)
 
     def changed_keys(self, database: str, prefix: bytes) -> list[bytes]:
         """Return the sorted keys with this prefix that have pending changes or deletions."""

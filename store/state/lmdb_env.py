@@ -59,7 +59,6 @@ from store.state.checked_file import SUMS_FILE, ImmutableChecksums, LiveChecksum
 from store.state.checked_transaction import Cursor, Transaction
 from store.state.checked_transaction import Database as Database
 from store.state.page_checksums import UnusableStateError as UnusableStateError
-from store.state.row_cache import RowCache
 
 RELEASE_AFTER_BYTES: Final = 64 << 20
 # A check costs about 10 µs. Normal use maps far less than a megabyte between two checks.
@@ -278,7 +277,6 @@ class LmdbEnvironment:
         self._database_names = tuple(database_names)
         self._copy: StateCopy | None = None
         self._copy_headroom_bytes = _COPY_HEADROOM_BYTES
-        self.cache = RowCache()
         self._committing = threading.Lock()  # a copy must begin where the checksums are
         self._begin()
 
@@ -386,13 +384,8 @@ class LmdbEnvironment:
         while True:
             try:
                 with self._committing:
-                    transaction = Transaction(self._env.begin(write=True), checksums)
-                    try:
-                        with transaction:
-                            operations(transaction)
-                    finally:
-                        for name, keys in transaction.changed_keys.items():
-                            self.cache.forget((name or b"").decode(), keys)
+                    with Transaction(self._env.begin(write=True), checksums) as transaction:
+                        operations(transaction)
                     with store_errors(self._path):
                         self._checksums.committed()
                 return
@@ -498,7 +491,6 @@ class LmdbEnvironment:
         """Close the environment without syncing. Idempotent."""
         if self._open:
             self._open = False
-            self.cache.clear()
             self._env.close()
             self._checksums.close()
             with contextlib.suppress(OSError):  # if `_begin` found no space, there is some now

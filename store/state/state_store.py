@@ -232,6 +232,7 @@ class StateStore:
             self.distrust()
             raise
         finally:
+            self.rows.reset()
             self.index.close()
             self.ids.close()
             self._environment.close()
@@ -379,18 +380,14 @@ class StateStore:
         """Return the existing consumer groups that have offsets in a topic. Cost: a seek each."""
         if (config := self._tables.topics.get(topic)) is None:
             return []
-        topic_id, unwritten = keys.TOPIC_ID.pack(config.topic_id), self.rows.unwritten
-        with self._environment.read() as transaction:
-            cursor = transaction.cursor(self._environment.databases[CONSUMER_OFFSETS])
-            return [
-                group
-                for group in self._tables.groups
-                if (
-                    cursor.set_range(prefix := keys.group_prefix(group.encode()) + topic_id)
-                    and cursor.key().startswith(prefix)
-                )
-                or unwritten.written(CONSUMER_OFFSETS, prefix, limit=1)
-            ]
+        topic_id = keys.TOPIC_ID.pack(config.topic_id)
+        return [
+            group
+            for group in self._tables.groups
+            if self.rows.scan(
+                CONSUMER_OFFSETS, keys.group_prefix(group.encode()) + topic_id, limit=1
+            )
+        ]
 
     def groups_with_offsets(self) -> list[str]:
         """Return the names of all consumer groups with stored offsets, in key order."""
@@ -453,7 +450,8 @@ class StateStore:
     def write(self) -> Iterator[WriteBatch]:
         """Yield a batch and commit it when the block ends.
 
-        An exception in the block or a failed commit leaves the store unchanged.
+        An exception in the block or a failed commit leaves the store unchanged. Within the
+        block, `rows` includes the batch's changes.
 
         Raises:
             DiskFullError: The commit found no space. Nothing was written.
@@ -469,6 +467,9 @@ class StateStore:
             batch = self._new_batch()
             yield batch
             self._tables = batch.commit()
+        except BaseException:
+            self.rows.reset()
+            raise
         finally:
             self._batch_open = False
 
@@ -535,6 +536,7 @@ class StateStore:
         self._tables = _load_tables(self._environment)
         self._unwritten = UnwrittenRows()
         self.rows.unwritten.clear()
+        self.rows.reset()
         self.ids.skip_to(self._tables.applied_index)
         self.rows.replaced()
 
@@ -569,9 +571,11 @@ class StateStore:
         meta.producers = OrderedDict(sorted(tables.producers.items()))
         hasher.update(msgspec.msgpack.encode(meta))
         hasher.update(msgspec.msgpack.encode(sorted(tables.bounds.items())))
+        rows = RowReader(self._environment)  # some of these databases must not stay in a cache
+        rows.unwritten.update(self.rows.unwritten)
         for name in DATABASE_NAMES:
             if name not in written_behind:
-                hasher.update(msgspec.msgpack.encode((name, self.rows.scan(name, b""))))
+                hasher.update(msgspec.msgpack.encode((name, rows.scan(name, b""))))
         return hasher.hexdigest()
 
     def __repr__(self) -> str:

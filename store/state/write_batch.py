@@ -21,6 +21,7 @@ import msgspec
 from dledger.errors import DiskFullError, invariant
 from dledger.model import GroupConfig, TopicConfig
 from store.state import keys, timer_table
+from store.state.changed_rows import ChangedRows
 from store.state.feature_tables import (
     ACCESS,
     CONSUMER_OFFSETS,
@@ -90,7 +91,7 @@ class WriteBatch:
         rows: RowReader,
         index: MessageIndex,
     ) -> None:
-        self._committed = rows
+        self._reader = rows
         self._environment = environment
         self._unwritten = unwritten
         self._index = index
@@ -225,7 +226,7 @@ class WriteBatch:
         key = keys.consumer_offset_key(name, topic_id, queue_id)
         value = self._offsets.get(key)
         if value is None and name not in self._dead_offset_groups:
-            value = self._committed.get(CONSUMER_OFFSETS, key)
+            value = self._reader.get(CONSUMER_OFFSETS, key)
         return None if value is None else int(keys.CONSUMER_OFFSET.unpack(value)[0])
 
     def groups_in(self, topic_id: int) -> list[str]:
@@ -273,7 +274,7 @@ class WriteBatch:
     def _newer_offsets(self) -> list[bytes]:
         """Return the keys of the consumer offsets that LMDB may not have yet."""
         dead = tuple(map(keys.group_prefix, self._dead_offset_groups))
-        unwritten = self._committed.unwritten.values[CONSUMER_OFFSETS]
+        unwritten = self._reader.unwritten.values[CONSUMER_OFFSETS]
         return [*self._offsets, *(key for key in unwritten if not key.startswith(dead))]
 
     def queue_bounds(self, topic_id: int, queue_id: int) -> tuple[int, int]:
@@ -434,11 +435,10 @@ class WriteBatch:
         try:
             store()
         except DiskFullError:
-            if flush or not self._committed.unwritten.count:
+            if flush or not self._reader.unwritten.count:
                 raise
             # The earlier batches have their space, and this one alone may need less.
-            earlier = self._environment, self._base, self._unwritten, self._committed, self._index
-            WriteBatch(*earlier)._write()
+            self._write_earlier()
             store()
         # Update shared in-memory state only after the transaction, so that a batch that failed on a
         # full disk can be applied again.
@@ -457,7 +457,7 @@ class WriteBatch:
     def _needs_transaction(self) -> bool:
         """Return whether the batch cannot be written behind."""
         tables, base = self._tables, self._base
-        own, unwritten = self.rows.pending, self._committed.unwritten
+        own, unwritten = self.rows.pending, self._reader.unwritten
         return bool(
             len(self._offsets) * _CHANGE_ESTIMATE_BYTES > _SMALL_ESTIMATE_BYTES
             or own.count + len(self._offsets) + unwritten.count > UNWRITTEN_ROWS_MAX
@@ -477,10 +477,8 @@ class WriteBatch:
         if self._offsets or self.rows.pending.count:
             as_rows = _CHANGE_ESTIMATE_BYTES * len(self._offsets)
             environment.reserve(self._bytes_estimate(environment.used_bytes) + as_rows)
-            rows = self._committed.unwritten
-            rows.update(self.rows.pending)
-            for key, value in self._offsets.items():
-                rows.change(CONSUMER_OFFSETS, key, value)
+            self._add_offset_rows()
+            self._reader.write_behind()
         unwritten.exists = True
         unwritten.bounds.update(self._bounds)
         unwritten.producers.update(self._producers.changed)
@@ -496,7 +494,7 @@ class WriteBatch:
         producers = self._unwritten.producers | self._producers.changed
 
         def operations(transaction: WriteTransaction) -> None:
-            write_rows(self._environment, transaction, self._committed.unwritten)
+            write_rows(self._environment, transaction, self._reader.unwritten)
             self._put_tables(transaction)
             databases = self._environment.databases
             transaction.cursor(databases["queues"]).putmulti(bounds)
@@ -508,11 +506,27 @@ class WriteBatch:
         self._unwritten.exists = False
         self._unwritten.bounds.clear()
         self._unwritten.producers.clear()
-        self._committed.unwritten.clear()
+        self._add_offset_rows()
+        self._reader.mark_written(self._reader.unwritten)
+        self._reader.mark_written(self.rows.pending)
+        if self._dead_topics or self._dead_offset_groups:
+            self._reader.reset()  # their offsets were deleted directly
+
+    def _write_earlier(self) -> None:
+        """Write only the batches that were written behind."""
+        empty = WriteBatch(
+            self._environment, self._base, self._unwritten, self._reader, self._index
+        )
+        empty.rows.pending = ChangedRows()
+        empty._write()
+
+    def _add_offset_rows(self) -> None:
+        for key, value in self._offsets.items():
+            self.rows.put(CONSUMER_OFFSETS, key, value)
 
     def _bytes_estimate(self, state_bytes: Callable[[], int]) -> int:
         """Return the size of the pages that this batch and those written behind may dirty."""
-        own, earlier, unwritten = self.rows.pending, self._committed.unwritten, self._unwritten
+        own, earlier, unwritten = self.rows.pending, self._reader.unwritten, self._unwritten
         # Producer ids are random, so each producer state row dirties its own page.
         pages = len(unwritten.producers) + len(self._producers.changed)
         pages += 8 + len(self._changed_topics) + len(self._changed_groups)

@@ -16,8 +16,8 @@ from store.state.lmdb_env import MAP_BYTES_MAX, MAP_BYTES_MIN, LmdbEnvironment
 
 
 class Batch:
-    def __init__(self, environment):
-        self.rows = RowChanges(RowReader(environment))
+    def __init__(self, rows):
+        self.rows = RowChanges(rows)
         self.level = 3
 
 
@@ -35,7 +35,7 @@ def test_the_index_finds_exactly_the_stored_ids_while_it_is_rebuilt(tmp_path, mo
             return any(digest in dedup_table.id_row(rows, each).digests for each in numbers)
 
         for now_ms in range(200):
-            batch, effects = Batch(environment), AppliedEffects()
+            batch, effects = Batch(rows), AppliedEffects()
             for _ in range(rng.randrange(6)):
                 # Few prefixes, so that buckets and marks collide, also across slot boundaries.
                 prefixes = [bytes(rng.choices(b"\0\1", k=5)) for _ in range(rng.randint(1, 4))]
@@ -46,6 +46,7 @@ def test_the_index_finds_exactly_the_stored_ids_while_it_is_rebuilt(tmp_path, mo
             dedup_table.apply_expire(batch, ExpireIds(now_ms), effects)
             write = partial(write_rows, environment, rows=batch.rows.pending)
             environment.write(write, bytes_estimate=batch.rows.pending.bytes_estimate)
+            rows.mark_written(rows.pending)
             gone = [digest for digest, at_ms in expiries.items() if at_ms <= now_ms]
             expiries = {digest: at_ms for digest, at_ms in expiries.items() if at_ms > now_ms}
             index.rows_added()
