@@ -325,7 +325,13 @@ def make_services(
     )
     lite_subscriptions = LiteSubscriptions(context, catalog, reader)
     lite = LiteDelivery(
-        context, catalog, lite_subscriptions, leases, dead_letters, redirect=redirect
+        context,
+        catalog,
+        lite_subscriptions,
+        leases,
+        dead_letters,
+        batcher=lease_batcher,
+        redirect=redirect,
     )
     offsets = OffsetHandlers(
         context, catalog, commits, reader, resets.pending, times, redirect=redirect

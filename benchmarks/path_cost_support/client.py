@@ -11,6 +11,7 @@ import json
 import random
 import time
 import uuid
+from contextlib import AsyncExitStack
 from typing import Any, NamedTuple
 
 from dledger import (
@@ -33,6 +34,7 @@ class Row(NamedTuple):
     batch: int = 0  # messages per receive; 0 means a push consumer
     loops: int = 1
     acks_singly: bool = False
+    consumers: int = 1  # each runs all loops
 
 
 BASELINE = "batched"
@@ -44,6 +46,7 @@ ROWS = {
     "single-acks": Row("receive(16), single acks", 32, 16, acks_singly=True),
     "one-loop": Row("receive(1), ack", 20, 1, acks_singly=True),
     "32-loops": Row("32 loops of receive(1), ack", 64, 1, 32, acks_singly=True),
+    "32-consumers": Row("32 consumers, receive(1), ack", 64, 1, acks_singly=True, consumers=32),
     "ack-and-send": Row("receive(32), ack_and_send", 256, 32),
     "retry": Row("receive(32), one retry", 256, 32),
     "delayed": Row("delayed, receive(32), ack_all", 256, 32),
@@ -64,15 +67,22 @@ class Turn:
 
     async def measure(self, duration_s: float) -> dict[str, float]:
         """Return the CPU time per message of the replicas and of this process, in microseconds."""
-        row, consumer = self._row, self._consumer()
+        row = self._row
         async with (
             AsyncAdmin(nameserver=self._nameserver) as admin,
             AsyncProducer("costs", nameserver=self._nameserver) as producer,
         ):
             await admin.create_topic(self._topic, lite=self._name == "lite")
-            async with consumer, asyncio.TaskGroup() as tasks, asyncio.timeout(TIMEOUT_S):
-                work = [self._lease(consumer) for _ in range(row.loops) if row.batch]
-                loops = [tasks.create_task(each) for each in work or [consumer.run(self._handle)]]
+            async with (
+                AsyncExitStack() as stack,
+                asyncio.TaskGroup() as tasks,
+                asyncio.timeout(TIMEOUT_S),
+            ):
+                loops = []
+                for _ in range(row.consumers):
+                    consumer = await stack.enter_async_context(self._consumer())
+                    work = [self._lease(consumer) for _ in range(row.loops) if row.batch]
+                    loops += map(tasks.create_task, work or [consumer.run(self._handle)])
                 await self._exchange(producer, WARM_UP_MESSAGES)
                 before, count, until_s = self._cpu_s(), 0, time.monotonic() + duration_s
                 while not count or time.monotonic() < until_s:

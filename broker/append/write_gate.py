@@ -136,7 +136,7 @@ class WriteGate:
         raft = self._raft
         if not raft.is_serving:
             raise NotLeaderError(raft.leader_id, raft.term)
-        if (full := raft.full_replicas) and not self.room_bytes:
+        if not self.room_bytes and (full := raft.full_replicas):
             raise DiskFullError(_no_room(full))
         if raft.pending_bytes >= self._pending_bytes_max:
             raise FlowControlError(

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, cast
+from typing import Final
 
 from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import BrokerContext
@@ -23,13 +23,13 @@ from broker.lite.subscriptions import LiteSubscriptions, admit_consumer
 from broker.messages.dead_letters import deliveries_max
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import BYTES_MAX, COUNT_MAX, check_lease, poll_time_ms, redelivered
+from broker.pop.lease_batcher import LeaseBatcher
 from broker.pop.leases import PopLeases
 from broker.pop.selection import DeadLetterCandidate
-from broker.pull.admission import check_group, count_fetched, read_limits
+from broker.pull.admission import charge_quota, check_group, read_limits
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
-from broker.replicated.commands import encode_entry
-from broker.replicated.lite_commands import PopLite, is_blocked, lite_name
+from broker.replicated.lite_commands import LitePop, LitePopped, is_blocked, lite_name
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable
 from broker.replicated.pop_leases import holder_of
 from broker.replicated.pop_table import RunKey
@@ -48,10 +48,10 @@ from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 NAMES_PER_ITERATION: Final = 512  # checked between yields to the event loop
-RETRY_MS: Final = 1000  # when to look at a lite topic again after a failure
+RETRY_MS: Final = 1000  # when to look at a lite topic again after a selection, at the latest
+NAMES_MAX: Final = 4096  # cached for each consumer group
 EVICTIONS_MAX: Final = 256  # per client and response; a renewal reports the rest
 
-_Result = tuple[int, tuple[tuple[int, int], ...]]  # of `PopLite`
 _Key = tuple[int, str]  # topic id, consumer group
 
 
@@ -81,13 +81,30 @@ class _Consumers:
         alarm: Rings when the next blocked lite topic is due.
         ready: None until a pop has found the group's replicated state to be current.
         proposed: The lite topics in pops that are not applied yet.
+        names: A cache of the lite topics of recently selected messages, by offset.
         evicted: By client, the lite topics that it has lost and not been told about.
     """
 
     alarm: Alarm
     ready: ReadyTopics | None = None
     proposed: set[str] = field(default_factory=set)
+    names: dict[int, str] = field(default_factory=dict)
     evicted: dict[bytes, list[str]] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Selection:
+    """The messages that a pop asks for.
+
+    Attributes:
+        counts: Their number, by lite topic.
+        is_unfinished: Whether names are left to check.
+    """
+
+    counts: dict[str, int] = field(default_factory=dict)
+    count: int = 0
+    size_bytes: int = 0
+    is_unfinished: bool = True
 
 
 class LiteDelivery(Service):
@@ -101,12 +118,14 @@ class LiteDelivery(Service):
         leases: PopLeases,
         dead_letters: PopDeadLetters,
         *,
+        batcher: LeaseBatcher,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
         """`redirect` receives requests that had no effect because leadership was lost."""
         self._context = context
         self._catalog = catalog
         self._subscriptions = subscriptions
+        self._batcher = batcher
         self._leases = leases
         self._dead_letters = dead_letters
         self.polls: LongPolls[_Pop] = LongPolls(
@@ -148,16 +167,16 @@ class LiteDelivery(Service):
         offset = context.store.consumer_offset(group, topic.name, QUEUE_ID)
         state = table.current_group(group, offset)
         if state is None:  # new, or reset
-            self._propose(pop, consumers, [], follows_all=rules.follows_all)
+            self._propose(pop, consumers, _Selection(), follows_all=rules.follows_all)
             return
         if consumers.ready is None or consumers.ready.generation != state.generation:
             consumers.ready = ReadyTopics(table, group, state.generation)
             self.polls.wake_all(pop.key)
-        counts, is_unfinished = self._select(pop, consumers.ready, consumers.proposed, table, state)
+        selection = self._select(pop, consumers, consumers.ready, table, state)
         self._set_alarm(consumers)
-        if counts:
-            self._propose(pop, consumers, counts, follows_all=rules.follows_all)
-        elif is_unfinished:
+        if selection.count:
+            self._propose(pop, consumers, selection, follows_all=rules.follows_all)
+        elif selection.is_unfinished:
             asyncio.get_running_loop().call_soon(self.polls.resume, pop)
         elif pop.client in consumers.evicted:
             self._respond(pop)
@@ -165,21 +184,28 @@ class LiteDelivery(Service):
             self.polls.wait(pop, pop.key, pop.reader)
 
     def _select(
-        self, pop: _Pop, ready: ReadyTopics, proposed: set[str], table: LiteTable, state: GroupRow
-    ) -> tuple[list[tuple[str, int]], bool]:
-        """Return (lite topic, message count) pairs, and whether names are left to check."""
+        self,
+        pop: _Pop,
+        consumers: _Consumers,
+        ready: ReadyTopics,
+        table: LiteTable,
+        state: GroupRow,
+    ) -> _Selection:
         context, group = self._context, pop.group
         low, _ = context.store.queue_bounds(pop.topic.topic_id, QUEUE_ID)
         now_ms, wanted = context.group_clock.now_ms(), min(pop.header.message_count_max, COUNT_MAX)
-        count_left, bytes_left = read_limits(context, group, wanted, BYTES_MAX)
-        counts: dict[str, int] = {}
+        count_max, bytes_max = read_limits(context, group, wanted, BYTES_MAX)
+        selection = _Selection()
+        if len(consumers.names) > NAMES_MAX:
+            consumers.names.clear()
         for _ in range(NAMES_PER_ITERATION):
             name = ready.take(pop.reader)
             if name is None:
-                return list(counts.items()), False
+                selection.is_unfinished = False
+                break
             if (
-                name in counts
-                or name in proposed
+                name in selection.counts
+                or name in consumers.proposed
                 or not (pop.reader == EVERYONE or table.is_subscribed(group, pop.client, name))
             ):
                 continue
@@ -187,23 +213,22 @@ class LiteDelivery(Service):
             if is_blocked(progress, now_ms):
                 ready.add_at(name, progress.visible_ms)
                 continue
-            limit = min(count_left, pop.header.per_topic_max)
-            offsets = [each.key.start for each in progress.in_flight[:1]] or [
-                offset for offset, _ in table.messages(name, progress.cursor, limit)
-            ]
-            if not offsets:
+            limit = min(count_max - selection.count, pop.header.per_topic_max)
+            if progress.in_flight:
+                offsets = [progress.in_flight[0].key.start]
+            elif not (offsets := table.offsets(name, progress.cursor, limit)):
                 continue
             # If anything below fails or has no effect, this timer brings the name back.
             ready.add_at(name, now_ms + RETRY_MS)
             if progress.in_flight and self._dead_letter(pop, progress.in_flight[0]):
                 continue
-            for offset in offsets:
-                counts[name] = counts.get(name, 0) + 1
-                count_left -= 1
-                bytes_left -= self._unit(pop.topic.topic_id, offset).size_bytes
-                if count_left <= 0 or bytes_left <= 0:
-                    return list(counts.items()), True
-        return list(counts.items()), True
+            for count, offset in enumerate(offsets, 1):
+                selection.counts[name], consumers.names[offset] = count, name
+                selection.count += 1
+                selection.size_bytes += self._unit(pop.topic.topic_id, offset).size_bytes
+                if selection.count >= count_max or selection.size_bytes >= bytes_max:
+                    return selection
+        return selection
 
     def _dead_letter(self, pop: _Pop, message: InFlight) -> bool:
         """Return whether a message has no deliveries left, and if so start dead-lettering it."""
@@ -224,26 +249,34 @@ class LiteDelivery(Service):
         return True
 
     def _propose(
-        self, pop: _Pop, consumers: _Consumers, counts: list[tuple[str, int]], *, follows_all: bool
+        self, pop: _Pop, consumers: _Consumers, selection: _Selection, *, follows_all: bool
     ) -> None:
-        def done(result: object, error: DLedgerError | None) -> None:
-            consumers.proposed.difference_update(name for name, _ in counts)
-            if consumers.ready is not None and self._consumers(pop.key) is consumers:
+        counts, invisible_ms = selection.counts, pop.header.invisible_ms
+        due_ms = self._context.group_clock.now_ms() + min(invisible_ms, RETRY_MS)
+
+        def done(popped: LitePopped | None, error: DLedgerError | None) -> None:
+            consumers.proposed.difference_update(counts)
+            if (ready := consumers.ready) is not None and self._consumers(pop.key) is consumers:
                 # Other pops have skipped these names, and a name that this one did not get is free.
-                for name, _ in counts if error or len(cast("_Result", result)[1]) < total else ():
-                    self._wake(pop.key, consumers.ready.add(name))
-            if error is not None:
+                is_complete = popped is not None and len(popped[1]) == selection.count
+                for name in counts:
+                    if is_complete:
+                        ready.add_at(name, due_ms)
+                    else:
+                        self._wake(pop.key, ready.add(name))
+                self._set_alarm(consumers)
+            if popped is not None:
+                self.polls.attempt(partial(self._deliver, popped), pop)
+            elif error is not None:
                 self.polls.fail(pop, error)
-            else:
-                self.polls.attempt(partial(self._deliver, cast("_Result", result)), pop)
 
-        context, total = self._context, sum(count for _, count in counts)
-        times = context.clock.wall_ms(), context.group_clock.now_ms(), pop.header.invisible_ms
-        command = PopLite(*pop.key, pop.client, *times, counts, follows_all)
-        context.raft.propose(encode_entry(command), done)
-        consumers.proposed.update(name for name, _ in counts)
+        request = LitePop(*pop.key, pop.client, invisible_ms, list(counts.items()), follows_all)
+        self._batcher.pop_lite(request, selection.size_bytes, done)
+        consumers.proposed.update(counts)
+        # Before the delivery, or concurrent pops would all get the same unused quota.
+        charge_quota(self._context, pop.group, selection.count, selection.size_bytes)
 
-    def _deliver(self, popped: _Result, pop: _Pop) -> None:
+    def _deliver(self, popped: LitePopped, pop: _Pop) -> None:
         pop_ms, delivered = popped
 
         def send() -> None:
@@ -270,7 +303,7 @@ class LiteDelivery(Service):
             ext[EXT_EVICTED] = ",".join(lost)
         if messages:
             size_bytes = sum(map(len, messages))
-            count_fetched(self._context, pop.group, header.topic, len(messages), size_bytes)
+            self._context.statistics.fetched(pop.group, header.topic, len(messages), size_bytes)
             pop.connection.reply(pop.command, 0, ext, "FOUND", messages)
         else:
             self._context.statistics.found_nothing()
@@ -331,24 +364,21 @@ class LiteDelivery(Service):
 
     def _run_changed(self, key: _Key, offset: int) -> None:
         """React to the delivery, acknowledgement or new visibility time of a message."""
-        consumers, store = self._consumers(key), self._context.store
+        consumers = self._consumers(key)
         if consumers is None or (ready := consumers.ready) is None:
             return
-        try:
-            table, stored = LiteTable(store.rows, key[0]), self._read(key[0], offset)
-        except RepairPendingError:
-            consumers.ready = None  # the lite topic is unknown, so the next pop checks them all
-            self.polls.wake_all(key)
-            return
-        state = table.group(key[1])
-        if stored is None or state is None:
-            return  # retention has deleted it; the sweeper makes its lite topic ready
-        name = lite_name(stored)
-        progress = table.progress(name, key[1], state, store.queue_bounds(key[0], QUEUE_ID)[0])
-        if is_blocked(progress, self._context.group_clock.now_ms()):
-            ready.add_at(name, progress.visible_ms)
-            self._set_alarm(consumers)
-        else:
+        if (name := consumers.names.get(offset)) is None:
+            try:
+                stored = self._read(key[0], offset)
+            except RepairPendingError:
+                consumers.ready = None  # the lite topic is unknown, so the next pop checks them all
+                self.polls.wake_all(key)
+                return
+            if stored is None:
+                return  # retention has deleted it; the sweeper makes its lite topic ready
+            name = lite_name(stored)
+        if name not in consumers.proposed:  # otherwise the pop's completion brings it back
+            consumers.names.pop(offset, None)
             ready.cancel(name)
             self._wake(key, ready.add(name))
 

@@ -20,6 +20,7 @@ from broker.context import BrokerContext
 from broker.pop.pending_changes import PendingChanges, PoppedMessageKey
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
+from broker.replicated.lite_commands import LitePop, LitePopped, PopLite, PopLiteBatch
 from broker.replicated.pop_commands import (
     ACKS_PER_COMMAND_MAX,
     Ack,
@@ -70,6 +71,7 @@ class LeaseBatcher:
         self._acks: deque[_Waiting[Ack]] = deque()
         self._changes: deque[_Waiting[Change]] = deque()
         self._pops: deque[_Waiting[Pop]] = deque()
+        self._lite_pops: deque[_Waiting[LitePop]] = deque()
         self._in_flight = 0  # entries of the current round
         self._due_s = math.inf  # deadline for starting the next round, in loop time
         self._timer: asyncio.Handle | None = None
@@ -92,6 +94,12 @@ class LeaseBatcher:
         for part in pop.parts:
             weight += _PART_WEIGHT + len(part.taken) + len(part.dropped)
         self._add(self._pops, _Waiting(pop, weight, (), callback))
+
+    def pop_lite(self, pop: LitePop, size_bytes: int, callback: Done[LitePopped]) -> None:
+        """Add a pop from lite topics, whose messages have a total size of `size_bytes`."""
+        run_count = max(1, sum([count for _, count in pop.counts]))
+        weight = size_bytes // _DELIVERED_BYTES_PER_WEIGHT + _PART_WEIGHT * run_count
+        self._add(self._lite_pops, _Waiting(pop, weight, (), callback))
 
     def _add(
         self, queue: deque[_Waiting[_Item]], request: _Waiting[_Item], linger_s: float = 0.0
@@ -128,9 +136,11 @@ class LeaseBatcher:
     def _start_round(self) -> None:
         """Propose lease changes before the acknowledgements that may follow them, and pops last."""
         context = self._context
-        acks, changes, pops = _take(self._acks), _take(self._changes), _take(self._pops)
+        acks, changes = _take(self._acks), _take(self._changes)
+        pops, lite_pops = _take(self._pops), _take(self._lite_pops)
         self._timer, self._timer_s = None, math.inf
-        self._due_s = 0.0 if self._acks or self._changes or self._pops else math.inf
+        has_more = self._acks or self._changes or self._pops or self._lite_pops
+        self._due_s = 0.0 if has_more else math.inf
         now_ms, group_ms = context.clock.wall_ms(), context.group_clock.stamp_ms()
         self._in_flight += 1  # a refusal must not end the round yet
         if changes:
@@ -138,19 +148,27 @@ class LeaseBatcher:
             self._propose(ChangeVisibility(now_ms, items, group_ms), changes)
         if acks:
             self._propose(AckMessages([each.item for each in acks]), acks)
-        if context.store.level < Level.DATA_IN_LOG:
-            for each in pops:
-                pop = each.item
-                alone = pop.group, now_ms, pop.invisible_ms, pop.attempt_id, pop.parts, group_ms
-                self._propose(PopMessages(*alone), [each])
-        elif pops:
-            self._propose(PopBatch(now_ms, [each.item for each in pops], group_ms), pops)
+        self._propose_pops(PopBatch, pops, now_ms, group_ms)
+        self._propose_pops(PopLiteBatch, lite_pops, now_ms, context.group_clock.now_ms())
         self._end_entry()
+
+    def _propose_pops(
+        self,
+        batch_type: type[PopBatch | PopLiteBatch],
+        pops: Sequence[_Waiting[Any]],
+        now_ms: int,
+        group_ms: int,
+    ) -> None:
+        if self._context.store.level < Level.DATA_IN_LOG:
+            for each in pops:
+                self._propose(each.item.alone(now_ms, group_ms), [each])
+        elif pops:
+            self._propose(batch_type(now_ms, [each.item for each in pops], group_ms), pops)
 
     def _propose(self, command: msgspec.Struct, requests: Sequence[_Waiting[Any]]) -> None:
         def done(result: object, error: DLedgerError | None) -> None:
             self._end_entry()
-            results = (result,) if isinstance(result, Popped) else result
+            results = (result,) if isinstance(command, PopMessages | PopLite) else result
             if error is not None:
                 results = (None,) * len(requests)
             if not isinstance(results, tuple) or len(results) != len(requests):

@@ -133,14 +133,6 @@ def read_limits(context: BrokerContext, group: str, count: int, size_bytes: int)
     return context.quotas.trim_pull(config, count, size_bytes, context.clock.monotonic())
 
 
-def count_fetched(
-    context: BrokerContext, group: str, topic: str, count: int, size_bytes: int
-) -> None:
-    """Record messages delivered to a consumer group in the statistics and its quota."""
-    context.statistics.fetched(group, topic, count, size_bytes)
-    charge_quota(context, group, count, size_bytes)
-
-
 def charge_quota(context: BrokerContext, group: str, count: int, size_bytes: int) -> None:
     """Charge messages to a consumer group's quota."""
     config = context.store.group(group)

@@ -27,10 +27,10 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
 from broker.messages.retention_policy import policy_of
 from broker.pull.admission import (
+    charge_quota,
     check_filter,
     check_group,
     check_not_lite,
-    count_fetched,
     read_limits,
     readable_topic,
 )
@@ -495,7 +495,8 @@ class PullHandlers(Service):
             body = [read(at, size) for at, size in outcome.slices]
             size_bytes = sum(size for _, size in outcome.slices)
             count = outcome.message_count
-            count_fetched(self._context, pull.group, pull.topic.name, count, size_bytes)
+            self._context.statistics.fetched(pull.group, pull.topic.name, count, size_bytes)
+            charge_quota(self._context, pull.group, count, size_bytes)
             self._context.statistics.record_pull_offset(*pull.queue_key, outcome.next_offset)
         else:
             self._context.statistics.found_nothing()

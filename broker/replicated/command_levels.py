@@ -67,6 +67,7 @@ COMMAND_LEVELS: Final[dict[int, Level]] = {
     CommandType.MOVE_DEDUP_IDS: Level.DATA_IN_LOG,
     CommandType.COMPLETE_INPUT: Level.DATA_IN_LOG,
     CommandType.OUTPUTS_FORWARDED: Level.DATA_IN_LOG,
+    CommandType.POP_LITE_BATCH: Level.DATA_IN_LOG,
     CommandType.POP_BATCH: Level.DATA_IN_LOG,
     CommandType.SET_FENCED: Level.DATA_IN_LOG,
 }

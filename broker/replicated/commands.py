@@ -79,6 +79,7 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     dedup_table.AddPeers: CommandType.ADD_DEDUP_PEERS,
     dedup_table.RemovePeer: CommandType.REMOVE_DEDUP_PEER,
     lite_commands.PopLite: CommandType.POP_LITE,
+    lite_commands.PopLiteBatch: CommandType.POP_LITE_BATCH,
     lite_commands.ChangeSubscriptions: CommandType.CHANGE_LITE_SUBSCRIPTIONS,
     lite_commands.SweepLite: CommandType.SWEEP_LITE,
     pending_outputs.CompleteInput: CommandType.COMPLETE_INPUT,

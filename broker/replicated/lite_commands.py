@@ -41,6 +41,7 @@ DELETIONS_PER_COMMAND_MAX: Final = 2048
 _PROPERTY: Final = Property.LITE_TOPIC.encode()
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+LitePopped = tuple[int, tuple[tuple[int, int], ...]]  # the result of `PopLite`
 
 
 class PopLite(msgspec.Struct, frozen=True, array_like=True):
@@ -65,6 +66,35 @@ class PopLite(msgspec.Struct, frozen=True, array_like=True):
     invisible_ms: U62
     counts: list[tuple[_Name, int]]
     follows_all: bool = False
+
+
+class LitePop(msgspec.Struct, frozen=True, array_like=True):
+    """One pop of a `PopLiteBatch`. The fields are as in `PopLite`."""
+
+    topic_id: int
+    group: _Name
+    client: bytes
+    invisible_ms: U62
+    counts: list[tuple[_Name, int]]
+    follows_all: bool
+
+    def alone(self, now_ms: int, group_ms: int) -> PopLite:
+        """Return the command for only this pop."""
+        recipient = self.topic_id, self.group, self.client
+        return PopLite(
+            *recipient, now_ms, group_ms, self.invisible_ms, self.counts, self.follows_all
+        )
+
+
+class PopLiteBatch(msgspec.Struct, frozen=True, array_like=True):
+    """Command that applies pops in order, each like a `PopLite`. Result: a tuple of their results.
+
+    Requires `Level.DATA_IN_LOG`.
+    """
+
+    now_ms: U62
+    pops: list[LitePop]
+    group_ms: U62
 
 
 class ChangeSubscriptions(msgspec.Struct, frozen=True, array_like=True):
@@ -223,9 +253,42 @@ class _Group:
         position = Position(self.state.generation, cursor, delivered)
         self._batch.rows.put(LITE, self.table.position_key(name, self.name), encode(position))
 
-    def begin_run(self, key: RunKey, run: RunRow) -> None:
-        pop_table.put_run(self._batch.rows, self.queue, key, run)
-        self.row = replace(self.row, run_count=self.row.run_count + 1, newest_pop_ms=key.pop_ms)
+    def deliver(
+        self, pop: LitePop, pop_ms: int, group_ms: int, effects: AppliedEffects
+    ) -> list[tuple[int, int]]:
+        """Lease a pop's messages; return their offsets and their numbers of earlier deliveries."""
+        if pop.follows_all:
+            self.follow(WILDCARD)
+        table, new_count = self.table, 0
+        gets_all = pop.follows_all or table.has_wildcard(self.name, pop.client)
+        delivered: list[tuple[int, int]] = []
+
+        def lease(offset: int, earlier: int) -> None:
+            run = RunRow(group_ms + pop.invisible_ms, earlier + 1, b"\1")
+            pop_table.put_run(self._batch.rows, self.queue, RunKey(offset, pop_ms), run)
+            delivered.append((offset, earlier))
+
+        for name, count in pop.counts:
+            progress = self.progress(name)
+            is_subscribed = gets_all or table.is_subscribed(self.name, pop.client, name)
+            if not is_subscribed or is_blocked(progress, group_ms):
+                continue
+            if progress.in_flight:
+                # Redeliver one at a time, so that a failing message takes no others with it.
+                key, run = progress.in_flight[0]
+                self.end_run(key)
+                lease(key.start, run.deliveries)
+            elif offsets := table.offsets(name, progress.cursor, count):
+                for offset in offsets:
+                    lease(offset, 0)
+                self.set_position(name, offsets[-1] + 1, tuple(offsets))
+                effects.lite_deliveries.append((pop.topic_id, name))
+                new_count += len(offsets)
+        if delivered:
+            run_count = self.row.run_count + len(delivered)
+            self.row = replace(self.row, run_count=run_count, newest_pop_ms=pop_ms)
+            self.state = replace(self.state, settled=self.state.settled + new_count)
+        return delivered
 
     def end_run(self, key: RunKey) -> None:
         pop_table.clear(self._batch.rows, self.queue, key, 1)
@@ -270,49 +333,38 @@ class _Group:
         self._batch.put_consumer_offsets(offsets)
 
 
-def apply_pop(
-    batch: WriteBatch, command: PopLite, effects: AppliedEffects
-) -> tuple[int, tuple[tuple[int, int], ...]]:
+def apply_pop(batch: WriteBatch, command: PopLite, effects: AppliedEffects) -> LitePopped:
+    """Apply one pop. See `apply_pops`."""
+    recipient = command.topic_id, command.group, command.client
+    pop = LitePop(*recipient, command.invisible_ms, command.counts, command.follows_all)
+    return apply_pops(batch, PopLiteBatch(command.now_ms, [pop], command.group_ms), effects)[0]
+
+
+def apply_pops(
+    batch: WriteBatch, command: PopLiteBatch, effects: AppliedEffects
+) -> tuple[LitePopped, ...]:
     """Put the next messages of each lite topic in flight, unless the lite topic is blocked."""
-    topic = batch.topic_by_id(command.topic_id)
-    if topic is None:
-        return 0, ()
-    group = _Group(batch, topic, command.group, effects)
-    topic_groups.enter(batch, topic.name, command.group)
-    table, client = group.table, command.client
-    if command.follows_all and not group.state.follows_all:
-        group.follow(WILDCARD)
-    gets_all = command.follows_all or table.has_wildcard(group.name, client)
-    newest_ms = group.row.newest_pop_ms
-    # A redelivery must get a new receipt handle, even within the same millisecond.
-    pop_ms = command.now_ms if command.now_ms > newest_ms else newest_ms + 1
-    until_ms = command.group_ms + command.invisible_ms
-    delivered: list[tuple[int, int]] = []
-    for name, count in command.counts:
-        progress = group.progress(name)
-        is_subscribed = gets_all or table.is_subscribed(group.name, client, name)
-        if not is_subscribed or is_blocked(progress, command.group_ms):
+    groups: dict[tuple[int, str], tuple[_Group, int]] = {}  # each with its pop time
+    results: list[LitePopped] = []
+    for pop in command.pops:
+        if (topic := batch.topic_by_id(pop.topic_id)) is None:
+            results.append((0, ()))
             continue
-        if progress.in_flight:
-            # Redeliver one at a time, so that a failing message takes no others with it.
-            key, run = progress.in_flight[0]
-            group.end_run(key)
-            group.begin_run(RunKey(key.start, pop_ms), RunRow(until_ms, run.deliveries + 1, b"\1"))
-            delivered.append((key.start, run.deliveries))
-        elif offsets := tuple(at for at, _ in table.messages(name, progress.cursor, count)):
-            for offset in offsets:
-                group.begin_run(RunKey(offset, pop_ms), RunRow(until_ms, 1, b"\1"))
-                delivered.append((offset, 0))
-            group.set_position(name, offsets[-1] + 1, offsets)
-            effects.lite_deliveries.append((topic.topic_id, name))
-            group.state = replace(group.state, settled=group.state.settled + len(offsets))
-    group.save()
-    return pop_ms, tuple(delivered)
+        if (key := (pop.topic_id, pop.group)) not in groups:
+            group = _Group(batch, topic, pop.group, effects)
+            topic_groups.enter(batch, topic.name, pop.group)
+            # A redelivery must get a new receipt handle, even within the same millisecond.
+            groups[key] = group, max(command.now_ms, group.row.newest_pop_ms + 1)
+        group, pop_ms = groups[key]
+        results.append((pop_ms, tuple(group.deliver(pop, pop_ms, command.group_ms, effects))))
+    for group, _ in groups.values():
+        group.save()
+    return tuple(results)
 
 
 def is_blocked(progress: Progress, now_ms: int) -> bool:
     """Return whether a consumer still holds a message of the lite topic."""
-    return progress.visible_ms > now_ms
+    return bool(progress.in_flight) and progress.visible_ms > now_ms
 
 
 def apply_subscriptions(
@@ -409,8 +461,8 @@ def _remove_messages(batch: WriteBatch, table: LiteTable, name: str, stop: int, 
     """Remove up to `limit` of a lite topic's messages below `stop`; return their number."""
     prefix, start, count = table.message_prefix(name), 0, 0
     while count < limit:
-        found = table.messages(name, start, min(limit - count, count + 4))
-        old = [offset for offset, _ in found if offset < stop]
+        found = table.offsets(name, start, min(limit - count, count + 4))
+        old = [offset for offset in found if offset < stop]
         for offset in old:
             batch.rows.delete(LITE, prefix + NUMBER.pack(offset))
         count += len(old)

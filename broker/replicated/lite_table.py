@@ -27,6 +27,7 @@ Requires `Level.TOPIC_POLICIES`.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -133,7 +134,7 @@ class InFlight(NamedTuple):
     run: RunRow
 
 
-class Progress(NamedTuple):
+class Progress(msgspec.Struct, frozen=True):
     """A consumer group's first undelivered offset in a lite topic, and its unacked messages."""
 
     cursor: int
@@ -154,6 +155,7 @@ _decode_client = msgspec.msgpack.Decoder(ClientRow).decode
 _decode_subscription = msgspec.msgpack.Decoder(Subscription).decode
 
 
+@lru_cache(maxsize=4096)
 def _sized(name: str) -> bytes:
     return group_prefix(name.encode())
 
@@ -231,6 +233,12 @@ class LiteTable:
         found = self.rows.scan(LITE, prefix, start=prefix + NUMBER.pack(start), limit=limit)
         return [(NUMBER.unpack(key[-8:])[0], NUMBER.unpack(raw)[0]) for key, raw in found]
 
+    def offsets(self, name: str, start: int, limit: int) -> list[int]:
+        """Return the offsets of `messages`."""
+        prefix = self.message_prefix(name)
+        found = self.rows.scan(LITE, prefix, start=prefix + NUMBER.pack(start), limit=limit)
+        return [int.from_bytes(key[-NUMBER.size :]) for key, _ in found]
+
     def count_from(self, name: str, topic: TopicRow, start: int) -> int:
         """Return the number of a lite topic's messages from an offset on."""
         found = self.messages(name, start, 1) if start < topic.end else None
@@ -275,8 +283,12 @@ class LiteTable:
         if (position := self._position(name, group, state)) is None:
             return Progress(max(state.start, low), [])
         queue = self.queue_key(group)
-        runs = (run_starting_at(self.rows, queue, at) for at in position.delivered if at >= low)
-        return Progress(max(position.cursor, low), [InFlight(*run) for run in runs if run])
+        in_flight = [
+            InFlight(*run)
+            for offset in position.delivered
+            if offset >= low and (run := run_starting_at(self.rows, queue, offset))
+        ]
+        return Progress(max(position.cursor, low), in_flight)
 
     # --- subscriptions --------------------------------------------------------------------------
 

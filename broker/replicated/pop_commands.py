@@ -26,6 +26,7 @@ from broker.replicated.pop_table import (
     RunKey,
     RunRow,
     clear,
+    clear_row,
     drop_runs,
     lowest_in_flight,
     offsets_of,
@@ -121,6 +122,12 @@ class Pop(msgspec.Struct, frozen=True, array_like=True):
     attempt_id: str
     parts: list[Part]
 
+    def alone(self, now_ms: int, group_ms: int) -> PopMessages:
+        """Return the command for only this pop."""
+        return PopMessages(
+            self.group, now_ms, self.invisible_ms, self.attempt_id, self.parts, group_ms
+        )
+
 
 class PopBatch(msgspec.Struct, frozen=True, array_like=True):
     """Command that applies pops in order, each like a `PopMessages`. Result: a tuple of `Popped`.
@@ -207,15 +214,12 @@ def apply_pops(batch: WriteBatch, command: PopBatch) -> tuple[Popped, ...]:
 
     Skip any queue whose state changed after the leader made the selection.
     """
-    queues: dict[tuple[str, str, int], _PoppedQueue] = {}
+    queues: _PoppedQueues = {}
 
     def check(group: str, part: Part) -> _Checked | None:
-        name = group, part.topic, part.queue_id
-        if name not in queues:
-            if (topic := batch.topic(part.topic)) is None:
-                return None
-            queues[name] = _PoppedQueue(batch, group, topic.topic_id, part.queue_id)
-        checked = _Checked(batch, queues[name], part)
+        if (queue := _popped_queue(batch, queues, group, part.topic, part.queue_id)) is None:
+            return None
+        checked = _Checked(batch, queue, part)
         return checked if checked._fits() else None
 
     results = []
@@ -237,7 +241,7 @@ def apply_pops(batch: WriteBatch, command: PopBatch) -> tuple[Popped, ...]:
 
 
 class _PoppedQueue:
-    """The state of one queue while a command's pops are applied to it."""
+    """The state of one queue while a command's pops or lease changes are applied to it."""
 
     def __init__(self, batch: WriteBatch, group: str, topic_id: int, queue_id: int) -> None:
         self.key = queue_key(group, topic_id, queue_id)
@@ -245,6 +249,19 @@ class _PoppedQueue:
         stored = batch.consumer_offset(group, topic_id, queue_id)
         self.offset = -1 if stored is None else stored
         self.is_changed = False
+
+
+_PoppedQueues = dict[tuple[str, str, int], _PoppedQueue]  # by consumer group, topic and queue ID
+
+
+def _popped_queue(
+    batch: WriteBatch, queues: _PoppedQueues, group: str, topic: str, queue_id: int
+) -> _PoppedQueue | None:
+    """Return a queue's state, which a command reads only once; None if there is no such topic."""
+    name = group, topic, queue_id
+    if name not in queues and (config := batch.topic(topic)) is not None:
+        queues[name] = _PoppedQueue(batch, group, config.topic_id, queue_id)
+    return queues.get(name)
 
 
 class _Checked:
@@ -376,9 +393,9 @@ class _AckedQueue:
         rows = self._batch.rows
         run = run_row(rows, self._key, ack.key)
         held = 0 if run is None else unpack_bits(run.bits) & wanted
-        if held:
+        if run is not None and held:
             self._is_touched = True
-            self._ended += clear(rows, self._key, ack.key, held) == 0
+            self._ended += clear_row(rows, self._key, ack.key, run, held) == 0
             self._done.mark_done(ack.key.start, held)
         rest = wanted & ~held
         if rest and not self._done.are_done(ack.key.start, rest):
@@ -395,41 +412,43 @@ class _AckedQueue:
 def apply_changes(batch: WriteBatch, command: ChangeVisibility) -> tuple[int, ...]:
     """Give each message its new visibility time, in a separate row with a new pop time."""
     begin_ms = command.group_ms or command.now_ms
-    return tuple(
-        _change(batch, change, command.now_ms, begin_ms + change.invisible_ms)
-        for change in command.changes
-    )
+    queues: _PoppedQueues = {}
+    results = []
+    for change in command.changes:
+        queue = _popped_queue(batch, queues, change.group, change.topic, change.queue_id)
+        until_ms = begin_ms + change.invisible_ms
+        results.append(_change(batch, queue, change, command.now_ms, until_ms) if queue else 0)
+    for queue in queues.values():
+        if queue.is_changed and queue.row is not None:
+            # The lowest in-flight offset is unchanged, and so is the floor.
+            put_queue(batch.rows, queue.key, queue.row)
+    return tuple(results)
 
 
-def _change(batch: WriteBatch, change: Change, now_ms: int, until_ms: int) -> int:
-    topic = batch.topic(change.topic)
-    if topic is None:
+def _change(
+    batch: WriteBatch, state: _PoppedQueue, change: Change, now_ms: int, until_ms: int
+) -> int:
+    rows, queue, row = batch.rows, state.key, state.row
+    if valid_cursor(row, state.offset) < 0:
         return 0
-    rows = batch.rows
-    queue = queue_key(change.group, topic.topic_id, change.queue_id)
-    run, row = run_row(rows, queue, change.key), queue_row(rows, queue)
-    bit = change.offset - change.key.start
-    stored = batch.consumer_offset(change.group, topic.topic_id, change.queue_id)
-    if valid_cursor(row, -1 if stored is None else stored) < 0:
-        return 0
+    run, bit = run_row(rows, queue, change.key), change.offset - change.key.start
     if run is None or row is None or not 0 <= bit <= SPAN_MAX:
         return 0
     if not unpack_bits(run.bits) >> bit & 1:
         return 0
     pop_ms = max(now_ms, change.key.pop_ms + 1)
-    left = clear(rows, queue, change.key, 1 << bit)
+    left = clear_row(rows, queue, change.key, run, 1 << bit)
     key = RunKey(change.offset, pop_ms)
     deliveries = next(times for times, bits in run.delivery_counts() if bits >> bit & 1)
     if change.is_release and batch.level >= Level.TOPIC_POLICIES:
         deliveries = max(0, deliveries - 1)
     put_run(rows, queue, key, RunRow(until_ms, deliveries, b"\1"))
-    row = msgspec.structs.replace(
+    state.is_changed = True
+    state.row = msgspec.structs.replace(
         row,
         run_count=row.run_count + (left != 0),
         newest_pop_ms=max(row.newest_pop_ms, pop_ms),
     )
-    # The lowest in-flight offset is unchanged, and so is the floor.
-    put_queue(rows, queue, row)
     return pop_ms
 
 

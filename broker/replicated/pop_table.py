@@ -28,6 +28,9 @@ increasing pop times, so an old handle never matches a newer run.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import lru_cache
+from itertools import groupby
+from operator import itemgetter
 from struct import Struct
 from typing import Annotated, Final
 
@@ -125,6 +128,7 @@ def offsets_of(start: int, bits: int) -> list[int]:
     return found
 
 
+@lru_cache(maxsize=4096)
 def queue_key(group: str, topic_id: int, queue_id: int) -> bytes:
     """Return the key of a consumer group's state in a queue."""
     return TOPIC_ID.pack(topic_id) + group_prefix(group.encode()) + _QUEUE_ID.pack(queue_id)
@@ -177,12 +181,13 @@ def changed_runs(
     rows: RowChanges, is_wanted: Callable[[int], bool]
 ) -> Iterator[tuple[int, str, int]]:
     """Yield (topic ID, consumer group, start offset) of the changed runs in the wanted topics."""
-    at = 1 + TOPIC_ID.size
-    for key in rows.changed_keys(POP, b"r"):
-        topic_id = TOPIC_ID.unpack_from(key, 1)[0]
+    at, changed = 1 + TOPIC_ID.size, rows.changed_keys(POP, b"r")
+    for queue, run_keys in groupby(changed, itemgetter(slice(-_RUN.size))):
+        topic_id = TOPIC_ID.unpack_from(queue, 1)[0]
         if is_wanted(topic_id):
-            group = key[at + 1 : at + 1 + key[at]].decode()
-            yield topic_id, group, _RUN.unpack(key[-_RUN.size :])[0]
+            group = queue[at + 1 : at + 1 + queue[at]].decode()
+            for key in run_keys:
+                yield topic_id, group, _RUN.unpack_from(key, len(queue))[0]
 
 
 def runs_of_holder(
@@ -312,8 +317,11 @@ def clear(rows: RowChanges, queue: bytes, key: RunKey, bits: int) -> int:
     Return the bitmap of the remaining messages, or -1 if the row does not exist.
     """
     run = run_row(rows, queue, key)
-    if run is None:
-        return -1
+    return -1 if run is None else clear_row(rows, queue, key, run, bits)
+
+
+def clear_row(rows: RowChanges, queue: bytes, key: RunKey, run: RunRow, bits: int) -> int:
+    """Like `clear`, for a row that the caller has just read."""
     left = unpack_bits(run.bits) & ~bits
     if left:
         run = msgspec.structs.replace(run, bits=pack_bits(left))

@@ -84,6 +84,7 @@ _GROUP_TIME: Final[dict[type[msgspec.Struct], str]] = {
     dedup_table.ExpireIds: "now_ms",
     pending_outputs.CompleteInput: "now_ms",
     lite_commands.PopLite: "group_ms",
+    lite_commands.PopLiteBatch: "group_ms",
     lite_commands.ChangeSubscriptions: "group_ms",
 }
 ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] = {
@@ -123,6 +124,7 @@ _WITH_EFFECTS: Final[
     dedup_table.ExpireIds: dedup_table.apply_expire,
     fence.SetFenced: fence.apply,
     lite_commands.PopLite: lite_commands.apply_pop,
+    lite_commands.PopLiteBatch: lite_commands.apply_pops,
     lite_commands.ChangeSubscriptions: lite_commands.apply_subscriptions,
     lite_commands.SweepLite: lite_commands.apply_sweep,
 }

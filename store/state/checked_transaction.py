@@ -6,6 +6,7 @@ memory, and were verified when it first touched them. Every method may raise `Da
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, Literal, NamedTuple, Self
 
@@ -56,6 +57,19 @@ class Transaction:
         self.verify_change(db, key, is_deletion=True)
         return bool(self._raw.delete(key, db=db.handle))
 
+    def change_rows(self, changes: Mapping[bytes, bytes | None], *, db: Database) -> None:
+        """Insert or replace rows, and delete those whose value is None."""
+        deleted = sorted([key for key, value in changes.items() if value is None])
+        kept = sorted([key for key, value in changes.items() if value is not None])
+        for keys in (deleted, kept):
+            at = 0
+            while at < len(keys):  # once for each leaf
+                high = self.verify_change(db, keys[at], is_deletion=keys is deleted).high
+                at = len(keys) if high is None else bisect_left(keys, high, at)
+        for key in deleted:
+            self._raw.delete(key, b"", db.handle)
+        self._raw.cursor(db.handle).putmulti([(key, changes[key]) for key in kept])
+
     def stat(self, db: Database) -> Mapping[str, int]:
         """Return LMDB's counts of a database's rows and pages."""
         counts: Mapping[str, int] = self._raw.stat(db.handle)
@@ -65,14 +79,15 @@ class Transaction:
         """Return a cursor that has no position yet."""
         return Cursor(self._raw.cursor(db.handle), self, self._checksums, db)
 
-    def verify_change(self, db: Database, key: bytes, *, is_deletion: bool) -> None:
-        """Verify the pages that a row's change reads, unless the last change has read them."""
+    def verify_change(self, db: Database, key: bytes, *, is_deletion: bool) -> Leaf:
+        """Verify the pages that a row's change reads, unless the last one has. Return its leaf."""
         leaf = self._changed.get((db.name, is_deletion))
         if leaf is None or key < leaf.low or (leaf.high is not None and key >= leaf.high):
             leaf = self._checksums.leaf(db.name, key)
             self._changed[db.name, is_deletion] = leaf or _ALL_KEYS
             if leaf is not None and is_deletion:
                 self._checksums.verify_neighbors(db.name, leaf)
+        return leaf or _ALL_KEYS
 
 
 class Cursor:

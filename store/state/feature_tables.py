@@ -199,8 +199,5 @@ def write_rows(
 ) -> None:
     """Write changed rows in a transaction."""
     for name, changes in rows.values.items():
-        for key in sorted(changes):
-            if (value := changes[key]) is None:
-                transaction.delete(key, db=environment.databases[name])
-            else:
-                transaction.put(key, value, db=environment.databases[name])
+        if changes:
+            transaction.change_rows(changes, db=environment.databases[name])

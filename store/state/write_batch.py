@@ -498,7 +498,7 @@ class WriteBatch:
             self._put_tables(transaction)
             databases = self._environment.databases
             transaction.cursor(databases["queues"]).putmulti(bounds)
-            _put_rows(transaction, databases["producer_lanes"], producers)
+            transaction.change_rows(producers, db=databases["producer_lanes"])
             self._put_meta(transaction)
 
         estimate = self._bytes_estimate(self._environment.live_bytes)
@@ -605,19 +605,6 @@ def _put_table(
             transaction.delete(name.encode(), db=database)
         else:
             transaction.put(name.encode(), _encode(config), db=database)
-
-
-def _put_rows(
-    transaction: WriteTransaction, database: Database, rows: Mapping[bytes, bytes | None]
-) -> None:
-    """Put rows, and delete those whose value is None."""
-    kept: list[tuple[bytes, bytes]] = []
-    for key, row in sorted(rows.items()):
-        if row is None:
-            transaction.delete(key, db=database)
-        else:
-            kept.append((key, row))
-    transaction.cursor(database).putmulti(kept)
 
 
 def _delete_prefix(cursor: ReadCursor, prefix: bytes) -> None:

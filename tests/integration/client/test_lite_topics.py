@@ -1,6 +1,7 @@
 """Tests for lite topics, through the Python client."""
 
 import asyncio
+import contextlib
 import datetime
 import itertools
 import threading
@@ -462,3 +463,22 @@ def test_a_deleted_parent_or_group_leaves_no_positions(cluster, parent):
     cluster.create_topic(parent.name, lite=True)
     parent.send("a", 2)
     assert drain(parent.consumer("a")) == ["a:2"]
+
+
+async def receive_concurrently(parent, count):
+    """Return the results of one `receive` by each of eight consumers."""
+    options = {"lite_topics": "*", "nameserver": parent.cluster.nameserver}
+    async with contextlib.AsyncExitStack() as stack:
+        consumers = [
+            await stack.enter_async_context(AsyncLiteConsumer(parent.name, parent.name, **options))
+            for _ in range(8)
+        ]
+        receives = [consumer.receive(count, wait_s=0) for consumer in consumers]
+        return await asyncio.gather(*receives)
+
+
+def test_concurrent_pops_get_the_first_messages_of_different_lite_topics(parent):
+    for name in "abcdef":
+        parent.send(name, 1, 2)
+    received = itertools.chain(*asyncio.run(receive_concurrently(parent, 1)))
+    assert sorted(shown(received)) == [f"{name}:1" for name in "abcdef"]

@@ -15,6 +15,7 @@ from broker.pop.pending_changes import PendingChanges
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.feature_levels import NEWEST, Level
+from broker.replicated.lite_commands import LitePop, PopLite, PopLiteBatch
 from broker.replicated.pop_commands import Ack, Acked, Change, Part, Pop, Popped
 from broker.replicated.pop_table import SPAN_MAX, RunKey, pack_bits
 from dledger.errors import DLedgerError, FlowControlError, NotLeaderError, RequestTimeoutError
@@ -46,7 +47,7 @@ def batcher(raft: Raft, pending: PendingChanges | None = None, level: int = NEWE
         raft=raft,
         gate=SimpleNamespace(check=lambda: None),
         clock=SimpleNamespace(wall_ms=lambda: 5),
-        group_clock=SimpleNamespace(stamp_ms=lambda: 7),
+        group_clock=SimpleNamespace(stamp_ms=lambda: 7, now_ms=lambda: 7),
         store=SimpleNamespace(level=level),
     )
     return LeaseBatcher(context, PendingChanges(raft, raft) if pending is None else pending)
@@ -149,6 +150,26 @@ def test_requests_that_arrive_during_a_round_share_the_next(level, pop_types) ->
         assert results == [0, 0, 1, 2, 11, 0, 13, *pops]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("level", [NEWEST, Level.TOPIC_POLICIES])
+async def test_lite_pops_share_an_entry_if_all_replicas_know_it(level) -> None:
+    raft, results = Raft(), []
+    leases = batcher(raft, level=level)
+    pops = [LitePop(1, "g", b"client", 100, [(name, 1)], False) for name in "ab"]
+    for pop in pops:
+        leases.pop_lite(pop, 10, lambda result, _error: results.append(result))
+    await asyncio.sleep(0)
+    commands = [decode_entry(command) for command, _ in raft.proposed]
+    popped = [(5, ((0, 0),)), (5, ((1, 0),))]
+    if level == NEWEST:
+        assert commands == [PopLiteBatch(5, pops, 7)]
+        raft.proposed[0][1](tuple(popped), None)
+    else:
+        assert commands == [PopLite(1, "g", b"client", 5, 7, 100, pop.counts) for pop in pops]
+        for (_, end), result in zip(raft.proposed, popped, strict=True):
+            end(result, None)
+    assert results == popped
 
 
 def test_lingering_acks_are_proposed_with_the_first_urgent_ack() -> None:
