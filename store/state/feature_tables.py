@@ -47,6 +47,7 @@ ROW_DATABASES: Final = (
     OFFSET_EPOCHS,
 )
 
+_CACHED_DATABASES: Final = {CONSUMER_OFFSETS, *ROW_DATABASES}  # the others are written directly
 CACHE_BYTES_MAX: Final = 8 << 20  # the caches are emptied when they have grown by this much
 _CACHED_READ_BYTES_MAX: Final = 64 << 10  # a larger read would only displace other rows
 
@@ -87,7 +88,7 @@ class RowReader:
             return cache.values[key]
         if key < cache.complete_until(key):
             return None
-        rows = self._read(database, key, key + b"\0", 1)
+        rows = self._read(cache, database, key, key + b"\0", 1)
         return rows[0][1] if rows else None
 
     def scan(
@@ -110,15 +111,17 @@ class RowReader:
             return cache.rows(start, stop, limit)
         rows = cache.rows(start, until, limit)
         if len(rows) < limit:
-            rows += self._read(database, until, stop, limit - len(rows))
+            rows += self._read(cache, database, until, stop, limit - len(rows))
         return rows
 
-    def _read(self, database: str, start: bytes, stop: bytes, limit: int) -> list[Row]:
+    def _read(
+        self, cache: RowCache, database: str, start: bytes, stop: bytes, limit: int
+    ) -> list[Row]:
         """Return the first rows of the range [start, stop), from LMDB and the cache.
 
         The cache becomes complete up to the next stored row, which covers later insertions.
         """
-        cache, missing, count, size_bytes = self._caches[database], [], 0, 0
+        missing, count, size_bytes = [], 0, 0
         with self._environment.read() as transaction:
             cursor = transaction.cursor(self._environment.databases[database])
             key = cursor.key() if cursor.set_range(start) else AFTER_ALL
@@ -136,7 +139,9 @@ class RowReader:
 
     def _new_cache(self, database: str) -> RowCache:
         changes = self.unwritten.values[database] | self.pending.values[database]
-        cache = self._caches[database] = RowCache(changes)
+        cache = RowCache(changes)
+        if database in _CACHED_DATABASES:
+            self._caches[database] = cache
         return cache
 
     def _limit_cache(self) -> None:

@@ -571,11 +571,9 @@ class StateStore:
         meta.producers = OrderedDict(sorted(tables.producers.items()))
         hasher.update(msgspec.msgpack.encode(meta))
         hasher.update(msgspec.msgpack.encode(sorted(tables.bounds.items())))
-        rows = RowReader(self._environment)  # some of these databases must not stay in a cache
-        rows.unwritten.update(self.rows.unwritten)
         for name in DATABASE_NAMES:
             if name not in written_behind:
-                hasher.update(msgspec.msgpack.encode((name, rows.scan(name, b""))))
+                hasher.update(msgspec.msgpack.encode((name, self.rows.scan(name, b""))))
         return hasher.hexdigest()
 
     def __repr__(self) -> str:
