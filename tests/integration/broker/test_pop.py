@@ -11,9 +11,14 @@ from broker.pop import request_state
 from broker.pop import selection as pop_choice
 from broker.pop.dead_letters import PopDeadLetters
 from broker.replicated.command_types import CommandType
+from broker.replicated.commands import encode_entry
+from broker.replicated.metadata_commands import PutGroup, PutTopic
+from dledger import lite
 from dledger.codes import RequestCode
 from dledger.errors import CommitTimeoutError, DLedgerError, FlowControlError, NotLeaderError
-from dledger.message import iter_stored
+from dledger.message import Property, iter_stored
+from dledger.model import GroupConfig, TopicConfig
+from dledger.remoting.bodies.lite import PopLiteHeader
 from dledger.remoting.bodies.pop import BatchAckEntry, encode_batch_ack
 from dledger.remoting.pop_headers import PeekMessageHeader, PollingInfoHeader
 from tests.support.brokers import TestClient, broker_group, serving_leader, single_broker
@@ -182,6 +187,27 @@ def test_concurrent_pops_share_their_groups_quota(tmp_path):
         broker._clock.hold()
         responses = await asyncio.gather(*(popper.ask(count=16) for _ in range(8)))
         assert 10 <= sum(len(popper.read(each)) for each in responses) <= 11
+
+    with_broker(tmp_path, scenario)
+
+
+def test_concurrent_lite_pops_share_their_groups_quota(tmp_path):
+    async def scenario(broker, client, _popper):
+        counts = {"read_queue_count": 1, "write_queue_count": 1}
+        topic = TopicConfig(name="p", attributes={"message.type": lite.TYPE}, **counts)
+        attributes = {"quota.messages_per_second": "10", lite.ALWAYS_WILDCARD: "true"}
+        for command in PutTopic(topic), PutGroup(GroupConfig(name="g", attributes=attributes)):
+            await broker.raft.submit(encode_entry(command))
+        header = PopLiteHeader(
+            client_id="c", consumer_group="g", topic="p", message_count_max=16, invisible_ms=60_000
+        )
+        await client.call(RequestCode.POP_LITE_MESSAGE, header)
+        for number in range(40):
+            await client.send("p", b"x", properties={Property.LITE_TOPIC: str(number)})
+        broker._clock.hold()
+        pops = [client.call(RequestCode.POP_LITE_MESSAGE, header) for _ in range(4)]
+        responses = await asyncio.gather(*pops)
+        assert 10 <= sum(len(list(iter_stored(each.body))) for each in responses) <= 11
 
     with_broker(tmp_path, scenario)
 
