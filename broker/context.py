@@ -15,7 +15,7 @@ from broker.interfaces import LogView, RaftView
 from broker.replicated.group_clock import GroupClock
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.consumer_activity import Activity
-from broker.runtime.fence import Fence
+from broker.runtime.fence import Fence, FencedError
 from broker.runtime.message_ages import MessageAges
 from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Counters, Statistics
@@ -103,6 +103,20 @@ class BrokerContext:
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
         self.fence = Fence(self.store.rows)
 
+    def check_not_retired(self) -> None:
+        """Raise `FencedError` if this broker group is retired."""
+        if self.fence.stored.is_retired:
+            raise FencedError(self.config.broker_name, "retired")
+
+    def check_append(self, size_bytes: int, is_owed: bool) -> None:
+        """Refuse messages as `WriteGate.check_messages` does, and all new ones after a retirement.
+
+        An owed copy is not new: a retirement counts its timer or its transaction.
+        """
+        if not is_owed:
+            self.check_not_retired()
+        self.gate.check_messages(size_bytes, is_owed)
+
     def existing_topic(self, name: str) -> TopicConfig:
         """Return a topic's configuration, or raise `TopicNotFoundError`."""
         topic = self.store.topic(name)
@@ -131,6 +145,8 @@ class BrokerContext:
         way out.
         """
         unwritten_bytes = max(self.appender.pending_bytes, self.raft.pending_bytes)
+        if not is_forwarded:  # these may wait here without passing the appender
+            self.check_not_retired()
         self.gate.check_later_copies(unwritten_bytes + size_bytes, is_forwarded=is_forwarded)
 
     def may(self, command: Command, need: RequiredPermission) -> bool:

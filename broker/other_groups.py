@@ -8,11 +8,11 @@ from functools import partial
 from typing import Final
 
 from broker.context import BrokerContext
-from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
+from dledger.codes import EXT_NO_FORWARD, WRITE_WIPED_NAMESPACE, RequestCode, ResponseCode
 from dledger.errors import DLedgerError, InvalidParameterError, NotAdmittedError, RequestError
 from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.bodies.routes import decode_cluster_info
-from dledger.remoting.broker_groups import remembered_groups, tombstones
+from dledger.remoting.broker_groups import key_values, remembered_groups, tombstones
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
@@ -58,6 +58,15 @@ class OtherGroups:
         if found and not known:
             raise TargetUnavailableError("no nameserver lists the broker groups")
         return sorted(self._remembered.union(*known) - {config.broker_name})
+
+    async def is_own_routed(self) -> bool:
+        """Return whether the first nameserver to respond offers this broker group to producers."""
+        config = self._context.config
+        for nameserver in config.nameservers:
+            with suppress(DLedgerError):
+                request = partial(self._request_nameserver, nameserver)
+                return config.broker_name not in await key_values(request, WRITE_WIPED_NAMESPACE)
+        return False
 
     def check_target(self, command: Command) -> None:
         """Raise `RequestError` if another broker group's request is not meant for this one.

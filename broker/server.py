@@ -503,7 +503,7 @@ class Broker:
             redirect=dispatcher.redirect,
         )
         dispatcher.connect(routes_of(services.handlers, dispatcher.background), forwarder)
-        context.appender.check_space = context.gate.check_messages
+        context.appender.check_space = context.check_append
         context.appender.is_awaited = lambda *queue: (
             services.pulls.polls.table.has_waiting(*queue)
             or services.pops.has_waiting(*queue)

@@ -53,10 +53,11 @@ from broker.lite.delivery import LiteDelivery
 from broker.lite.subscriptions import LiteSubscriptions
 from broker.lite.sweeper import LiteSweeper
 from broker.lite.tools import LiteTools
-from broker.migration.export import ExportHandlers
+from broker.migration.export import Exporter, ExportHandlers
 from broker.migration.imports import ImportHandlers
 from broker.migration.metadata import MetadataHandlers, UserCopyHandlers
 from broker.migration.remaining import RemainingMessagesHandlers
+from broker.migration.retries import RetryExportHandlers
 from broker.monitoring.consume_stats import StatisticsHandlers
 from broker.monitoring.consumer_status import ConsumerStatusHandlers
 from broker.monitoring.inspection import InspectionHandlers
@@ -311,6 +312,7 @@ def make_services(
     )
     other_groups = OtherGroups(context, client)
     imports = ImportHandlers(context, catalog, delays, store_host=store_host)
+    exporter = Exporter(context, other_groups, resets.pending)
     times = SubscriptionTimeHandlers(context, other_groups)
     pops = PopHandlers(
         context,
@@ -435,7 +437,8 @@ def make_services(
         FenceHandlers(context),
         UserCopyHandlers(context, other_groups),
         RemainingMessagesHandlers(context, task_queues),
-        ExportHandlers(context, timers, other_groups, resets.pending, imports),
+        ExportHandlers(context, timers, exporter),
+        RetryExportHandlers(context, other_groups, exporter, imports),
         imports,
         pops,
         PopAckHandlers(

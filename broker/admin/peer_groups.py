@@ -16,11 +16,12 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence, Set
+from functools import partial
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from broker.access.permissions import SERVERS
+from broker.access.permissions import SERVERS, UPDATE, on_cluster
 from broker.admin.own_creations import OwnCreations
 from broker.admin.peer_reports import (
     TOPICS_PER_ITERATION,
@@ -48,7 +49,7 @@ from broker.topics.automatic_attributes import (
     is_undecided,
     keep_until_consumed,
 )
-from broker.topics.catalog import Catalog
+from broker.topics.catalog import Catalog, await_created
 from broker.topics.consumption import has_group_table
 from broker.topics.provisional_exchanges import is_provisional
 from broker.topics.queue_changes import TopicChanges
@@ -141,9 +142,23 @@ class PeerGroups:
         for name in query.topics if query.is_creating else ():
             self.owners.record_announcement(query.source, name, now_s, is_lite=query.is_lite)
         await self._context.raft.read_barrier()
-        reachable = self.owners.responsive.intersection(self._kept or ())
-        report = await build_report(self._context, query, self.creations, reachable)
+        report = await build_report(self._context, query, self.creations)
         connection.reply(command, body=encode_body(report))
+
+    @handles(Code.ADOPT_TOPIC_GROUPS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
+    async def adopt(self, connection: Connection, command: Command) -> None:
+        """Store the report of a broker group now, because it may be gone by the next exchange.
+
+        Durability: committed on a majority before the response.
+        """
+        context, source = self._context, decode_body(command.body, str)
+        async with self._asking:
+            wanted = self._kept_topics() | context.config.named_topics
+            peers = sorted(self.owners.responsive)
+            query = TopicQuery(context.config.broker_name, sorted(wanted), peers=peers)
+            report = await fetch_report(self._others, source, query, TIMEOUT_S)
+            await self._store(source, report.topics, wanted, creates_now=True)
+        connection.reply(command)
 
     async def run(self) -> None:
         """Ask periodically, and as leader also when a topic has been added, until cancelled."""
@@ -168,11 +183,7 @@ class PeerGroups:
         context, health = self._context, self._context.tasks.health
         own = context.config.broker_name
         async with self._asking:
-            kept = {
-                topic.name
-                for topic in context.store.topics.values()
-                if may_span(topic) and policy_of(topic).keep_until_consumed
-            }
+            kept = self._kept_topics()
             unmarked = {
                 topic.name
                 for topic in context.store.topics.values()
@@ -289,6 +300,10 @@ class PeerGroups:
             await adopt_bindings(self._context, topic, copies, self._on_bound)
             await confirm(self._context, topic, self._answers.keys() - silent)
 
+    def _kept_topics(self) -> set[str]:
+        topics = filter(may_span, self._context.store.topics.values())
+        return {topic.name for topic in topics if policy_of(topic).keep_until_consumed}
+
     def _maybe_kept(self, unmarked: set[str]) -> set[str]:
         """Return the unmarked topics that the last answers do not rule out as kept elsewhere."""
         if self._kept is None or None in self._kept.values():
@@ -305,6 +320,7 @@ class PeerGroups:
         self._answers = {name: self._answers[name] for name in names if name in self._answers}
         self._terms = {name: self._terms[name] for name in names if name in self._terms}
         self.owners.set_groups(names)
+        query = replace(query, peers=sorted(self.owners.responsive))
         answers = await asyncio.gather(*(self._ask_one(name, query) for name in names))
         return dict(zip(names, answers, strict=True))
 
@@ -325,7 +341,9 @@ class PeerGroups:
         self._terms[name] = term
         return report.topics
 
-    async def _store(self, source: str, answer: Answer, wanted: Collection[str]) -> None:
+    async def _store(
+        self, source: str, answer: Answer, wanted: Collection[str], *, creates_now: bool = False
+    ) -> None:
         context, store = self._context, self._context.store
         for number, (name, found) in enumerate(answer.items(), 1):
             attributes = {} if self._topics.is_being_reset(name) else self._to_adopt(name, found)
@@ -333,7 +351,13 @@ class PeerGroups:
             if is_protected and name.startswith(DEAD_LETTER_PREFIX) and store.topic(name) is None:
                 # Its first dead letter here may come when the other broker group is gone.
                 config = dead_letter_topic_config(name.removeprefix(DEAD_LETTER_PREFIX))
-                self._catalog.ensure_topic_soon(replace(config, attributes=attributes))
+                config = replace(config, attributes=attributes)
+                if creates_now:
+                    await await_created(
+                        partial(self._catalog.ensure_topic, config), f"topic {name}"
+                    )
+                else:
+                    self._catalog.ensure_topic_soon(config)
             await adopt_attributes(context, name, attributes, source)
             topic = store.topic(name)
             if topic is not None and has_group_table(store) and (found.is_kept or name in wanted):

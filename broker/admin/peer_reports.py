@@ -13,7 +13,6 @@ from broker.messages.retention_policy import policy_of, protections
 from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated import bindings, topic_groups
 from broker.replicated.topic_generations import former_groups, generation_of
-from broker.system_topics import is_dead_letter_topic
 from broker.topics.consumption import Consumption, groups_for_copy
 from dledger.codes import RETRY_PREFIX, RequestCode
 from dledger.message.binding_rules import BindingRule
@@ -32,13 +31,11 @@ def may_span(topic: TopicConfig) -> bool:
     return not (topic.is_lite or topic.name.startswith(RETRY_PREFIX))
 
 
-async def build_report(
-    context: BrokerContext, query: TopicQuery, own: OwnCreations, others: Iterable[str]
-) -> TopicReport:
-    """Return this broker group's report. `others` are the broker groups that have responded."""
+async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreations) -> TopicReport:
+    """Return this broker group's report."""
     answer = Answer()
     if not query.is_narrow:
-        answer = await _describe_all(context, set(query.topics), {query.source, *others})
+        answer = await _describe_all(context, set(query.topics), {query.source, *query.peers})
     store, former, is_contended = context.store, list[str](), False
     for name in query.topics if query.is_creating else ():
         groups = groups_for_copy(context, name)
@@ -81,12 +78,9 @@ async def _describe_all(
     consumption, answer, rows = await Consumption.load(context), Answer(), context.store.rows
 
     def groups_of(topic: str) -> Iterable[str]:
-        """A dead-letter topic is created on demand, so it gets its groups only from reports.
-
-        They include the groups of a broker group that is down, which may be forgotten next.
-        """
-        listed = topic_groups.groups_of(rows, topic) if is_dead_letter_topic(topic) else {}
-        inherited = (group for group, sources in listed.items() if others.isdisjoint(sources))
+        """Include the groups that are known from a broker group which the requester cannot ask."""
+        listed = topic_groups.groups_of(rows, topic)
+        inherited = (group for group, sources in listed.items() if not others.issuperset(sources))
         return {*consumption.own_groups_of(topic), *inherited}
 
     for number, topic in enumerate(list(context.store.topics.values()), 1):

@@ -260,7 +260,7 @@ class Appender:
         self.group_ms = group_ms or clock.wall_ms
         # Returns whether a consumer is long-polling a queue, given topic ID and queue ID.
         self.is_awaited: Callable[[int, int], bool] = lambda _topic_id, _queue_id: True
-        # Raises `DiskFullError` if there is no room for this many more bytes, owed or not.
+        # Raises a definite error if this many more bytes, owed or not, must not be stored.
         self.check_space: Callable[[int, bool], None] = lambda _size_bytes, _is_owed: None
         self._store_timestamp_ms = 0
         self._waiting: deque[_PendingBatch] = deque()  # the last one may still grow

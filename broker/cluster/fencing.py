@@ -1,4 +1,4 @@
-"""The start and the end of a forgotten broker group's fence. See `broker.replicated.fence`.
+"""The start and the end of a broker group's fence and retirement. See `broker.replicated.fence`.
 
 `forget` leaves a tombstone in each nameserver, which returns it in response to each registration.
 The leader replicates the fence and reports its ID. Every nameserver, even one that has missed
@@ -16,7 +16,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
-from broker.replicated.fence import SetFenced
+from broker.replicated.fence import SetFenced, SetRetired
 from broker.topics.initial_offsets import encode_initial_offsets
 from dledger.codes import RequestCode as Code
 from dledger.message import validate_group
@@ -63,7 +63,7 @@ async def replicate_fence(context: BrokerContext) -> None:
 
 
 class FenceHandlers:
-    """Handler that ends the fence."""
+    """Handlers that end the fence, and that set and remove the mark of a retirement."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
@@ -90,6 +90,21 @@ class FenceHandlers:
             else:
                 context.fence.reload()
             logger.info("broker group unfenced: broker_name=%s", context.config.broker_name)
+        connection.reply(command)
+
+    @handles(Code.SET_RETIRED, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
+    async def set_retired(self, connection: Connection, command: Command) -> None:
+        """Stop storing new messages, or start again. Idempotent.
+
+        Durability: committed on a majority and applied here before the response.
+        """
+        context, is_retired = self._context, decode_body(command.body, bool)
+        await replicate_fence(context)  # the next entry would supersede a nameserver's notice
+        await context.raft.submit(encode_entry(SetRetired(is_retired)))
+        await context.raft.apply_barrier()
+        logger.info(
+            "retirement changed: broker_name=%s retired=%s", context.config.broker_name, is_retired
+        )
         connection.reply(command)
 
     async def _start_groups(self, name: str, groups: list[str]) -> None:

@@ -67,7 +67,7 @@ class TopicLocator:
     async def own(self, topic: TopicConfig) -> TopicLocation:
         """Return a topic's location in this replica's broker group."""
         raft, config = self._context.raft, self._context.config
-        if self._context.fence.is_fenced:
+        if self._context.fence.refuses_sends:
             topic = msgspec.structs.replace(topic, permission=topic.permission & ~_WRITE)
         addresses = {
             LEADER_ID if member.id == raft.leader_id else member.number + 1: member.address

@@ -17,12 +17,13 @@ from broker.messages.expiry import has_ttl, may_expire, ttl_ms_of
 from broker.messages.retention_policy import policy_of
 from broker.migration.remaining import holds_user_messages
 from broker.replicated.messages_command import EncodedMessage
+from broker.runtime.consumer_activity import GroupQueue
+from broker.runtime.fence import FencedError
 from broker.runtime.message_reader import real_topic
-from broker.send.admission import FencedError
 from broker.send.message_ttl import TtlTopics
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from broker.topics.catalog import Catalog, await_created
-from broker.topics.consumption import Consumption
+from broker.topics.consumption import Consumption, check_room_for_copy
 from dledger.codes import DEAD_LETTER_PREFIX, TTL_PROPERTY
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -61,11 +62,28 @@ class ImportHandlers:
 
     @handles(Code.IMPORT_MESSAGES, at=HandledBy.LEADER, requires=[SERVERS])
     async def import_messages(self, connection: Connection, command: Command) -> None:
-        """Respond once `store` has returned."""
-        await self.store(decode_body(command.body, ImportMessages))
+        """Respond once `_store` has returned."""
+        await self._store(decode_body(command.body, ImportMessages))
         connection.reply(command)
 
-    async def store(self, request: ImportMessages) -> None:
+    async def store_again(self, queue: GroupQueue, batch: list[bytes]) -> None:
+        """Copy a consumer group's next retries to the end of their queue.
+
+        They replace their originals, so neither a fence nor a full kept share refuses them.
+
+        Durability: committed on a majority on return.
+        """
+        context, (_, topic, queue_id) = self._context, queue
+        context.gate.check()
+        check_room_for_copy(context, queue, sum(map(len, batch)), is_oldest=True)
+        age_ms = context.message_ages.age_ms
+        copies = [
+            self._copy(decode_stored(stored, decompress=False), stored, queue_id, 0, age_ms(stored))
+            for stored in batch
+        ]
+        await self._append(topic, queue_id, copies)
+
+    async def _store(self, request: ImportMessages) -> None:
         """Store the messages. A delayed message that already waits here is skipped.
 
         A batch is refused if it would exceed the kept share, at which sends stop, or the limit of a
@@ -76,6 +94,7 @@ class ImportHandlers:
         async with self._lock:
             if self._context.fence.is_fenced:
                 raise FencedError(self._context.config.broker_name)
+            self._context.check_not_retired()
             for topic in request.topics:
                 await self._ensure_topic(topic)
             self._context.gate.check_new_data()

@@ -15,6 +15,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.other_groups import OtherGroups
 from broker.replicated.bindings import unbound_queues
 from broker.replicated.dedup_table import id_count
+from broker.replicated.feature_levels import Level
 from broker.replicated.live_settings import stored_settings
 from broker.replicated.request_modes import request_modes
 from broker.system_topics import is_system_group
@@ -63,6 +64,7 @@ class MetadataHandlers:
         consumers, users = await _consumers_by_topic(self._context), await self._users(command)
         settings = {name: text for name, text in flatten_config(config) if name in CLUSTER_SETTINGS}
         settings["access.credentials"] = "not set" if self._context.authorizer is None else "set"
+        can_retire = store.level >= Level.DATA_IN_LOG
         body = Metadata(
             topics={
                 name: topic
@@ -88,6 +90,7 @@ class MetadataHandlers:
             id_count=id_count(store.rows),
             id_room=expected_import_room(self._context),
             is_fenced=self._context.fence.is_fenced,
+            is_retired=self._context.fence.stored.is_retired if can_retire else None,
             named_topics=[
                 topic
                 for name in sorted(config.named_topics)

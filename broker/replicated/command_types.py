@@ -47,6 +47,7 @@ class CommandType(IntEnum):
     PUT_SETTINGS = 0x60
     CHANGE_ACCESS = 0x61
     SET_FENCED = 0x62
+    SET_RETIRED = 0x63
     PUT_DEDUP_IDS = 0x70
     EXPIRE_DEDUP_IDS = 0x71
     ADD_DEDUP_PEERS = 0x72

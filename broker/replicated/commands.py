@@ -65,6 +65,7 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     live_settings.PutSettings: CommandType.PUT_SETTINGS,
     users.ChangeAccess: CommandType.CHANGE_ACCESS,
     fence.SetFenced: CommandType.SET_FENCED,
+    fence.SetRetired: CommandType.SET_RETIRED,
     pop_commands.PopMessages: CommandType.POP_MESSAGES,
     pop_commands.PopBatch: CommandType.POP_BATCH,
     pop_commands.AckMessages: CommandType.ACK_MESSAGES,

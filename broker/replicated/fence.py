@@ -1,7 +1,9 @@
-"""The record that this broker group was forgotten, and has not been added again. No I/O.
+"""The record that this broker group was retired or forgotten, and not added again. No I/O.
 
-The cluster has continued without such a broker group, so its topics, bindings and deduplication ids
-may be outdated. It is *fenced*: it serves consumers, but stores no sends.
+A *retired* broker group stores no new message of any kind, so one that is found empty stays empty.
+
+The cluster has continued without a forgotten broker group, so its topics, bindings and
+deduplication ids may be outdated. It is *fenced*: it serves consumers, but stores no sends.
 
 The ids of its earlier sends never count again, because they may belong to a topic that was deleted
 meanwhile. The marks of ack-and-send do, because their inputs are still here.
@@ -34,12 +36,19 @@ class SetFenced(msgspec.Struct, frozen=True, array_like=True):
     fence_id: int = 0
 
 
+class SetRetired(msgspec.Struct, frozen=True, array_like=True):
+    """Command that marks this broker group as retired, or removes the mark. Result: None."""
+
+    is_retired: bool
+
+
 class FenceState(msgspec.Struct, frozen=True, array_like=True):
-    """The latest `SetFenced` that had an effect, and its log index."""
+    """The latest `SetFenced` that had an effect, its log index, and the latest `SetRetired`."""
 
     is_fenced: bool = False
     fence_id: int = 0
     index: int = 0
+    is_retired: bool = False
 
 
 _decode = msgspec.msgpack.Decoder(FenceState).decode
@@ -56,7 +65,14 @@ def apply(batch: WriteBatch, command: SetFenced, effects: AppliedEffects) -> Non
     before = state_of(batch.rows)
     if command.is_fenced or before.is_fenced:
         fence_id = command.fence_id or before.fence_id
-        state = FenceState(command.is_fenced, fence_id, effects.entry_index)
+        state = FenceState(command.is_fenced, fence_id, effects.entry_index, before.is_retired)
         batch.rows.put(DEDUP_IDS, _KEY, msgspec.msgpack.encode(state))
         dedup_table.apply_remove_peer(batch, dedup_table.RemovePeer(""))
         effects.fence = True
+
+
+def apply_retired(batch: WriteBatch, command: SetRetired, effects: AppliedEffects) -> None:
+    """Set or remove the mark."""
+    state = msgspec.structs.replace(state_of(batch.rows), is_retired=command.is_retired)
+    batch.rows.put(DEDUP_IDS, _KEY, msgspec.msgpack.encode(state))
+    effects.fence = True

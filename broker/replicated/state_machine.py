@@ -123,6 +123,7 @@ _WITH_EFFECTS: Final[
     dedup_table.MoveIds: dedup_table.apply_move,
     dedup_table.ExpireIds: dedup_table.apply_expire,
     fence.SetFenced: fence.apply,
+    fence.SetRetired: fence.apply_retired,
     lite_commands.PopLite: lite_commands.apply_pop,
     lite_commands.PopLiteBatch: lite_commands.apply_pops,
     lite_commands.ChangeSubscriptions: lite_commands.apply_subscriptions,

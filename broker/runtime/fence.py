@@ -1,9 +1,25 @@
-"""A replica's view of whether its broker group is fenced. See `broker.replicated.fence`. No I/O."""
+"""A replica's view of `broker.replicated.fence`, and the errors that it causes. No I/O."""
 
 from __future__ import annotations
 
 from broker.replicated.fence import state_of
+from dledger.codes import ResponseCode
+from dledger.errors import DLedgerError
 from store.state.feature_tables import RowReader
+
+
+class FencedError(DLedgerError):
+    """A fenced or retired broker group refuses new messages. Clients treat it as down."""
+
+    definite = True
+    retryable = True
+    response_code = ResponseCode.SERVICE_NOT_AVAILABLE
+
+    def __init__(self, broker_name: str, cause: str = "forgotten") -> None:
+        super().__init__(
+            f"broker group {broker_name} was {cause}, so it stores no new messages: send to "
+            f"another broker group, or run `dledger broker-group add {broker_name}`"
+        )
 
 
 class Fence:
@@ -12,7 +28,7 @@ class Fence:
     A notice takes effect at once, so that no send is stored while the leader replicates it.
 
     Attributes:
-        is_fenced: Whether sends are refused.
+        is_fenced: Whether the broker group was forgotten.
         stored: The replicated state.
     """
 
@@ -21,6 +37,11 @@ class Fence:
         self._notices: set[str] = set()  # the addresses of the nameservers
         self.reload()
         rows.on_replaced(self.reload)
+
+    @property
+    def refuses_sends(self) -> bool:
+        """Whether the broker group is fenced or retired."""
+        return self.is_fenced or self.stored.is_retired
 
     def reload(self) -> None:
         """Read the replicated state, which supersedes the notices so far."""

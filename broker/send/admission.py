@@ -19,6 +19,7 @@ from broker.delays.admission import Delays
 from broker.messages.envelopes import find_reached_queue
 from broker.messages.retention_policy import policy_of
 from broker.replicated.transaction_table import HALF_TOPIC
+from broker.runtime.fence import FencedError
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.send.encoding import EncodedSend, Origin
 from broker.send.lite_admission import admit_lite
@@ -30,27 +31,12 @@ from dledger.codes import (
     GROUP_TOPIC_PREFIXES,
     RETRY_PREFIX,
     Permission,
-    ResponseCode,
 )
 from dledger.errors import DLedgerError, MessageRejectedError, PermissionDeniedError
 from dledger.message import iter_batch
 from dledger.model import TopicConfig
 
 _WRITE: Final = int(Permission.WRITE)
-
-
-class FencedError(DLedgerError):
-    """A fenced broker group refuses new messages. Clients treat it like one that is down."""
-
-    definite = True
-    retryable = True
-    response_code = ResponseCode.SERVICE_NOT_AVAILABLE
-
-    def __init__(self, broker_name: str) -> None:
-        super().__init__(
-            f"broker group {broker_name} was forgotten, so it stores no new messages: send to "
-            f"another broker group, or run `dledger broker-group add {broker_name}`"
-        )
 
 
 def topic_refusal(
@@ -68,6 +54,8 @@ def topic_refusal(
         )
     if context.fence.is_fenced and not name.startswith(GROUP_TOPIC_PREFIXES):
         return FencedError(context.config.broker_name)
+    if context.fence.stored.is_retired:
+        return FencedError(context.config.broker_name, "retired")
     return None
 
 

@@ -100,7 +100,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
         Returns:
             Whether at least one send was taken.
         """
-        if not may_be_send(frames[0]) or self._context.fence.is_fenced:
+        if not may_be_send(frames[0]) or self._context.fence.refuses_sends:
             return False
         try:
             self._context.gate.check_new_data()

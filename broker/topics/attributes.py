@@ -101,6 +101,13 @@ def _changed(before: Mapping[str, str], after: Mapping[str, str], owner: Owner) 
     ]
 
 
+def without_signs(attributes: Mapping[str, str]) -> dict[str, str]:
+    """Return a complete set of attributes after applying its `+name` and `-name` as in `alter`."""
+    signed = {name: text for name, text in attributes.items() if name.startswith(("+", "-"))}
+    plain = {name: text for name, text in attributes.items() if name not in signed}
+    return alter(plain, signed) if signed else plain
+
+
 def alter(attributes: Mapping[str, str], changes: Mapping[str, str]) -> dict[str, str]:
     """Return attributes after applying changes: `+name` or `name` sets, `-name` removes.
 

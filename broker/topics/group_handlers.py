@@ -24,7 +24,7 @@ from broker.messages.lite_rules import group_rules
 from broker.replicated import commands
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.task_health import FATAL_ERRORS
-from broker.topics.attributes import AttributeChange, alter, check_values
+from broker.topics.attributes import AttributeChange, alter, check_values, without_signs
 from broker.topics.catalog import check_capacity
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.attributes import Owner
@@ -74,6 +74,8 @@ class GroupHandlers:
         group = decode_group_config(command.body)
         if language_of(command) != LANGUAGE:
             group = self._altered(group)
+        else:  # dledger's clients replace all attributes
+            group = msgspec.structs.replace(group, attributes=without_signs(group.attributes))
         await self._put(command, [group])
         await self._context.raft.apply_barrier()
         connection.reply(command)

@@ -62,7 +62,12 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
         await migration.remove_dedup_peer(target, target)
     with _optional("settings were not copied", report):
         await _copy_settings(admin, target, report)
-        for topic in (await migration.metadata(target)).named_topics:
+        own = await migration.metadata(target)
+        if own.is_retired:
+            # A nameserver may have lost this mark, by which a repeated run reopens the topics.
+            await migration.set_routed(target, False)
+            await migration.set_retired(target, False)
+        for topic in own.named_topics:
             await _reopen(admin, target, topic)  # also after an older version has run `add`
     created = await extend(admin, target, report=report) if topics else []
     if is_fenced or target in await migration.unrouted():

@@ -5,7 +5,10 @@
 3. Its topics become read-only.
 4. Delayed messages, scheduled retries and messages that no consumer group reads are moved. Consumer
    groups read the rest, and open transactions end.
-5. Its deduplication ids are copied, and the others stop looking ids up in it.
+5. It is marked as retired, and stores no new message from then on. Only a count that follows the
+   mark is conclusive. If that finds anything, the mark is removed and step 4 continues.
+6. The others adopt the consumer groups that its topics wait for.
+7. Its deduplication ids are copied, and the others stop looking ids up in it.
 
 All progress is in the cluster's own state, so an interrupted run continues when it is repeated.
 """
@@ -199,7 +202,11 @@ class Retirement:
             await self._drain(timeout_s)
             succession = await self._succession()
             await self._hand_over(succession)
+            for name in succession.staying:
+                await self._migration.copy_topic_groups(self._name, name)
             await self._pass_on_ids(succession)
+            if not (await self._migration.metadata(self._name)).is_retired:
+                raise CommandError("another command has put it back into service")
         except DLedgerError as error:
             again = command_line("broker-group retire", self._name)
             undo = command_line("broker-group add", self._name)
@@ -216,10 +223,10 @@ class Retirement:
             reasons = "; ".join(f"{name}: {why}" for name, why in missing.items())
             raise CommandError(f"all broker groups must be available to retire one; {reasons}")
         succession = await self._succession()
-        if succession.own.kept_room_bytes is None:
+        if succession.own.is_retired is None:
             raise CommandError(
-                f"{self._name} runs an older version, which may overlook messages that it still "
-                "holds: upgrade it first"
+                f"{self._name} runs an older version or feature level, which may overlook messages "
+                "that it still holds: upgrade it first"
             )
         order_topics = await self._migration.order_topics()
         if pinned := [topic for topic, counts in order_topics.items() if self._name in counts]:
@@ -271,6 +278,12 @@ class Retirement:
                 f"{error.address} runs an older version: upgrade all broker groups first"
             ) from error
         found = dict(zip(staying, others, strict=True))
+        retired = [name for name, each in found.items() if each.is_retired]
+        if retired and not own.is_retired:
+            raise CommandError(
+                f"{retired[0]} is retired, but a nameserver offers it to producers: first run "
+                f"`{command_line('broker-group retire', retired[0])}` again, or add it"
+            )
         if split := split_parents({self._name: own, **found}, self._name):
             raise CommandError(split[0])
         # Checked in every round, so that a parent created meanwhile is not closed or copied.
@@ -351,9 +364,14 @@ class Retirement:
                 closed = replace(topic, permission=topic.permission & ~Permission.WRITE.value)
                 await self._admin.topology().change(self._name, closed, {})
             remaining = await self._migration.remaining(self._name, succession.consumers())
-            empty_checks = empty_checks + 1 if remaining.is_empty and not opened else 0
+            is_empty = remaining.is_empty and not opened
+            if is_empty != succession.own.is_retired:
+                await self._migration.set_retired(self._name, is_empty)
+            empty_checks = empty_checks + 1 if is_empty and succession.own.is_retired else 0
             if empty_checks == _CONCLUSIVE_CHECKS:
                 return
+            if is_empty and not empty_checks:
+                continue
             if await self._move(succession.move_request(), remaining):
                 deadline = _now_s() + timeout_s
             elif not remaining.is_empty:

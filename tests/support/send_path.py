@@ -14,6 +14,7 @@ from broker.delays.admission import Delays
 from broker.dispatcher import Dispatcher, HandledBy, Route
 from broker.replicated.applied_effects import MessagesApplied
 from broker.replicated.feature_levels import NEWEST
+from broker.replicated.fence import FenceState
 from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Statistics
 from broker.runtime.topic_orders import TopicOrders
@@ -139,7 +140,7 @@ class Side:
             config=SimpleNamespace(broker_name="b", cluster_name="c"),
             appender=self.appender,
             quotas=Quotas(),
-            fence=SimpleNamespace(is_fenced=False),
+            fence=SimpleNamespace(is_fenced=False, refuses_sends=False, stored=FenceState()),
             topic_orders=TopicOrders(),
             statistics=self.statistics,
             counters=SimpleNamespace(deduplicated=0),

@@ -126,6 +126,16 @@ class Migration:
         header = WritePermissionHeader(broker_name=broker_name)
         await self._session.request_all_nameservers(code, header)
 
+    async def set_retired(self, broker_name: str, is_retired: bool) -> None:
+        """Make a broker group refuse all new messages, even retries, or accept them again."""
+        await self._session.call_leader(
+            broker_name, Code.SET_RETIRED, None, encode_body(is_retired), timeout_s=TIMEOUT_S
+        )
+
+    async def copy_topic_groups(self, source: str, target: str) -> None:
+        """Make the kept topics of `target` wait for the consumer groups that `source` waits for."""
+        await self._call_if_supported(target, Code.ADOPT_TOPIC_GROUPS, source)
+
     async def broker_groups(self) -> set[str]:
         """Return the broker groups that have registered and are not forgotten, even if down."""
         return await remembered_groups(self._session.request_nameserver)

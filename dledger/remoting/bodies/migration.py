@@ -31,6 +31,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
         kept_room_bytes: What is left of the disks' kept share. Older versions do not report it.
         id_count, id_room: The stored deduplication ids, and how many more may be copied here.
         is_fenced: Whether the broker group was forgotten, and has not been added again.
+        is_retired: Whether it stores no more messages; None if its feature level cannot say so.
     """
 
     topics: dict[str, TopicConfig] = {}
@@ -44,6 +45,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
     id_count: int = 0
     id_room: int | None = None
     is_fenced: bool = False
+    is_retired: bool | None = None
     named_topics: list[TopicConfig] = []
 
     def possible_bindings(self) -> list[tuple[str, str]]:
@@ -139,11 +141,11 @@ class MoveRetries(Struct, frozen=True, kw_only=True):
 
     Attributes:
         target: The broker group that receives the retries.
-        topics: The subscriptions of the 5.x consumers that receive there, by consumer group.
+        subscriptions: The topics of each 5.x consumer that receives there, by consumer group.
     """
 
     target: str
-    topics: dict[str, list[str]]
+    subscriptions: dict[str, list[list[str]]]
 
 
 class ImportMessages(Struct, frozen=True, kw_only=True):

@@ -69,6 +69,8 @@ class TopicQuery(Struct, frozen=True):
         is_lite: The source creates it as a parent of lite topics.
         is_narrow: Report no other topic.
         new_bindings, removed_bindings: The bindings that the source is about to add or remove.
+        peers: The broker groups that respond to the source. The report includes the consumer
+            groups that are known from any other one.
     """
 
     source: str
@@ -78,6 +80,7 @@ class TopicQuery(Struct, frozen=True):
     is_narrow: bool = False
     new_bindings: list[Binding] = []
     removed_bindings: list[Binding] = []
+    peers: list[str] = []
 
 
 class TopicReport(Struct, frozen=True):

@@ -319,6 +319,11 @@ def test_rocketmqs_tools_change_only_the_attributes_they_name(tmp_path):
                 assert await attributes(client) == left
             assert (await client.call(put, None, b'{"groupName":"g"}')).code == 0
             assert await attributes(client) == {}, "our own clients say what they are to be"
+            for text, is_valid in (("5", True), ("many", False)):
+                signed = GroupConfig(name="g", attributes={"+quota.messages_per_second": text})
+                response = await client.call(put, None, encode_group_config(signed))
+                assert (response.code == 0) == is_valid
+                assert await attributes(client) == {"quota.messages_per_second": "5"}
 
     asyncio.run(run())
 

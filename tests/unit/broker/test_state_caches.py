@@ -39,7 +39,7 @@ KEPT = {
     "monitoring/queue_progress.py:QueueProgress": ("one request", None),
     "grpc/remote_retries.py:RemoteRetries": ("recent requests", "_is_running _topics"),
     "pull/latest_offset.py:SubscriptionTimeHandlers": ("other broker groups", "_lookups"),
-    "migration/export.py:ExportHandlers": ("a stored message never changes", "_searched"),
+    "migration/retries.py:RetryExportHandlers": ("a stored message never changes", "_searched"),
     "other_groups.py:OtherGroups": ("other broker groups", "_leaders _remembered"),
     "delays/admission.py:Delays": (
         "compares it with the applied index",

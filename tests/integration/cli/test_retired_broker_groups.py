@@ -1,0 +1,126 @@
+"""A retired broker group stays empty, and the others wait for its consumer groups."""
+
+import asyncio
+from importlib import import_module
+
+import pytest
+
+from dledger import MessageQueue, SimpleConsumer
+from dledger.client.admin.migration import Migration
+from dledger.codes import RequestCode
+from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2, to_ext
+from dledger.testing import LocalCluster
+from tests.integration.cli.test_broker_groups import QUICKLY, Operator, queue_b
+from tests.support.foreign_client import call_as
+
+peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
+
+
+@pytest.fixture
+def two(monkeypatch, capfd):
+    """Provide two broker groups that exchange their reports only on request."""
+    monkeypatch.setattr("cli.operations.retire.POLL_S", 0.02)
+    monkeypatch.setattr(peer_groups, "POLL_S", 3600)
+    with LocalCluster(1, 2) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        yield Operator(cluster, capfd)
+
+
+def exchange(two, name):
+    host = two.cluster._hosts[f"{name}-0"]
+    return host._loop.run(host._broker._services.peer_groups.ask())
+
+
+def request(two, code, header, body=b""):
+    """Send a request to broker-b once, whatever the routes say, and return its error's text."""
+    address = two.cluster.address("broker-b-0")
+    response = asyncio.run(call_as(address, code, to_ext(header), body, language="JAVA"))
+    return response.remark if response.code else ""
+
+
+def send(two, topic):
+    header = SendMessageHeaderV2(
+        producer_group="p", topic=topic, queue_id=0, sys_flag=0, born_timestamp_ms=1, flag=0
+    )
+    return request(two, RequestCode.SEND_MESSAGE_V2, header, b"x")
+
+
+def read_only_in_broker_b(two, topic):
+    two.call(lambda admin: admin.move_offset("audit", queue_b(topic), 0))
+
+
+def test_it_stores_no_message_until_it_is_added_again(two):
+    send(two, "t")
+    with SimpleConsumer("g", subscriptions={"t": "*"}, **two.place) as consumer:
+        [message] = consumer.receive(1)
+        consumer.ack(message)
+    two.run("broker-group retire broker-b", *QUICKLY)
+    two.cluster.stop("broker-b-0")
+    two.cluster.restart("broker-b-0")
+    two.cluster.wait_until_serving()
+    two.call(lambda admin: admin.migration().set_routed("broker-b", True))  # a lost mark
+    assert "broker-b is retired" in two.run("broker-group retire broker-a", *QUICKLY, code=1)
+    two.cluster.create_topic("later")
+    assert "was retired" in send(two, "later")
+    for level in (-1, 1):  # a dead letter and a retry
+        back = ConsumerSendBackHeader(
+            physical_offset=message.physical_offset, group="g", delay_level=level
+        )
+        assert "was retired" in request(two, RequestCode.CONSUMER_SEND_MESSAGE_BACK, back)
+    two.run("broker-group add broker-b")
+    assert not send(two, "t")
+
+
+def test_a_message_that_arrives_just_before_the_mark_is_moved(two, monkeypatch):
+    two.cluster.create_topic("%DLQ%g", queue_count=1)
+    set_retired, marks = Migration.set_retired, []
+
+    async def overtaken(self, name, is_retired):
+        if not marks:
+            await asyncio.to_thread(send, two, "%DLQ%g")
+        marks.append(is_retired)
+        await set_retired(self, name, is_retired)
+
+    monkeypatch.setattr(Migration, "set_retired", overtaken)
+    two.run("broker-group retire broker-b", *QUICKLY)
+    assert marks == [True, False, True]
+    assert two.call(lambda admin: admin.offset_max(MessageQueue("%DLQ%g", "broker-a", 0))) == 1
+
+
+@pytest.mark.parametrize("is_built_in", [False, True])
+def test_its_readers_reach_a_broker_group_that_is_added_right_after_forget(two, is_built_in):
+    topic = two.metadata("broker-a").settings["cluster_name"] if is_built_in else "%DLQ%g"
+    if not is_built_in:
+        two.cluster.create_topic(topic, queue_count=1)
+    exchange(two, "broker-a")
+    read_only_in_broker_b(two, topic)
+    two.run("broker-group retire broker-b", *QUICKLY)
+    two.cluster.stop("broker-b-0")
+    two.run("broker-group forget broker-b")
+    name = two.cluster.add_group(1)
+    for _ in range(2):
+        assert "audit" in exchange(two, name).groups[topic]
+
+
+def test_every_other_broker_group_takes_over_the_readers_of_its_dead_letters(two):
+    two.cluster.add_group(1)
+    two.cluster.create_topic("%DLQ%g", queue_count=1, groups=["broker-b"])
+    read_only_in_broker_b(two, "%DLQ%g")
+    two.run("broker-group retire broker-b", *QUICKLY)
+    found = two.call(lambda admin: admin.retention().waiting_for("%DLQ%g"))
+    assert all("audit" in found[name] for name in ("broker-a", "broker-c"))
+
+
+def test_inherited_readers_are_reported_until_they_are_released(two):
+    names = "broker-a", two.cluster.add_group(1)
+    two.cluster.create_topic("%DLQ%g", queue_count=1)
+    read_only_in_broker_b(two, "%DLQ%g")
+    for name in names:
+        exchange(two, name)
+    two.cluster.stop("broker-b-0")
+    two.run("broker-group forget broker-b")
+    for name in names * 2:
+        assert "audit" in exchange(two, name).groups["%DLQ%g"]
+    two.call(lambda admin: admin.retention().release("%DLQ%g", "audit"))
+    for name in names:
+        assert not exchange(two, name).groups["%DLQ%g"]
