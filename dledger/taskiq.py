@@ -25,8 +25,16 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final
 
-from taskiq import AckableMessage, AsyncBroker, BrokerMessage
+from taskiq import (
+    AckableMessage,
+    AsyncBroker,
+    BrokerMessage,
+    TaskiqMessage,
+    TaskiqMiddleware,
+    TaskiqResult,
+)
 
+from dledger.client.leasing.capacity import WorkerCapacity
 from dledger.client.leasing.fetcher import Fetcher, FetchScheduler
 from dledger.client.leasing.leases import Disposition, Lease, LeaseManager
 from dledger.client.leasing.receiver import Receiver
@@ -61,7 +69,7 @@ class DLedgerBroker(AsyncBroker):
         *,
         queue_name: str = "taskiq",
         lease_s: float = 30.0,
-        prefetch: int = 1,
+        prefetch: int | None = None,
         max_priority: int | None = None,
         tls: TlsConfig | bool | None = None,
         access_key: str | None = None,
@@ -74,9 +82,9 @@ class DLedgerBroker(AsyncBroker):
             queue_name: Name of both the topic and the workers' consumer group.
             lease_s: Time after which a dead worker's tasks go to other workers, 1 to 86,400. A
                 worker whose event loop is blocked counts as dead only after about three minutes.
-            prefetch: Number of tasks that a worker receives at once, 1 to 32. Higher values speed
-                up short tasks, but a task may then wait behind a long task while other workers are
-                idle.
+            prefetch: Number of tasks that a worker receives at once, 1 to 32. By default it
+                receives only as many as it has room for. With a fixed number above 1, a task may
+                wait behind a long task while other workers are idle.
             max_priority: The highest priority, 1 to 255; higher labels count as this one. By
                 default a queue keeps its range, or gets 0 to 9 when a task first has a priority.
 
@@ -84,7 +92,7 @@ class DLedgerBroker(AsyncBroker):
             ConfigError: `lease_s`, `prefetch` or `max_priority` is out of range.
         """
         super().__init__()
-        if not 1 <= prefetch <= PREFETCH_MAX:
+        if prefetch is not None and not 1 <= prefetch <= PREFETCH_MAX:
             raise ConfigError("prefetch", prefetch, f"must be from 1 to {PREFETCH_MAX}")
         if not 1 <= lease_s <= 86_400:
             raise ConfigError("lease_s", lease_s, "must be from 1 to 86400")
@@ -191,12 +199,14 @@ class DLedgerBroker(AsyncBroker):
             await client.ensure_topic(self.queue_name)
         receiver = client.receiver(self.queue_name, may_block=True)
         await receiver.check_access()
+        if not any(isinstance(each, _ExecutionObserver) for each in self.middlewares):
+            self.add_middlewares(_ExecutionObserver())
         listener = _Listener(receiver, leases, self._prefetch)
         connection.listeners.add(listener)
         client.join(self.queue_name)
         try:
             while (lease := await listener.next()) is not None:
-                yield _Delivery.of(self, leases, lease)
+                yield _Delivery.of(self, listener, lease)
         finally:
             connection.listeners.discard(listener)
             await listener.close()
@@ -257,8 +267,11 @@ class _Connection:
 class _Listener:
     """The prefetch buffer of one `listen` call. It is filled only while Taskiq asks for a task."""
 
-    def __init__(self, receiver: Receiver, leases: LeaseManager, prefetch: int) -> None:
-        self._leases = leases
+    def __init__(self, receiver: Receiver, leases: LeaseManager, prefetch: int | None) -> None:
+        self.leases = leases
+        self._capacity = WorkerCapacity(PREFETCH_MAX)
+        self._unstarted_count = 0  # of the messages that Taskiq has taken
+        self._running: set[asyncio.Task[Any]] = set()
         self._prefetch = prefetch
         self._buffer: deque[Lease] = deque()
         self._is_asked = self._is_closed = False
@@ -268,20 +281,26 @@ class _Listener:
         self._fetcher.start()
 
     def _credit(self) -> int:
-        return self._prefetch if self._is_asked and not self._buffer else 0
+        if not self._is_asked or self._buffer:
+            return 0
+        return self._prefetch or self._capacity.begin_fetch()
 
     def _arrived(self, leases: list[Lease]) -> None:
+        self._capacity.end_fetch(len(leases))
         self._buffer.extend(leases)
         self._changed.set()
 
     async def next(self) -> Lease | None:
         """Wait for the next message; return `None` once the listener is closed."""
+        self._capacity.record_asked()
         while not self._is_closed:
             if self._buffer:
                 lease = self._buffer.popleft()
                 if not lease.is_lost:
+                    self._capacity.record_taken()
+                    self._unstarted_count += 1
                     return lease
-                self._leases.end(lease, Disposition.REQUEUE)
+                self.leases.end(lease, Disposition.REQUEUE)
                 continue
             self._is_asked = True
             self._changed.clear()
@@ -292,24 +311,48 @@ class _Listener:
                 self._is_asked = False
         return None
 
+    def started(self, lease: Lease, task: asyncio.Task[Any]) -> None:
+        """Record that an asyncio task processes a message, and stop renewing when it ends."""
+
+        def ended(_: object) -> None:
+            self.leases.forget(lease)
+            if task in self._running:  # it had one place, however many messages it processed
+                self._running.remove(task)
+                self._capacity.record_ended()
+
+        self._unstarted_count -= 1
+        self._running.add(task)
+        task.add_done_callback(ended)
+
+    async def finish(self, lease: Lease) -> None:
+        """Acknowledge a task that has run. A prefetched task does not wait for the commit."""
+        if self._buffer or self._unstarted_count:
+            self.leases.end(lease, Disposition.ACK)
+        else:
+            await self.leases.acknowledge(lease, Disposition.ACK)
+        await self._capacity.wait_for_probe()
+
     async def close(self) -> None:
         """Stop fetching, and release the messages that Taskiq has not received."""
         self._is_closed = True
         self._changed.set()
         await self._fetcher.stop()
+        self._capacity.end_probe()
         while self._buffer:
-            self._leases.end(self._buffer.popleft(), Disposition.REQUEUE)
+            self.leases.end(self._buffer.popleft(), Disposition.REQUEUE)
 
 
 class _Run:
     """The sends of one execution of a task, including those of middlewares.
 
     Attributes:
+        is_executed: Whether the task's function has returned or raised.
         sent: The ids of the tasks that it has sent after a failed send.
         unsent: How the task must end because of each failed send, by the id of the unsent task.
     """
 
     def __init__(self) -> None:
+        self.is_executed = False
         self.sent: set[str] = set()
         self.unsent: dict[str, Disposition] = {}
 
@@ -322,6 +365,14 @@ class _Run:
         return Disposition.DEAD_LETTER if is_final else Disposition.REQUEUE
 
 
+class _ExecutionObserver(TaskiqMiddleware):
+    """Tells the acknowledgement after a task from one that must be durable before it goes on."""
+
+    def post_execute(self, message: TaskiqMessage, result: TaskiqResult[Any]) -> None:
+        if (run := _current_run.get()) is not None:
+            run.is_executed = True
+
+
 class _Ack:
     """Callable that acknowledges one task.
 
@@ -329,15 +380,19 @@ class _Ack:
     the dead-letter queue, from which it can be replayed.
     """
 
-    def __init__(self, broker: AsyncBroker, leases: LeaseManager, lease: Lease) -> None:
+    def __init__(self, broker: AsyncBroker, listener: _Listener, lease: Lease) -> None:
         self._broker = broker
-        self._leases = leases
+        self._listener = listener
+        self._leases = listener.leases
         self._lease = lease
         self._loop = asyncio.get_running_loop()
         self._run = _Run()
 
     async def __call__(self) -> None:
-        """Acknowledge the task and wait for the broker's confirmation."""
+        """Acknowledge the task. Unless it has run, always wait for the broker's confirmation."""
+        if self._run.is_executed and not self._run.unsent:
+            await self._listener.finish(self._lease)
+            return
         disposition = self._disposition()
         if disposition is Disposition.REQUEUE:
             self._lease.back_off()
@@ -359,13 +414,13 @@ class _Ack:
 
         If that task ends without an acknowledgement, the lease expires and the message returns.
         """
-        leases, lease = self._leases, self._lease
+        lease = self._lease
         if not lease.is_started:
             lease.is_started = True
             _current_run.set(self._run)
             with contextlib.suppress(RuntimeError):  # not on an event loop
                 if (task := asyncio.current_task()) is not None:
-                    task.add_done_callback(lambda _: leases.forget(lease))
+                    self._listener.started(lease, task)
 
     def __del__(self) -> None:
         """Return a message that was discarded without an acknowledgement. Thread-safe."""
@@ -386,8 +441,8 @@ class _Delivery(AckableMessage):
     """
 
     @classmethod
-    def of(cls, broker: AsyncBroker, leases: LeaseManager, lease: Lease) -> _Delivery:
-        return cls(data=lease.message.body, ack=_Ack(broker, leases, lease))
+    def of(cls, broker: AsyncBroker, listener: _Listener, lease: Lease) -> _Delivery:
+        return cls(data=lease.message.body, ack=_Ack(broker, listener, lease))
 
     def __getattribute__(self, name: str) -> Any:
         if name == "data" and isinstance(ack := super().__getattribute__("ack"), _Ack):

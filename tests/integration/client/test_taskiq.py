@@ -183,6 +183,58 @@ async def test_prefetched_tasks_that_never_started_keep_their_attempts(cluster):
     assert sorted(ran) == [0, 1, 2, 3]
 
 
+@asynccontextmanager
+async def filled_worker(cluster, queue):
+    """Run a worker that has learned its concurrency from short tasks, and is then kept full.
+
+    Yields its broker, the numbers of its started tasks, and an `Admin`. 60 tasks are sent.
+    """
+    broker, started = DLedgerBroker(cluster.nameserver, queue_name=queue, lease_s=1), []
+    finish = asyncio.Event()
+
+    @broker.task("record")
+    async def work(number):
+        started.append(number)
+        if len(started) > 30:
+            await finish.wait()
+
+    async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+        await admin.create_group(GroupConfig(name=queue, retry_max=0))
+        await asyncio.gather(*(work.kiq(number) for number in range(60)))
+        async with working(broker, max_async_tasks=4):
+            await until(lambda: len(started) == 34)
+            yield broker, started, admin
+            finish.set()
+
+
+async def has_no_lag_but(admin, queue, count):
+    return sum(each.lag for each in await admin.consumer_progress(queue, queue)) <= count
+
+
+# Older versions of Taskiq ask for one task more than they can start.
+LOOKAHEAD = 0 if hasattr(Receiver, "_acquire_delivery_slot") else 1
+
+
+async def test_tasks_for_which_a_worker_has_no_room_still_expire(cluster):
+    idle, _, ran = recording(cluster, "perishable")
+    async with filled_worker(cluster, "perishable") as (_, _, admin):
+        await admin.inspector().change_topic("perishable", {"message.ttl.ms": "1000"})
+        await asyncio.sleep(2)  # only a receiver could observe the expiry, and would prevent it
+        async with working(idle):
+            await until(lambda: has_no_lag_but(admin, "perishable", 4 + LOOKAHEAD))
+    assert not ran
+
+
+async def test_a_crash_dead_letters_no_task_for_which_the_worker_had_no_room(cluster, monkeypatch):
+    monkeypatch.setattr("dledger.taskiq._CLOSE_S", 0)
+    idle, _, ran = recording(cluster, "fragile")
+    async with filled_worker(cluster, "fragile") as (broker, started, admin):
+        await (await broker._connection()).client.close()  # releases nothing
+        async with working(idle):
+            await until(lambda: has_no_lag_but(admin, "fragile", 0))
+        assert len({*started, *ran}) >= 60 - LOOKAHEAD
+
+
 async def test_labels_choose_the_queue_and_the_priority(cluster):
     sender, record, _ = recording(cluster, "web")
     worker, _, ran = recording(cluster, "ranked")
