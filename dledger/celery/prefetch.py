@@ -113,6 +113,8 @@ class PrefetchBuffer:
         self._delivered = 0
         self._read_ahead = ReadAhead()
         self.reads_ahead = True  # off if a few requeues would dead-letter a task
+        # Celery acknowledges from its event loop, which must run between the tasks of `solo`.
+        self.delivers_singly = False
         self._is_releasing = False
         self._done = 0
         self._dispositions: deque[tuple[Lease, Disposition]] = deque()
@@ -203,9 +205,8 @@ class PrefetchBuffer:
         """Deliver as many messages as the worker accepts; return whether there were any."""
         before = self._delivered
         try:
-            # Deliver only the messages buffered now: with the `solo` pool this call runs the tasks,
-            # and the worker has other work too.
-            for _ in range(len(self._buffer)):
+            # Deliver at most the messages buffered now, because the worker has other work too.
+            for _ in range(1 if self.delivers_singly else len(self._buffer)):
                 if self._allowed() == 0:
                     break
                 try:
@@ -217,15 +218,14 @@ class PrefetchBuffer:
         finally:
             self._is_delivery_scheduled = False
             self._schedule_delivery()  # another thread may have just freed capacity
-            if (
-                self.scheduler.is_waiting
-                and not (self._is_flush_scheduled and self._buffer)
-                and self.left() > 0
-            ):
-                self.cluster_client.call_soon(
-                    self.scheduler.changed
-                )  # otherwise the next flush does
+            self._resume_fetching()
         return self._delivered > before
+
+    def _resume_fetching(self) -> None:
+        """Wake a fetch that waits for credit, without waiting for the next flush. Thread-safe."""
+        if self.scheduler.is_waiting and self.left() > 0:
+            self.scheduler.is_waiting = False  # one wake-up is enough
+            self.cluster_client.call_soon(self.scheduler.changed)
 
     def withdraw(self, recipient: Recipient) -> None:
         """Requeue a recipient's buffered messages. Call on kombu's thread after fetching stops."""
@@ -260,12 +260,15 @@ class PrefetchBuffer:
             except ClientClosedError:
                 self._is_flush_scheduled = False
                 raise
+        elif not self._buffer:  # otherwise the next delivery does
+            self._resume_fetching()
 
     def _schedule_flush(self) -> None:
         loop = asyncio.get_running_loop()
         wait_s = self._flushed_s + ACK_INTERVAL_S - loop.time()
         if wait_s > 0:
             loop.call_later(wait_s, self.flush)
+            self.scheduler.changed()
         else:
             self.flush()
 

@@ -33,8 +33,17 @@ def is_worker() -> bool:
 
 def may_block() -> bool:
     """Return whether user code runs in the consuming process, as it does except with `prefork`."""
+    return not _uses_pool("prefork")
+
+
+def runs_tasks_inline() -> bool:
+    """Return whether the delivery of a message runs its task, as it does with `solo`."""
+    return _uses_pool("solo")
+
+
+def _uses_pool(name: str) -> bool:
     pools = [getattr(worker.pool_cls, "__module__", "") for worker in _running()]
-    return "celery.concurrency.prefork" not in pools
+    return f"celery.concurrency.{name}" in pools
 
 
 def chord_claim_left_s(group_id: str | None) -> float:

@@ -49,6 +49,14 @@ def long():
         time.sleep(0.02)
     note("ended")
 
+def step(kind):
+    note(kind)
+    while open("notes").read().count(kind) == 2 and not os.path.exists(kind):
+        time.sleep(0.02)
+
+app.task(name="late", acks_late=True)(step)
+app.task(name="early", acks_late=False)(step)
+
 @app.task(name="crunch")
 def crunch():
     note("began")
@@ -172,6 +180,25 @@ def test_a_task_that_holds_the_interpreter_lock_is_not_redelivered(shop, pool, a
         while not shop.notes()["ended"]:
             with pytest.raises(rival.Empty):
                 rival.get(timeout=0.2)
+
+
+@pytest.mark.parametrize("pool", ["prefork", "solo", "threads"])
+def test_a_running_task_hides_the_last_acknowledgement_and_the_next_fetch(cluster, shop, pool):
+    def is_hidden():
+        progress = admin.consumer_progress(f"{shop.name}|celery")
+        acked = 6 - sum(queue.lag for queue in progress)
+        return acked >= 1 and acked + sum(queue.unacked for queue in progress) >= 3
+
+    with Admin(nameserver=cluster.nameserver) as admin:
+        for kind in ("late", "early"):
+            for _ in range(6):
+                shop.app.send_task(kind, [kind])
+            if kind == "late":
+                shop.start_worker(pool, "-c", "1", "--prefetch-multiplier", "2", "--without-mingle")
+            shop.wait_for(kind, 2)  # the second task keeps running
+            wait_until(is_hidden)
+            (shop.folder / kind).touch()
+            shop.wait_for(kind, 6)
 
 
 def test_results_arrive_from_processes_that_exit_after_one_task(shop):

@@ -125,6 +125,24 @@ def test_a_worker_that_runs_tasks_inline_regains_control_between_batches():
     run_virtual(main())
 
 
+def test_a_fetch_does_not_wait_for_the_next_batch_of_acks():
+    async def main():
+        worker = Worker(prefetch=1)
+        scheduler = worker.supply.scheduler
+        worker.supply.flush()
+        for number in range(3):
+            worker.arrive([number])
+            fetch = asyncio.create_task(scheduler.reserve())
+            await asyncio.sleep(0)
+            worker.end(1)
+            scheduler.settle(await fetch)
+        await asyncio.sleep(0)
+        assert worker.receiver.done == []
+        await worker.supply.close(1)
+
+    run_virtual(main())
+
+
 def test_acks_in_quick_succession_are_batched():
     async def main():
         worker = Worker(prefetch=50)
