@@ -47,7 +47,7 @@ class ReceiptHandle(NamedTuple):
 
     def encode(self) -> str:
         """Return the handle as clients store it in the POP_CK property."""
-        return " ".join(str(word) for word in self)
+        return " ".join(map(str, self))
 
 
 @functools.lru_cache(maxsize=1024)  # an ack is often decoded again when it is passed on

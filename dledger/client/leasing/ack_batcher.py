@@ -12,7 +12,9 @@ import asyncio
 import base64
 from collections import Counter
 from collections.abc import Awaitable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from dledger.client.cluster.session import ClientSession
 from dledger.client.tasks import TaskSet
@@ -28,10 +30,11 @@ BATCH_MAX: Final = 512
 SPAN_MAX: Final = 1024  # offset range of the messages of one pop
 IN_FLIGHT_MAX: Final = 2
 LINGERING_MAX: Final = 16
+_CLOSED: Final = "the client was closed during the acknowledgement; the message may be redelivered"
 _BUSY: Final = (ResponseCode.SYSTEM_BUSY, ResponseCode.FLOW_CONTROL)
 
 
-class _Ack(NamedTuple):
+class _Ack(msgspec.Struct):
     handle: ReceiptHandle
     topic: str
     done: asyncio.Future[None]
@@ -49,15 +52,14 @@ class AckBatcher:
         self._no_batch_support: set[str] = set()  # brokers without BATCH_ACK_MESSAGE
         self._tasks = TaskSet()
 
-    async def ack(self, handle: ReceiptHandle, topic: str) -> None:
-        """Acknowledge a message. See `AsyncSimpleConsumer.ack` for the errors.
+    def ack(self, handle: ReceiptHandle, topic: str, linger_ms: int = 0) -> asyncio.Future[None]:
+        """Start to acknowledge a message. See `AsyncSimpleConsumer.ack` for the errors.
 
-        Cancelling the call does not cancel the acknowledgement.
+        Cancelling the future does not take the acknowledgement out of its batch.
         """
         if self._can_batch(handle):
-            await self._add(handle, topic)
-        else:
-            await self._ack_one(handle, topic)
+            return self._add(handle, topic, linger_ms)
+        return start_task(self._ack_one(handle, topic))
 
     async def ack_all(
         self, messages: Sequence[tuple[ReceiptHandle, str]], patience_s: float = 0.0
@@ -72,12 +74,8 @@ class AckBatcher:
         Returns:
             For each message, the error that `ack` would raise, or `None`.
         """
-        results: list[asyncio.Future[None]] = [
-            self._add(handle, topic, round(patience_s * 1000))
-            if self._can_batch(handle)
-            else start_task(self._ack_one(handle, topic))
-            for handle, topic in messages
-        ]
+        linger_ms = round(patience_s * 1000)
+        results = [self.ack(handle, topic, linger_ms) for handle, topic in messages]
         try:
             return [await error_of(result) for result in results]
         finally:
@@ -89,7 +87,7 @@ class AckBatcher:
         is_usual = handle.retry_mark == NORMAL_MARK and 0 <= handle.offset - handle.start < SPAN_MAX
         return is_usual and handle.broker_name not in self._no_batch_support
 
-    def _add(self, handle: ReceiptHandle, topic: str, linger_ms: int = 0) -> asyncio.Future[None]:
+    def _add(self, handle: ReceiptHandle, topic: str, linger_ms: int) -> asyncio.Future[None]:
         """Queue an acknowledgement and return a future for its outcome."""
         name = handle.broker_name
         loop = asyncio.get_running_loop()
@@ -130,15 +128,9 @@ class AckBatcher:
             for ack in batch:
                 _fail(ack, error)
         finally:
-            for ack in batch:  # still pending only if this task was cancelled
-                _fail(
-                    ack,
-                    ClientClosedError(
-                        "the client was closed during the acknowledgement; the message may "
-                        "be redelivered",
-                        definite=False,
-                    ),
-                )
+            for ack in batch:
+                if not ack.done.done():  # this task was cancelled
+                    ack.done.set_exception(ClientClosedError(_CLOSED, definite=False))
             self._in_flight[name, linger_ms > 0] -= 1
             self._send(name)
 
@@ -213,8 +205,9 @@ def _entries(group: str, batch: list[_Ack]) -> list[BatchAckEntry]:
     offsets.
     """
     bits: dict[tuple[str, int, int, int, int], int] = {}
-    for handle, topic, *_ in batch:
-        key = (topic, handle.queue_id, handle.start, handle.pop_ms, handle.revive_queue)
+    for ack in batch:
+        handle = ack.handle
+        key = (ack.topic, handle.queue_id, handle.start, handle.pop_ms, handle.revive_queue)
         bits[key] = bits.get(key, 0) | 1 << (handle.offset - handle.start)
     return [
         BatchAckEntry(

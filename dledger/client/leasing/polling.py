@@ -11,14 +11,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 from dledger.client.config import SimpleConsumerConfig
 from dledger.client.consumer.filters import MATCH_ALL
 from dledger.client.leasing.pop_requests import PopSource
 from dledger.client.leasing.receiver import Receiver
-from dledger.client.leasing.shared_pops import SharedPops
+from dledger.client.leasing.shared_pops import Demand, SharedPops
 from dledger.client.leasing.waiting_pops import PopArguments, WaitingPops
 from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.message import ReceivedMessage
@@ -45,7 +45,7 @@ class Poller:
         self._round_robin = 0
         self._is_closed = False
         self._waiting_pops = WaitingPops(receiver)
-        self._shared_pops = SharedPops(receiver.popper, self._lease_shared, config.receive_max)
+        self._shared_pops = SharedPops(receiver.popper, self._lease, config.receive_max)
 
     async def close(self) -> None:
         """End the long polls."""
@@ -69,32 +69,21 @@ class Poller:
         Raises:
             DLedgerError: There are no messages, and a broker denied permission or none responded.
         """
-        now = asyncio.get_running_loop().time
-        until_s = now() + wait_s
-        shared = await self._shared_pops.pop(count, lease_s, first, deadline)
-        if shared and (accepted := self._receiver.accept(shared)):
-            return accepted
+        demand = Demand(count, lease_s, first, asyncio.get_running_loop().time() + wait_s, deadline)
+        return self._receiver.accept(await self._shared_pops.pop(demand))
+
+    async def _lease(
+        self, demand: Demand, interrupts: Sequence[asyncio.Future[Any]]
+    ) -> list[ReceivedMessage]:
         sources = await self._sources()
-        waited = await self._pop_waiting(sources, count, lease_s, until_s - now())
-        if waited or self._is_closed or (shared == [] and waited is None):
-            return waited or []
-        return await self._pop_in_turn(self._receiver.pop, sources, count, lease_s, first, deadline)
+        if found := await self._pop_waiting(sources, demand, interrupts):
+            return found
+        if self._is_closed or any(each.done() for each in interrupts):
+            return []
+        return await self._pop_in_turn(sources, demand)
 
-    async def _lease_shared(
-        self, count: int, lease_s: float, first: PopSource | None, deadline: float
-    ) -> list[ReceivedMessage]:
-        lease, sources = self._receiver.lease_available, await self._sources()
-        return await self._pop_in_turn(lease, sources, count, lease_s, first, deadline)
-
-    async def _pop_in_turn(
-        self,
-        pop: Callable[[PopSource, int, float, float], Awaitable[list[ReceivedMessage]]],
-        sources: list[PopSource],
-        count: int,
-        lease_s: float,
-        first: PopSource | None,
-        deadline: float,
-    ) -> list[ReceivedMessage]:
+    async def _pop_in_turn(self, sources: list[PopSource], demand: Demand) -> list[ReceivedMessage]:
+        count, lease_s, first, _, deadline = demand
         now = asyncio.get_running_loop().time
         sources = self._available(sources)
         sources.sort(key=lambda source: source != first)
@@ -102,7 +91,7 @@ class Poller:
         for source in sources:
             timeout_s = min(self._config.leader_wait_s, deadline - now())
             try:
-                found = await pop(source, count, lease_s, timeout_s)
+                found = await self._receiver.lease_available(source, count, lease_s, timeout_s)
             except DLedgerError as error:
                 logger.debug(
                     "cannot receive messages from a broker group: source=%s error=%s", source, error
@@ -121,22 +110,21 @@ class Poller:
         return []
 
     async def _pop_waiting(
-        self, sources: list[PopSource], count: int, lease_s: float, wait_s: float
-    ) -> list[ReceivedMessage] | None:
-        """Let a pop wait, if long polls on all other sources have found nothing so far.
-
-        Returns:
-            The messages, or `None` if no pop may wait.
-        """
-        arguments = self._waiting_arguments(sources, count, lease_s)
+        self, sources: list[PopSource], demand: Demand, interrupts: Sequence[asyncio.Future[Any]]
+    ) -> list[ReceivedMessage]:
+        """Let a pop wait, if long polls on all other sources have found nothing so far."""
+        now = asyncio.get_running_loop().time
+        wait_s = min(demand.until_s - now(), self._config.poll_s)
+        arguments = self._waiting_arguments(sources, demand.count_max, demand.lease_s)
         others = [self._long_polls.get(source) for source in sources[1:]]
         watched = [each for each in others if each is not None and not each.done()]
         if arguments is None or wait_s <= 0 or self._is_closed or len(watched) < len(others):
-            return None
-        now, wait_s = asyncio.get_running_loop().time, min(wait_s, self._config.poll_s)
+            return []
         until_s, timeout_s = now() + wait_s, min(wait_s, self._config.leader_wait_s)
         try:
-            found = await self._waiting_pops.pop(arguments, wait_s, timeout_s, watched)
+            found = await self._waiting_pops.pop(
+                arguments, wait_s, timeout_s, [*watched, *interrupts]
+            )
         except DLedgerError:
             found = []  # the next pop reports a lasting error
         if found == [] and now() < until_s:

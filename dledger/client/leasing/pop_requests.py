@@ -115,6 +115,7 @@ class Popper:
         self._acks = AckBatcher(session, group)
         self._changes = ChangeBatcher(session, group, self._lease_fields)
         self._changing: WeakValueDictionary[int, _Turns] = WeakValueDictionary()
+        self._acking: dict[int, asyncio.Future[None]] = {}  # those that needed no `_Turns`
 
     async def pop(
         self,
@@ -208,7 +209,18 @@ class Popper:
 
     async def ack(self, message: ReceivedMessage) -> None:
         """Acknowledge a message. See `AsyncSimpleConsumer.ack`."""
-        await self._in_turn(message, lambda: self._acks.ack(*self._handle(message)))
+        key = id(message.properties)
+        if key not in self._acking and key not in self._changing:
+            handle, topic = self._handle(message)
+            self._acking[key] = done = self._acks.ack(handle, topic)
+            try:
+                return await done
+            except ReceiptHandleError as error:
+                if not error.definite or not self._may_have_changed(message, handle):
+                    raise
+            finally:
+                del self._acking[key]
+        return await self._in_turn(message, lambda: self._acks.ack(*self._handle(message)))
 
     async def ack_all(
         self, messages: Sequence[ReceivedMessage], patience_s: float = 0.0
@@ -317,6 +329,8 @@ class Popper:
                 async with asyncio.timeout(_TURN_S):
                     is_held = await turns.acquire()
         try:
+            if number == 1 and (ack := self._acking.get(id(message.properties))):
+                await asyncio.wait([ack], timeout=_TURN_S)
             while True:
                 receipt = receipt_of(message)
                 try:
@@ -416,28 +430,24 @@ class Popper:
         header = response.header(PopMessageResponse)
         starts = decode_start_offsets(header.start_offsets)
         found = decode_messages(response.body, source.broker_name)
+        run, mark, prefix = None, NORMAL_MARK, ""  # the handles of a run differ only in the offset
         for message in found:
             message.source_topic = message.topic
             # Brokers that redeliver through a separate retry topic set the handle themselves.
             if Property.POP_CHECKPOINT in message.properties:
                 continue
-            mark = retry_mark(message.topic)
-            start = message.queue_offset if is_lite else starts.get((mark, message.queue_id))
-            if start is None:
-                raise RemoteProtocolError(
-                    f"invalid pop response: queue {message.queue_id} is not in "
-                    f"startOffsetInfo {header.start_offsets!r}"
-                )
-            message.properties[Property.POP_CHECKPOINT] = ReceiptHandle(
-                start,
-                header.pop_ms,
-                header.invisible_ms,
-                header.revive_queue,
-                mark,
-                source.broker_name,
-                message.queue_id,
-                message.queue_offset,
-            ).encode()
+            if is_lite or run != (message.topic, message.queue_id):
+                run, mark = (message.topic, message.queue_id), retry_mark(message.topic)
+                start = message.queue_offset if is_lite else starts.get((mark, message.queue_id))
+                if start is None:
+                    raise RemoteProtocolError(
+                        f"invalid pop response: queue {message.queue_id} is not in "
+                        f"startOffsetInfo {header.start_offsets!r}"
+                    )
+                lease = header.pop_ms, header.invisible_ms, header.revive_queue
+                handle = ReceiptHandle(start, *lease, mark, source.broker_name, message.queue_id, 0)
+                prefix = handle.encode().removesuffix("0")
+            message.properties[Property.POP_CHECKPOINT] = f"{prefix}{message.queue_offset}"
             if mark != NORMAL_MARK:
                 message.topic = message.properties.get(Property.RETRY_TOPIC, message.topic)
         return found

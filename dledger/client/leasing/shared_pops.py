@@ -1,30 +1,46 @@
 """Pops that serve several concurrent receives of one consumer.
 
 A request costs far more than one message in it, so the receives that begin in one event loop
-iteration share a pop. It asks only for what they want, and never waits in the broker. The messages
-of a cancelled receive go to the others, or are released.
+iteration share a pop, which asks only for what they want. If one of them is cancelled, a waiting
+pop is withdrawn. Messages that were already leased for it go to the others, or are released.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import NamedTuple, TypeAlias
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, NamedTuple, TypeAlias
 
 from dledger.client.leasing.pop_requests import Popper, PopSource
 from dledger.client.tasks import TaskSet
 from dledger.message import ReceivedMessage
 
-# Leases available messages. Takes the arguments of `SharedPops.pop`.
+
+class Demand(NamedTuple):
+    """What one or more receives ask for. Times are those of the event loop.
+
+    Attributes:
+        first: The source to try first.
+        until_s: The end of the wait for messages.
+        deadline: The end of the search for leaders.
+    """
+
+    count_max: int
+    lease_s: float
+    first: PopSource | None
+    until_s: float
+    deadline: float
+
+
+# Leases messages, and gives up waiting for them once one of the futures is done.
 LeaseMessages: TypeAlias = Callable[
-    [int, float, PopSource | None, float], Awaitable[list[ReceivedMessage]]
+    [Demand, Sequence[asyncio.Future[Any]]], Awaitable[list[ReceivedMessage]]
 ]
 
 
 class _Receive(NamedTuple):
-    count_max: int
-    deadline: float
-    result: asyncio.Future[list[ReceivedMessage] | None]
+    demand: Demand
+    result: asyncio.Future[list[ReceivedMessage] | None]  # None if it shares no pop
 
 
 class SharedPops:
@@ -47,44 +63,38 @@ class SharedPops:
         await self._tasks.drain(timeout_s)
         await asyncio.gather(*self._tasks.cancel(), return_exceptions=True)
 
-    async def pop(
-        self, count: int, lease_s: float, first: PopSource | None, deadline: float
-    ) -> list[ReceivedMessage] | None:
-        """Lease up to `count` available messages. See `Poller.pop` for arguments and errors.
-
-        Returns:
-            The messages, or `None` without a request if no other receive can share one.
-        """
-        if count >= self._count_max:
-            return None
-        loop = asyncio.get_running_loop()
-        joining = self._joining.setdefault((lease_s, first), [])
+    async def pop(self, demand: Demand) -> list[ReceivedMessage]:
+        """Lease messages for one receive. The wait ends early if another receive's wait does."""
+        if demand.count_max >= self._count_max:
+            return await self._lease(demand, ())
+        loop, key = asyncio.get_running_loop(), (demand.lease_s, demand.first)
+        joining = self._joining.setdefault(key, [])
         if not joining:
-            loop.call_soon(self._start, lease_s, first)
+            loop.call_soon(self._start, *key)
         result: asyncio.Future[list[ReceivedMessage] | None] = loop.create_future()
-        joining.append(_Receive(count, deadline, result))
+        joining.append(_Receive(demand, result))
         try:
-            return await result
+            found = await result
         except asyncio.CancelledError:
             if not result.cancelled() and not result.exception() and (found := result.result()):
                 self._tasks.spawn(self._popper.release_unused(found), "release messages")
             raise
+        return await self._lease(demand, ()) if found is None else found
 
     def _start(self, lease_s: float, first: PopSource | None) -> None:
         for batch in _batches(_pending(self._joining.pop((lease_s, first))), self._count_max):
-            if len(batch) == 1 or self._is_closed:
-                for receive in batch:
-                    receive.result.set_result(None)
+            if len(batch) == 1:
+                batch[0].result.set_result(None)
             else:
-                self._tasks.spawn(self._serve(batch, lease_s, first), "shared pop")
+                self._tasks.spawn(self._serve(batch), "shared pop")
 
-    async def _serve(self, batch: list[_Receive], lease_s: float, first: PopSource | None) -> None:
+    async def _serve(self, batch: list[_Receive]) -> None:
         """Pop until all have messages or none is left: a short response does not prove that."""
         try:
             while (batch := _pending(batch)) and not self._is_closed:
-                count = sum([receive.count_max for receive in batch])
-                deadline = min([receive.deadline for receive in batch])
-                if not (found := await self._lease(count, lease_s, first, deadline)):
+                results = [receive.result for receive in batch]
+                found = await self._lease(_total([receive.demand for receive in batch]), results)
+                if not found and not any(result.cancelled() for result in results):
                     break
                 if unused := self._distribute(found, batch):
                     await self._popper.release_unused(unused)
@@ -101,8 +111,8 @@ class SharedPops:
         """Serve the receives in order, as the broker would. Return the remaining messages."""
         for receive in _pending(batch):
             if found and not self._is_closed:
-                receive.result.set_result(found[: receive.count_max])
-                found = found[receive.count_max :]
+                receive.result.set_result(found[: receive.demand.count_max])
+                found = found[receive.demand.count_max :]
         return found
 
 
@@ -110,13 +120,21 @@ def _pending(receives: list[_Receive]) -> list[_Receive]:
     return [receive for receive in receives if not receive.result.done()]
 
 
+def _total(demands: list[Demand]) -> Demand:
+    return demands[0]._replace(
+        count_max=sum([each.count_max for each in demands]),
+        until_s=min([each.until_s for each in demands]),
+        deadline=min([each.deadline for each in demands]),
+    )
+
+
 def _batches(receives: list[_Receive], count_max: int) -> list[list[_Receive]]:
     batches: list[list[_Receive]] = []
     room = 0
     for receive in receives:
-        if receive.count_max > room:
+        if receive.demand.count_max > room:
             batches.append([])
             room = count_max
         batches[-1].append(receive)
-        room -= receive.count_max
+        room -= receive.demand.count_max
     return batches

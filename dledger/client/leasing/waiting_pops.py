@@ -9,7 +9,7 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Collection
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from dledger.client.consumer.filters import Subscription
 from dledger.client.leasing.pop_requests import PopSource, Wait
@@ -55,7 +55,7 @@ class WaitingPops:
         arguments: PopArguments,
         wait_s: float,
         timeout_s: float,
-        interrupts: Collection[asyncio.Task[bool]],
+        interrupts: Collection[asyncio.Future[Any]],
     ) -> list[ReceivedMessage] | None:
         """Wait up to `wait_s` for messages, or return None once one of `interrupts` is done.
 
@@ -71,7 +71,7 @@ class WaitingPops:
             is_current = receiver.subscriptions.get(source.topic) == subscription
             if pop.done() and is_current and pop in self._awaited:
                 del self._awaited[pop]
-                return receiver.accept(pop.result())
+                return pop.result()
         except asyncio.CancelledError:
             self._abandon(pop)
             raise

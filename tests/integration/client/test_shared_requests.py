@@ -176,3 +176,11 @@ async def test_invalid_changes_are_refused(queue):
                 await consumer._session.call_leader(*request, body)
         body = b"[[0,0,1,0,-1,false],[0,0,1,99999,1,false],[0,0,%d,0,1,true]]" % (1 << 63)
         assert (await consumer._session.call_leader(*request, body)).body == b"[0,0,0]"
+
+
+async def test_a_change_does_not_overtake_an_earlier_acknowledgement(queue):
+    async with queue as consumer:
+        [message] = await consumer.receive(1)
+        calls = consumer.ack(message), consumer.change_invisible_duration(message, 0)
+        acked, changed = await asyncio.gather(*calls, return_exceptions=True)
+        assert acked is None and isinstance(changed, ReceiptHandleError)

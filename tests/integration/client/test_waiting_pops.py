@@ -31,7 +31,11 @@ class Requests:
     """The pops and long polls that consumers make."""
 
     def __init__(self):
-        self.sent, self.waiting = Counter(), 0
+        self.sent, self.waiting_counts = Counter(), []
+
+    @property
+    def waiting(self):
+        return len(self.waiting_counts)
 
     async def until_waiting(self, count):
         await until(lambda: self.waiting == count, f"{count} pops wait")
@@ -44,11 +48,13 @@ def requests(monkeypatch):
     async def counted(self, source, code, ext, *, wait_s, timeout_s):
         is_waiting = code == RequestCode.POP_MESSAGE and wait_s > 0
         seen.sent[code] += 1
-        seen.waiting += is_waiting
+        if is_waiting:
+            seen.waiting_counts.append(int(ext["maxMsgNums"]))
         try:
             return await request(self, source, code, ext, wait_s=wait_s, timeout_s=timeout_s)
         finally:
-            seen.waiting -= is_waiting
+            if is_waiting:
+                seen.waiting_counts.remove(int(ext["maxMsgNums"]))
 
     monkeypatch.setattr(Popper, "_request", counted)
     return seen
@@ -82,13 +88,28 @@ async def test_concurrent_receives_from_a_backlog_all_get_a_message(cluster, top
 
 async def test_a_new_message_costs_waiting_receivers_no_request(cluster, topic, requests):
     async with consumer_of(cluster, topic) as consumer:
-        receives = [asyncio.create_task(consumer.receive(1)) for _ in range(8)]
+        receives = [asyncio.create_task(consumer.receive(1, invisible_s=60 + n)) for n in range(8)]
         await requests.until_waiting(8)
         before = requests.sent[RequestCode.POP_MESSAGE]
         await send(cluster, topic, *"abcdefgh")
         found = await asyncio.gather(*receives)
     assert sorted(message.tags for [message] in found) == list("abcdefgh")
     assert requests.sent[RequestCode.POP_MESSAGE] == before
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["timeout", "cancelled"])
+async def test_a_shared_pop_shrinks_when_a_receive_ends(cluster, topic, requests, is_cancelled):
+    async with consumer_of(cluster, topic) as consumer:
+        waits_s = [60 if is_cancelled else 0.2, 60, 60]
+        first, *others = [asyncio.create_task(consumer.receive(1, wait_s=s)) for s in waits_s]
+        if is_cancelled:
+            await until(lambda: requests.waiting_counts == [3])
+            first.cancel()
+        else:
+            assert await first == []
+        await until(lambda: requests.waiting_counts == [2])
+        await send(cluster, topic, "a", "b")
+        assert sorted(message.tags for [message] in await asyncio.gather(*others)) == ["a", "b"]
 
 
 async def test_a_cancelled_receive_withdraws_its_pop(cluster, topic, requests):
