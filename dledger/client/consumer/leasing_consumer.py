@@ -208,6 +208,7 @@ class LeasingConsumer(AsyncLifetime):
         """Store the outputs. If the lease is extended meanwhile, go on with the new handle."""
         now_s = asyncio.get_running_loop().time
         deadline_s, left_s = now_s() + self.config.session.operation_timeout_s, 0.0
+        await self._popper.yield_to_change(call.message)
         while True:
             receipt = receipt_of(call.message)
             try:

@@ -77,6 +77,11 @@ class ChangeBatcher:
         waiting.append(_Waiting(change, on_changed, loop.create_future()))
         return await waiting[-1].outcome
 
+    async def wait_until_started(self) -> None:
+        """Let the requests of all changes so far begin, without waiting for their responses."""
+        await asyncio.sleep(0)  # `_send` runs
+        await asyncio.sleep(0)  # so do the tasks that it has started or woken
+
     def _send(self, name: str, topic: str) -> None:
         waiting = [each for each in self._waiting.pop((name, topic)) if not each.outcome.done()]
         if len(waiting) == 1:

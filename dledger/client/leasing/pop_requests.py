@@ -314,6 +314,11 @@ class Popper:
 
         await self._in_turn(message, request)
 
+    async def yield_to_change(self, message: ReceivedMessage) -> None:
+        """Keep the caller's next request from overtaking a lease change that awaits its batch."""
+        if id(message.properties) in self._changing:
+            await self._changes.wait_until_started()
+
     async def _in_turn(self, message: ReceivedMessage, request: Callable[[], Awaitable[_T]]) -> _T:
         """Make a request after the message's earlier ones, which may change its receipt handle.
 
