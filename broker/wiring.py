@@ -11,6 +11,7 @@ from broker.access.authorizer import make_authorizer
 from broker.ack_and_send.forwarder import OutputForwarder
 from broker.ack_and_send.handler import AckAndSendHandlers
 from broker.ack_and_send.ownership import Ownership
+from broker.ack_and_send.rounds import CompletionRounds
 from broker.ack_and_send.writer import OutputWriter
 from broker.admin.creation_guard import CreationGuard
 from broker.admin.dead_letters import DeadLetterHandlers
@@ -367,7 +368,7 @@ def make_services(
         context, sends.admission.backlogs, store_host=store_host
     )
     pulls = PullHandlers(context, catalog, offsets.commit_from_pull, resets.pending)
-    outputs = OutputWriter(context, sends, admission)
+    outputs = OutputWriter(context, sends)
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
     registrar = Registrar(context, catalog, client, config.nameservers, shared_address)
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
@@ -461,6 +462,7 @@ def make_services(
         AckAndSendHandlers(
             context,
             outputs,
+            CompletionRounds(context, outputs, admission),
             output_forwarder,
             Ownership(context, lock_clock, in_flight, dead_letters, offsets.record_member_commit),
             reader,

@@ -180,6 +180,7 @@ class RequestCode(IntEnum):
     GET_SUBSCRIPTION_TIME = 30_184
     GET_LOCAL_SUBSCRIPTION_TIME = 30_185
     MOVE_RETRIES = 30_186
+    BATCH_ACK_AND_SEND = 30_195
 
 
 class ResponseCode(IntEnum):

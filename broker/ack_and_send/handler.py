@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,6 +23,7 @@ from broker.access.permissions import (
 )
 from broker.ack_and_send.forwarder import OutputForwarder
 from broker.ack_and_send.ownership import Ownership
+from broker.ack_and_send.rounds import Completion, CompletionRounds, Outcome
 from broker.ack_and_send.writer import Locations, OutputWriter
 from broker.context import BrokerContext
 from broker.dedup.table import digests_of
@@ -34,10 +36,11 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.pending_outputs import Destination, attached_outputs
 from broker.runtime.message_reader import MessageReader
 from broker.task_health import FATAL_ERRORS
+from broker.tasks import await_callback
 from dledger.codes import RETRY_PREFIX, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.dedup import check_dedup_id
-from dledger.errors import DLedgerError, RequestError
+from dledger.errors import DLedgerError, NotLeaderError, RequestError, TopicNotFoundError
 from dledger.message import (
     Property,
     decode_properties,
@@ -51,20 +54,36 @@ from dledger.remoting.bodies.dedup import (
     AckAndSend,
     AckAndSendResult,
     Action,
+    CallResponse,
     ForwardOutputs,
     ForwardResult,
     Output,
     OutputSet,
+    SharedCalls,
+    SharedResponses,
 )
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.commands import Command
+from dledger.remoting.error_responses import error_to_response
 from dledger.remoting.server import Connection
+
+_REQUIRES = [on_group(SUB), on_topic(SUB), checks("Pub on the topics of the outputs")]
 
 
 class CannotForwardError(RequestError):
     """A broker group is too old for forwarded outputs. The client sends them itself."""
 
     response_code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
+
+
+class _Call(NamedTuple):
+    """A permitted ack-and-send: the input's topic, and the outputs by where they are stored."""
+
+    topic: TopicConfig
+    request: AckAndSend
+    local: OutputSet
+    remote: dict[Destination, OutputSet]
+    born_host: bytes
 
 
 class AckAndSendHandlers:
@@ -74,6 +93,7 @@ class AckAndSendHandlers:
         self,
         context: BrokerContext,
         writer: OutputWriter,
+        rounds: CompletionRounds,
         forwarder: OutputForwarder,
         ownership: Ownership,
         reader: MessageReader,
@@ -89,6 +109,7 @@ class AckAndSendHandlers:
         """
         self._context = context
         self._writer = writer
+        self._rounds = rounds
         self._forwarder = forwarder
         self._ownership = ownership
         self._reader = reader
@@ -96,12 +117,7 @@ class AckAndSendHandlers:
         self._on_acknowledged = on_acknowledged
         self._redirect = redirect
 
-    @handles(
-        Code.ACK_AND_SEND,
-        Code.ACK_AND_FORWARD,
-        at=HandledBy.LEADER,
-        requires=[on_group(SUB), on_topic(SUB), checks("Pub on the topics of the outputs")],
-    )
+    @handles(Code.ACK_AND_SEND, Code.ACK_AND_FORWARD, at=HandledBy.LEADER, requires=_REQUIRES)
     def ack_and_send(self, connection: Connection, command: Command) -> None:
         """Store the outputs and acknowledge the input, if the consumer still owns the input.
 
@@ -110,21 +126,37 @@ class AckAndSendHandlers:
 
         Durability: committed on a majority of each broker group before a successful response.
         """
-        request = decode_body(command.body, AckAndSend)
-        group, name = command.ext.get("consumerGroup", ""), command.ext.get("topic", "")
-        validate_group(group)
-        for output in request.outputs:
-            validate_topic(output.topic)
-            self._context.require(command, *needs_to_send(output.topic), named=output.topic)
-        topic = self._context.existing_topic(name)
-        [mark] = digests_of(f"consumer group {group}", [check_dedup_id(request.input_id).encode()])
-        here = [output for output in request.outputs if not output.broker_name]
-        origin = self._origin(topic, request)
-        local = OutputSet(group, mark, request.born_timestamp_ms, here, origin.name)
-        host = self._writer.born_host(connection, command)
-        work = partial(self._complete, topic, request, local, host)
-        start = partial(self._start, connection, command, work)
-        self._writer.with_topics(connection, command, local, start)
+        call = self._call_reader(connection, command)(command.body)
+
+        def start() -> None:
+            if not self._start_if_quick(call, partial(self._respond, connection, command)):
+                self._start(connection, command, partial(self._complete, call))
+
+        self._writer.with_topics(connection, command, call.local, start)
+
+    @handles(Code.BATCH_ACK_AND_SEND, at=HandledBy.LEADER, requires=_REQUIRES)
+    def batch_ack_and_send(self, connection: Connection, command: Command) -> None:
+        """Handle several ack-and-sends, each with its own outcome. Decline any that may be slow.
+
+        Durability: as for `ack_and_send`.
+        """
+        bodies = decode_body(command.body, SharedCalls).calls
+        read = self._call_reader(connection, command)
+        responses: dict[int, CallResponse | None] = {}
+
+        def finish(number: int, outcome: Outcome | None) -> None:
+            responses[number] = _call_response(outcome)
+            if len(responses) == len(bodies):
+                connection.reply(command, body=encode_body(_in_call_order(responses)))
+
+        for number, body in enumerate(bodies):
+            try:
+                if not self._start_if_quick(read(memoryview(body)), partial(finish, number)):
+                    finish(number, None)
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError as error:
+                finish(number, error)
 
     @handles(Code.FORWARD_OUTPUTS, at=HandledBy.LEADER, requires=[SERVERS])
     def forward_outputs(self, connection: Connection, command: Command) -> None:
@@ -167,13 +199,19 @@ class AckAndSendHandlers:
 
         async def run() -> None:
             try:
-                connection.reply(command, body=encode_body(await work()))
+                self._respond(connection, command, await work())
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
-                respond(connection, command, error, self._redirect)
+                self._respond(connection, command, error)
 
         self._context.tasks.spawn(run(), "ack-and-send")
+
+    def _respond(self, connection: Connection, command: Command, outcome: object) -> None:
+        if isinstance(outcome, DLedgerError):
+            respond(connection, command, outcome, self._redirect)
+        else:
+            connection.reply(command, body=encode_body(outcome))
 
     async def _receive(self, request: ForwardOutputs, born_host: bytes) -> ForwardResult:
         try:
@@ -181,30 +219,82 @@ class AckAndSendHandlers:
         except RequestError as error:
             return _refusal(error)
 
-    async def _complete(
-        self, topic: TopicConfig, request: AckAndSend, local: OutputSet, born_host: bytes
-    ) -> AckAndSendResult:
-        context = self._context
-        acknowledgement = partial(self._ownership.acknowledgement, local.group, topic, request)
-        can_mark_alone = context.store.level >= Level.DATA_IN_LOG
-        if not request.outputs and not (request.is_complete and can_mark_alone):
+    def _call_reader(
+        self, connection: Connection, command: Command
+    ) -> Callable[[bytes | memoryview], _Call]:
+        """Return a function that decodes and authorizes a call. Both may raise `DLedgerError`."""
+        group, name = command.ext.get("consumerGroup", ""), command.ext.get("topic", "")
+        validate_group(group)
+        host, scope = self._writer.born_host(connection, command), f"consumer group {group}"
+        permitted: set[str] = set()
+
+        def read(body: bytes | memoryview) -> _Call:
+            request = decode_body(body, AckAndSend)
+            for output in request.outputs:
+                if output.topic not in permitted:
+                    validate_topic(output.topic)
+                    self._context.require(command, *needs_to_send(output.topic), named=output.topic)
+                    permitted.add(output.topic)
+            topic = self._context.existing_topic(name)
+            [mark] = digests_of(scope, [check_dedup_id(request.input_id).encode()])
+            here = [output for output in request.outputs if not output.broker_name]
+            origin = self._origin(topic, request)
+            local = OutputSet(group, mark, request.born_timestamp_ms, here, origin.name)
+            return _Call(topic, request, local, _by_destination(local, request.outputs), host)
+
+        return read
+
+    def _start_if_quick(self, call: _Call, callback: Callable[[Outcome], None]) -> bool:
+        """Start a call if it needs nothing but a round, and return whether it does."""
+        if call.remote or self._is_only_check(call.request):
+            return False
+        try:
+            completion = self._completion(call, callback)
+        except TopicNotFoundError:  # it may be created
+            return False
+        if self._rounds.is_contested(completion):
+            return False
+        self._rounds.add(completion)
+        return True
+
+    def _is_only_check(self, request: AckAndSend) -> bool:
+        """Return whether a request stores nothing, and only asks who owns the input."""
+        return not request.outputs and not (
+            request.is_complete and self._context.store.level >= Level.DATA_IN_LOG
+        )
+
+    async def _complete(self, call: _Call) -> AckAndSendResult:
+        context, (topic, request, local, remote, _) = self._context, call
+        if self._is_only_check(request):
             await context.raft.read_barrier()  # a deposed leader would not know the owner
-            acknowledgement()
+            self._ownership.acknowledgement(local.group, topic, request)
             return AckAndSendResult([], is_acknowledged=False)
-        remote = _by_destination(local, request.outputs)
         if remote and not await self._writer.is_completed(local.mark):
-            if not can_mark_alone:
+            if context.store.level < Level.DATA_IN_LOG:
                 raise CannotForwardError(f"forwarding needs feature level {Level.DATA_IN_LOG:d}")
             try:
                 await self._forwarder.check(remote)
             except OlderVersionError as error:
                 raise CannotForwardError(str(error)) from error
+        result: Outcome = await await_callback(
+            lambda done: self._rounds.add(self._completion(call, done))
+        )
+        if isinstance(result, DLedgerError):
+            raise result
+        if not remote:
+            return result
+        locate = self._forwarder.forward if result.is_acknowledged else self._forwarder.find
+        merged = _in_order(request.outputs, result.outputs, await locate(remote))
+        return replace(result, outputs=merged)
 
-        def commands() -> list[AttachedCommand]:
+    def _completion(self, call: _Call, callback: Callable[[Outcome], None]) -> Completion:
+        context, (topic, request, local, remote, born_host) = self._context, call
+
+        def commands(in_flight: ExitStack) -> list[AttachedCommand]:
             origin = self._origin(topic, request)
             window_ms = policy_of(origin).dedup_window_ms
             mark = attached_ids(IdRow(origin.topic_id, request.queue_id, window_ms, local.mark))
-            attached = [mark, *acknowledgement()]
+            attached = [mark, *self._ownership.acknowledgement(local.group, topic, request)]
             if request.outputs:
                 # A pending output is also written to the state. The limit counts each byte twice.
                 context.check_room_for_outputs(sum(each.size_bytes for each in request.outputs))
@@ -216,15 +306,16 @@ class AckAndSendHandlers:
             in_flight.enter_context(self._ownership.acknowledging(local.group, topic, request))
             return attached
 
-        with ExitStack() as in_flight:
-            result = await self._writer.complete(local, born_host, commands)
-        if result.is_acknowledged and request.receipt:
-            self._on_acknowledged(topic.name)
-        if not remote:
-            return result
-        locate = self._forwarder.forward if result.is_acknowledged else self._forwarder.find
-        merged = _in_order(request.outputs, result.outputs, await locate(remote))
-        return replace(result, outputs=merged)
+        def finish(outcome: Outcome) -> None:
+            if (
+                request.receipt
+                and isinstance(outcome, AckAndSendResult)
+                and outcome.is_acknowledged
+            ):
+                self._on_acknowledged(topic.name)
+            callback(outcome)
+
+        return Completion(local.mark, self._writer.sends_of(local), born_host, commands, finish)
 
     def _origin(self, topic: TopicConfig, request: AckAndSend) -> TopicConfig:
         """Return the topic whose window applies to an input: for a retry, its original topic."""
@@ -235,6 +326,19 @@ class AckAndSendHandlers:
         is_stated = request.input_topic in input_topics(named)
         name = request.input_topic if is_stated else named.get(Property.RETRY_TOPIC)
         return (self._context.store.topic(name) if name else None) or topic
+
+
+def _call_response(outcome: Outcome | None) -> CallResponse | None:
+    if isinstance(outcome, AckAndSendResult):
+        return CallResponse(ResponseCode.SUCCESS, encode_body(outcome))
+    if outcome is None or isinstance(outcome, NotLeaderError):  # alone, it is redirected
+        return None
+    code, fields, remark = error_to_response(outcome)
+    return CallResponse(code, b"", {name: str(value) for name, value in fields.items()}, remark)
+
+
+def _in_call_order(responses: dict[int, CallResponse | None]) -> SharedResponses:
+    return SharedResponses([responses[number] for number in range(len(responses))])
 
 
 def _refusal(error: RequestError) -> ForwardResult:

@@ -7,19 +7,14 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from broker.context import BrokerContext
-from broker.dedup.admission import Admission, Found
-from broker.replicated.attached_commands import AttachedCommand
-from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
-from broker.replicated.pending_outputs import CompleteInput
+from broker.dedup.admission import Found
 from broker.send.deduplicated import Send
 from broker.send.encoding import Origin
 from broker.send.handler import SendHandlers, SendHeader, checked_queue
 from broker.tasks import await_callback
 from dledger.dedup import check_dedup_id
-from dledger.errors import DLedgerError, MessageRejectedError
+from dledger.errors import DLedgerError
 from dledger.remoting.bodies.dedup import (
-    AckAndSendResult,
     Action,
     ForwardOutputs,
     Output,
@@ -36,11 +31,10 @@ _Callback = Callable[[DLedgerError | None], None]
 class OutputWriter:
     """Writer of the outputs for this broker group's queues."""
 
-    def __init__(self, context: BrokerContext, sends: SendHandlers, admission: Admission) -> None:
+    def __init__(self, context: BrokerContext, sends: SendHandlers) -> None:
         self._context = context
         self._sends = sends
-        self._writer = sends.deduplicated
-        self._admission = admission
+        self.deduplicated = sends.deduplicated
         self.born_host = sends.born_host
 
     def with_topics(
@@ -64,37 +58,15 @@ class OutputWriter:
 
     async def is_completed(self, mark: bytes) -> bool:
         """Return whether an input has its outputs already."""
-        return mark in await self._look_up([], [mark], lambda _found, done: done(None))
+        return mark in await self.look_up([], [mark], lambda _found, done: done(None))
 
-    async def complete(
-        self, outputs: OutputSet, born_host: bytes, commands: Callable[[], list[AttachedCommand]]
-    ) -> AckAndSendResult:
-        """Store an input's outputs in one log entry with `commands`, unless it is completed.
-
-        `commands` is called just before the entry is proposed, and may raise `DLedgerError`.
-        """
-        writer, marks = self._writer, [outputs.mark]
-        sends = [self._send(outputs, output) for output in outputs.outputs]
-        is_proposed = False
-
-        def proceed(found: Found, done: _Callback) -> None:
-            nonlocal is_proposed
-            if outputs.mark not in found:
-                attached = commands()
-                is_proposed = writer.append(
-                    sends, found, born_host, done, attached=attached, others=marks
-                ) or self._propose_alone(attached, marks, done)
-            if not is_proposed:
-                done(None)
-
-        found = await self._look_up(sends, marks, proceed)
-        if is_proposed:
-            return AckAndSendResult([*writer.results(sends, found)], is_acknowledged=True)
-        return AckAndSendResult(_locations(sends, found), is_acknowledged=False)
+    def sends_of(self, outputs: OutputSet) -> list[Send]:
+        """Return the sends of an input's outputs, or raise `DLedgerError` if one is invalid."""
+        return [self._send(outputs, output) for output in outputs.outputs]
 
     async def receive(self, request: ForwardOutputs, born_host: bytes) -> Locations:
         """Check, store or find the outputs of inputs that other broker groups have."""
-        writer, action = self._writer, request.action
+        writer, action = self.deduplicated, request.action
         sends = [
             self._send(each, replace(output, queue_id=0) if action is Action.FIND else output)
             for each in request.sets
@@ -105,7 +77,7 @@ class OutputWriter:
                 send.origin = Origin.PENDING_OUTPUT
 
         def proceed(found: Found, done: _Callback) -> None:
-            if action is not Action.FIND and None in _locations(sends, found):
+            if action is not Action.FIND and None in locations_of(sends, found):
                 self._context.gate.check()
                 size_bytes = sum(len(send.body) for send in sends)
                 self._context.check_room_for_outputs(size_bytes, is_forwarded=True)
@@ -115,12 +87,12 @@ class OutputWriter:
             ):
                 done(None)
 
-        found = await self._look_up(sends, [], proceed)
+        found = await self.look_up(sends, [], proceed)
         if action is Action.STORE:
             return [*writer.results(sends, found)]
-        return _locations(sends, found)
+        return locations_of(sends, found)
 
-    async def _look_up(
+    async def look_up(
         self, sends: list[Send], marks: list[bytes], proceed: Callable[[Found, _Callback], None]
     ) -> Found:
         """Look the ids up, and return the result once `proceed` has called its second argument."""
@@ -131,37 +103,12 @@ class OutputWriter:
                 found.update(known)
                 proceed(found, done)
 
-            self._writer.look_up(sends, looked_up, done, marks)
+            self.deduplicated.look_up(sends, looked_up, done, marks)
 
         self._sends.fast_path.flush()
         if error := await await_callback(start):
             raise error
         return found
-
-    def _propose_alone(
-        self, commands: list[AttachedCommand], marks: list[bytes], done: _Callback
-    ) -> bool:
-        """Propose commands that have no message to go with; return whether the level allows it."""
-        context = self._context
-        if context.store.level < Level.DATA_IN_LOG:
-            return False
-        context.gate.check()
-        self._admission.check_capacity(len(marks))
-        command = CompleteInput(context.group_clock.now_ms(), commands, context.clock.wall_ms())
-        entry = encode_entry(command)
-        if len(entry) > (limit := context.config.raft.entry_bytes_max):
-            raise MessageRejectedError(
-                f"the outputs take {len(entry)} bytes, but raft.entry_bytes_max is {limit}: send "
-                "fewer or smaller outputs for one input"
-            )
-
-        def committed(_result: object, error: DLedgerError | None) -> None:
-            self._admission.end(append, error)
-            done(error)
-
-        context.raft.propose(entry, committed)
-        append = self._admission.begin(marks)
-        return True
 
     def _send(self, outputs: OutputSet, output: Output) -> Send:
         """Return the send of an output."""
@@ -172,7 +119,8 @@ class OutputWriter:
         return Send(topic, queue_id, origin, header_of(outputs, output), output.body, ids)
 
 
-def _locations(sends: Sequence[Send], found: Found) -> Locations:
+def locations_of(sends: Sequence[Send], found: Found) -> Locations:
+    """Return where each output was stored earlier, if it was."""
     return [found.get(send.digests[0]) for send in sends]
 
 

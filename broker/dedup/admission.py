@@ -120,6 +120,10 @@ class Admission(Service):
         if self._table.count + len(self._appending) + count > limit.id_count:
             raise limit.error()
 
+    def is_appending(self, digests: list[bytes]) -> bool:
+        """Return whether a lookup of these ids may have to wait for an append in flight."""
+        return not self._appending.keys().isdisjoint(digests) and bool(self._original(digests))
+
     def begin(self, digests: list[bytes]) -> Append:
         """Record that the appender has accepted messages with these ids."""
         append = Append(digests)

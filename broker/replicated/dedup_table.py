@@ -19,6 +19,8 @@ The rows of a deleted topic match nothing, because its topic ID is never reused.
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Sequence
 from struct import Struct
 from typing import Final
 
@@ -225,10 +227,11 @@ def attached_ids(row: IdRow) -> AttachedCommand:
 
 
 def apply_attached(
-    batch: WriteBatch, attached: DecodedAttachedCommand, effects: AppliedEffects
+    batch: WriteBatch, commands: Sequence[DecodedAttachedCommand], effects: AppliedEffects
 ) -> None:
-    """Record the ids of messages that were just stored."""
-    _add(batch, attached_row(attached), attached.time_ms, effects)
+    """Record the ids of the messages that an entry has just stored."""
+    if commands:
+        _add(batch, [*map(attached_row, commands)], commands[0].time_ms, effects)
 
 
 def skip_attached(batch: WriteBatch, attached: DecodedAttachedCommand, index: int) -> None:
@@ -240,16 +243,14 @@ def skip_attached(batch: WriteBatch, attached: DecodedAttachedCommand, index: in
 
 def apply_put(batch: WriteBatch, command: PutIds, effects: AppliedEffects) -> None:
     """Store copied rows."""
-    for row in command.rows:
-        _add(batch, row, command.now_ms, effects)
+    _add(batch, command.rows, command.now_ms, effects)
 
 
 def apply_move(batch: WriteBatch, command: MoveIds, effects: AppliedEffects) -> None:
     """Count rows at their new place instead of the old one."""
     moved = [_ids_of(row) for row in command.rows]
     id_ranges.release(batch.rows, command.first_index, command.stop_index, moved)
-    for row in command.rows:
-        _add(batch, row, command.now_ms, effects)
+    _add(batch, command.rows, command.now_ms, effects)
 
 
 def apply_expire(batch: WriteBatch, command: ExpireIds, effects: AppliedEffects) -> int:
@@ -295,12 +296,21 @@ def drop_topic(rows: RowChanges, topic_id: int) -> None:
     id_ranges.drop_topic(rows, topic_id)
 
 
-def _add(batch: WriteBatch, row: IdRow, now_ms: int, effects: AppliedEffects) -> None:
+def _add(batch: WriteBatch, rows: list[IdRow], now_ms: int, effects: AppliedEffects) -> None:
     if batch.level < Level.DATA_IN_LOG:
-        _add_state_row(batch.rows, row, effects)
-    elif batch.has_topic(row.topic_id):
-        id_ranges.add(batch.rows, effects.entry_index, now_ms, _ids_of(row))
-        effects.ids_logged.setdefault(effects.entry_index, []).extend(split_digests(row.digests))
+        for row in rows:
+            _add_state_row(batch.rows, row, effects)
+        return
+    alike: dict[tuple[int, int], list[IdRow]] = defaultdict(list)
+    for row in rows:
+        alike[row.topic_id, row.expires_ms].append(row)
+    for (topic_id, expires_ms), some in alike.items():
+        if batch.has_topic(topic_id):
+            digests = split_digests(b"".join([row.digests for row in some]))
+            size_bytes = sum(map(len, map(_encode, some)))
+            ids = id_ranges.Ids(topic_id, expires_ms, len(digests), size_bytes)
+            id_ranges.add(batch.rows, effects.entry_index, now_ms, ids)
+            effects.ids_logged.setdefault(effects.entry_index, []).extend(digests)
 
 
 def _ids_of(row: IdRow) -> id_ranges.Ids:

@@ -10,6 +10,8 @@ RocketMQ, checkpoints are rows rather than messages, and a redelivered message i
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Annotated, Final, NamedTuple
 
@@ -462,22 +464,38 @@ def attached_final_ack(ack: Ack) -> AttachedCommand:
     return AttachedCommand(ATTACHED_FINAL_ACK, _encode_ack(ack))
 
 
-def apply_attached(batch: WriteBatch, attached: DecodedAttachedCommand) -> None:
-    """Apply an acknowledgement that shares a log entry with copies of the acked messages."""
-    ack = _decode_ack(attached.payload)
-    if attached.kind == ATTACHED_FINAL_ACK and (topic := batch.topic(ack.topic)) is not None:
-        [offset] = offsets_of(ack.key.start, unpack_bits(ack.bits))
-        queue = queue_key(ack.group, topic.topic_id, ack.queue_id)
-        if (key := _current_run(batch.rows, queue, ack.key, offset)) is not None:
-            ack = msgspec.structs.replace(ack, key=key, bits=pack_bits(1 << offset - key.start))
-    apply_acks(batch, AckMessages([ack]))
+def apply_attached(batch: WriteBatch, commands: Iterable[DecodedAttachedCommand]) -> None:
+    """Apply the acknowledgements that share a log entry with copies of the acked messages."""
+    acks = []
+    final: dict[tuple[str, str, int, RunKey], int] = defaultdict(int)  # the bits of each run
+    for attached in commands:
+        ack = _decode_ack(attached.payload)
+        if attached.kind == ATTACHED_FINAL_ACK:
+            final[ack.group, ack.topic, ack.queue_id, ack.key] |= unpack_bits(ack.bits)
+        else:
+            acks.append(ack)
+    for (group, name, queue_id, known), wanted in final.items():
+        if (topic := batch.topic(name)) is not None:
+            queue = queue_key(group, topic.topic_id, queue_id)
+            for key, bits in _current_runs(batch.rows, queue, known, wanted):
+                acks.append(Ack(group, name, queue_id, key, pack_bits(bits)))
+    apply_acks(batch, AckMessages(acks))
 
 
-def _current_run(rows: RowChanges, queue: bytes, known: RunKey, offset: int) -> RunKey | None:
-    """Return the run of a message that was in the run `known`. A scan is the last resort."""
+def _current_runs(
+    rows: RowChanges, queue: bytes, known: RunKey, bits: int
+) -> Iterator[tuple[RunKey, int]]:
+    """Yield the runs and the bits of the in-flight messages that were in the run `known`."""
     run = run_row(rows, queue, known)
-    if run is not None and unpack_bits(run.bits) >> offset - known.start & 1:
-        return known
+    if held := 0 if run is None else unpack_bits(run.bits) & bits:
+        yield known, held
+    for offset in offsets_of(known.start, bits & ~held):
+        if (key := _later_run(rows, queue, offset)) is not None:
+            yield key, 1 << offset - key.start
+
+
+def _later_run(rows: RowChanges, queue: bytes, offset: int) -> RunKey | None:
+    """Return the run of a message that has left its earlier run. A scan is the last resort."""
     changed = run_starting_at(rows, queue, offset)  # where a change of its lease puts it
     if changed is not None and unpack_bits(changed[1].bits) & 1:
         return changed[0]

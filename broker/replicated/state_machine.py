@@ -11,6 +11,7 @@ Each feature's module defines its commands and their effects. This module dispat
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import groupby
 from typing import Any, Final, Protocol, assert_never
 
 import msgspec
@@ -141,8 +142,7 @@ def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> o
     if group_ms and batch.level >= Level.GROUP_CLOCK:
         effects.clock_moved(group_clock.advance_clock(batch.rows, group_ms))
     if isinstance(command, pending_outputs.CompleteInput):
-        for attached in command.decoded():
-            apply_attached(batch, attached, effects)
+        apply_attached(batch, list(command.decoded()), effects)
         return None
     if type_ in ON_ROWS:
         return ON_ROWS[type_](batch.rows, command)
@@ -154,19 +154,26 @@ def apply_feature(batch: WriteBatch, command: Any, effects: AppliedEffects) -> o
 
 
 def apply_attached(
-    batch: WriteBatch, attached: DecodedAttachedCommand, effects: AppliedEffects
+    batch: WriteBatch, commands: Sequence[DecodedAttachedCommand], effects: AppliedEffects
 ) -> None:
-    """Apply a state change that shares a log entry with messages, after they were stored."""
-    if attached.kind in (pop_commands.ATTACHED_ACK, pop_commands.ATTACHED_FINAL_ACK):
-        pop_commands.apply_attached(batch, attached)
-    elif attached.kind == dedup_table.ATTACHED_IDS:
-        dedup_table.apply_attached(batch, attached, effects)
-    elif attached.kind == attached_offsets.ATTACHED_OFFSET:
-        attached_offsets.apply_attached(batch, attached, effects)
-    elif attached.kind == pending_outputs.ATTACHED_PIECE:
-        pending_outputs.apply_attached(batch.rows, attached)
-    else:
-        transaction_table.apply_attached(batch.rows, attached)
+    """Apply the state changes that share a log entry with messages, after they were stored.
+
+    The effect is that of applying them one by one. No other kind reads or changes the ids' rows.
+    """
+    ids = [each for each in commands if each.kind == dedup_table.ATTACHED_IDS]
+    others = [each for each in commands if each.kind != dedup_table.ATTACHED_IDS]
+    dedup_table.apply_attached(batch, ids, effects)
+    for kind, run in groupby(others, lambda each: each.kind):
+        if kind in (pop_commands.ATTACHED_ACK, pop_commands.ATTACHED_FINAL_ACK):
+            pop_commands.apply_attached(batch, run)
+            continue
+        for attached in run:
+            if kind == attached_offsets.ATTACHED_OFFSET:
+                attached_offsets.apply_attached(batch, attached, effects)
+            elif kind == pending_outputs.ATTACHED_PIECE:
+                pending_outputs.apply_attached(batch.rows, attached)
+            else:
+                transaction_table.apply_attached(batch.rows, attached)
 
 
 Buffer = bytes | bytearray | memoryview
@@ -385,13 +392,15 @@ def _apply_body(batch: WriteBatch, index: int, body: Buffer, effects: AppliedEff
         applied = _apply_messages(batch, index, messages, effects)
         if batch.level >= Level.GROUP_CLOCK:
             effects.clock_moved(advance_clock(batch.rows, attachments[0].time_ms))
+        effective = []
         for attached in attachments:
             # An attached command takes effect if and only if its messages were stored. Otherwise a
             # transaction could end, or a popped message be acked, without its copy.
             if attached.topic_id not in applied.missing_topic_ids:
-                apply_attached(batch, attached, effects)
+                effective.append(attached)
             elif attached.kind == dedup_table.ATTACHED_IDS:
                 dedup_table.skip_attached(batch, attached, index)
+        apply_attached(batch, effective, effects)
         return applied
     effects.settings |= type_ in (CommandType.PUT_SETTINGS, CommandType.CHANGE_ACCESS)
     command = decode_entry(body)

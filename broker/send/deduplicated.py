@@ -160,7 +160,13 @@ class DeduplicatedSends:
         digests = [*others]
         for send in sends:
             digests += send.digests
-        self._admission.look_up(Lookup([send.topic for send in sends], digests, proceed, fail))
+        topics = {send.topic.topic_id: send.topic for send in sends}
+        self._admission.look_up(Lookup(list(topics.values()), digests, proceed, fail))
+
+    def check_room(self, id_count: int) -> None:
+        """Raise `DLedgerError` unless the log takes writes, and the table so many more ids."""
+        self._context.gate.check()
+        self._admission.check_capacity(id_count)
 
     def append(
         self,
@@ -173,6 +179,7 @@ class DeduplicatedSends:
         others: Sequence[bytes] = (),
         flush_response: Callable[[], None] | None = None,
         is_trial: bool = False,
+        has_room: bool = False,
     ) -> bool:
         """Append the new messages in one log entry. Call from the `proceed` of `look_up`.
 
@@ -185,6 +192,7 @@ class DeduplicatedSends:
             others: The digests that `attached` records.
             flush_response: As for `Appender.append`.
             is_trial: Apply every rule, but append nothing.
+            has_room: `check_room` has just passed for a number that includes these ids.
 
         Returns:
             Whether anything was appended, which takes a new message. If not, `callback` is not
@@ -200,8 +208,8 @@ class DeduplicatedSends:
             context.counters.deduplicated += sum(len(send.digests) for send in sends) - len(digests)
         if not prepared:
             return False
-        context.gate.check()
-        self._admission.check_capacity(len(digests) + len(others))
+        if not has_room:
+            self.check_room(len(digests) + len(others))
         charge = self._send_admission.admit([each.new for each in prepared], is_trial=is_trial)
         errors: list[DLedgerError | None] = []
         began_s = context.clock.monotonic()

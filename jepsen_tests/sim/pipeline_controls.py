@@ -8,7 +8,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from broker.ack_and_send import handler
-from broker.dedup.admission import Admission
+from broker.ack_and_send.rounds import Completion, CompletionRounds
+from broker.dedup.admission import Admission, Found
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.dedup_table import IdRow, attached_ids
 from dledger.client.consumer import pulled_inputs
@@ -16,9 +17,11 @@ from dledger.client.consumer.leasing_consumer import LeasingConsumer
 from dledger.message import ReceivedMessage
 from dledger.outbox import envelope
 from dledger.outbox.rows import Row
+from dledger.remoting.bodies.dedup import AckAndSendResult
 from jepsen_tests.sim.regression_controls import Regression, application_fault
 
 _on_serving: Any = Admission.on_serving
+_propose: Any = CompletionRounds._propose
 
 
 def _serve_with_empty_index(self: Admission, term: int) -> None:
@@ -35,6 +38,15 @@ def _id_of_delivery(message: ReceivedMessage) -> str:
 
 def _short_lived_mark(row: IdRow) -> AttachedCommand:
     return attached_ids(replace(row, expires_ms=1))
+
+
+def _first_of_round_only(
+    self: CompletionRounds, each: Completion, found: Found, has_room: bool
+) -> None:
+    if has_room and self._in_flight:
+        each.finish(AckAndSendResult([None] * len(each.sends), is_acknowledged=False))
+    else:
+        _propose(self, each, found, has_room)
 
 
 PIPELINE_FAULTS: dict[str, Regression] = {
@@ -57,6 +69,11 @@ PIPELINE_FAULTS: dict[str, Regression] = {
         "a simple consumer acknowledges an input whose ack-and-send failed",
         "ack-and-send simple",
         (LeasingConsumer, "_refusal", lambda _self, _message: None),
+    ),
+    "round-completes-one-input": application_fault(
+        "the later inputs of a round of ack-and-sends are taken for repetitions of the first",
+        "ack-and-send",
+        (CompletionRounds, "_propose", _first_of_round_only),
     ),
     "relay-without-ids": application_fault(
         "the relay of an outbox sends rows without their deduplication ids",

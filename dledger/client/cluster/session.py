@@ -533,13 +533,14 @@ class ClientSession:
         timeout_s: float | None = None,
         on_unknown_outcome: Callable[[], object] | None = None,
         patience_s: float = math.inf,
+        first_attempt: Callable[..., Awaitable[Command]] | None = None,
     ) -> Command:
         """Send a request to a broker group's leader, retrying across failovers.
 
         The request must be idempotent, because attempts with an unknown outcome are retried.
         `on_unknown_outcome` is called for each such attempt. An attempt that the network delays may
         take effect even after this method has returned. `patience_s` limits the time for which
-        the leader's error responses are retried.
+        the leader's error responses are retried. `first_attempt` replaces `request_leader` once.
 
         An error is `definite` only if no attempt can have had an effect.
 
@@ -568,10 +569,9 @@ class ClientSession:
                 left = max(0.001, min(self.config.request_timeout_s, deadline - loop.time()))
                 error: DLedgerError
                 unknown = False
+                attempt, first_attempt = first_attempt or self.request_leader, None
                 try:
-                    response = await self.request_leader(
-                        broker_name, address, code, ext, body, timeout_s=left
-                    )
+                    response = await attempt(broker_name, address, code, ext, body, timeout_s=left)
                     silent, unknown = "", response.ext.get(EXT_OUTCOME) == OUTCOME_UNKNOWN
                     self.record_response(broker_name, address, response)
                     if response.code == ResponseCode.SUCCESS:

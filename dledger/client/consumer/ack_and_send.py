@@ -30,6 +30,7 @@ from dledger.client.cluster.routes import RouteCache, TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import ProducerConfig
 from dledger.client.consumer.busy_topics import BusyTopics
+from dledger.client.consumer.shared_requests import SharedRequests
 from dledger.client.hooks import SendHookRunner
 from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.accumulator import Pending, Priority, TopicAccumulator
@@ -253,6 +254,7 @@ class OutputSender:
         self._ignored = IgnoredOptions(group)
         self._turns: Counter[str] = Counter()  # by topic
         self._busy = BusyTopics(session.config.operation_timeout_s)
+        self._shared = SharedRequests(session)
         self._has_warned = False
 
     async def send(
@@ -475,10 +477,16 @@ class OutputSender:
         is_local = not any(output.broker_name for output in request.outputs)
         code = RequestCode.ACK_AND_SEND if is_local else RequestCode.ACK_AND_FORWARD
         header = {"consumerGroup": self._group, "topic": source.queue.topic}
+        topics = frozenset(output.topic for output in request.outputs)
         try:
             with self._waiting(source, [each.queue for each in outputs]) as patience_s:
                 response = await self._session.call_leader(
-                    name, code, header, encode_body(request), patience_s=patience_s
+                    name,
+                    code,
+                    header,
+                    encode_body(request),
+                    patience_s=patience_s,
+                    first_attempt=functools.partial(self._shared.request, topics),
                 )
         except BrokerResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:

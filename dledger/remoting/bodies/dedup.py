@@ -10,11 +10,12 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Raw, Struct
 
 from dledger.errors import MalformedBodyError
 
 OUTPUTS_MAX: Final = 256
+SHARED_CALLS_MAX: Final = 128
 _SIZE_BYTES: Final = 4
 
 _Int32 = Annotated[int, Meta(ge=-(1 << 31), lt=1 << 31)]
@@ -125,6 +126,27 @@ class AckAndSendResult(Struct, frozen=True):
 
     outputs: list[StoredSend | None]
     is_acknowledged: bool
+
+
+class SharedCalls(Struct, frozen=True):
+    """Request of BATCH_ACK_AND_SEND: bodies of ACK_AND_SEND requests that have the same header."""
+
+    calls: Annotated[list[Raw], Meta(min_length=1, max_length=SHARED_CALLS_MAX)]
+
+
+class CallResponse(Struct, frozen=True, array_like=True):
+    """The response that a call would have got to an ACK_AND_SEND of its own."""
+
+    code: int
+    body: bytes = b""
+    ext: dict[str, str] = {}
+    remark: str = ""
+
+
+class SharedResponses(Struct, frozen=True):
+    """Response of BATCH_ACK_AND_SEND. None declines a call: it had no effect, and is sent alone."""
+
+    responses: list[CallResponse | None]
 
 
 class OutputSet(Struct, frozen=True, array_like=True):

@@ -30,7 +30,9 @@ LEADER_ONLY = (
 KEPT = {
     "admin/creation_guard.py:CreationGuard": (LEADER_ONLY, None),
     "access/authorizer.py:Authorizer": (NOTIFIED, "_stored _users"),
+    "ack_and_send/command_entries.py:CommandEntries": ("requests in flight", None),
     "ack_and_send/forwarder.py:OutputForwarder": (LEADER_ONLY, None),
+    "ack_and_send/rounds.py:CompletionRounds": ("requests in flight", None),
     "dedup/admission.py:Admission": (LEADER_ONLY, None),
     "dedup/peers.py:TopicPeers": (LEADER_ONLY, "_joined_terms"),
     "runtime/fence.py:Fence": (SELF_INVALIDATING, "_notices is_fenced stored"),
