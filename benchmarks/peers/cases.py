@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from benchmarks import machine
-from benchmarks.peers import jvm, rows
+from benchmarks.peers import jvm, rows, work_queue
 from benchmarks.peers.peer import Peer, Throughput, send_until_acked
 from benchmarks.peers.remoting import JARS, RemotingPeer
 from benchmarks.peers.report import Results, Sample
@@ -32,6 +32,7 @@ FLOW_PER_S = 1000
 SENDERS = 5
 CASE_S = 60.0  # timeout of a case, on top of its planned duration
 KILL_S = 90.0
+DRAIN_S = 600.0  # Kafka needs minutes for single messages on a small machine
 STARTS_MAX = 2
 
 
@@ -48,6 +49,8 @@ class Sizes:
     flow_s: float = 4.0
     java_s: float = 3.0
     single_messages: int = 60_000
+    backlog: int = 12_000  # timed messages of the consumer with prefetch
+    work_queue_only: bool = False
     kills: int = 1
     limit_megabytes: int = 300
 
@@ -62,6 +65,7 @@ QUICK = Sizes(
     flow_s=0.2,
     java_s=1.0,
     single_messages=2000,
+    backlog=600,
     kills=1,
     limit_megabytes=20,
 )
@@ -83,36 +87,57 @@ class Round:
         self._published = 0
 
     def run(self) -> None:
-        """Start the peer, run all cases and stop it. Record the cases that fail."""
+        """Start the peer, run the cases and stop it. Record the cases that fail."""
         with tempfile.TemporaryDirectory(
             prefix="dledger-peers-", ignore_cleanup_errors=True
         ) as directory:
             try:
                 place = self._start(Path(directory))
-                self._case("memory of a node, idle", self._idle)
-                self._case("warm-up", self._warm_up)
-                time.sleep(self._sizes.calm_s)
-                one_by_one = partial(self._latency, rows.ONE_BY_ONE)
-                count = partial(self._with_processor_time, rows.ONE_BY_ONE, one_by_one)
-                self._case("publish, one after the other", count)
-                self._case("end to end", self._flow)
-                self._case("publish, 128 B", lambda: self._publish(128))
-                self._case("publish, 1 KiB", lambda: self._publish(1024))
-                self._case("publish, right after a load", partial(self._latency, rows.AFTER_LOAD))
-                if isinstance(self._peer, RemotingPeer):
-                    remoting = self._peer
-                    self._case("one message a request", lambda: self._unbatched_sends(remoting))
-                self._case("consume, each acknowledged", lambda: self._consume(1))
-                self._case("consume, per 100", lambda: self._consume(100))
-                if isinstance(self._peer, RemotingPeer):
-                    self._case("Apache's Java client", lambda: self._java(remoting, place))
-                self._case("memory of a node, peak", self._peak)
-                for number in range(self._sizes.kills):
-                    self._case("kill -9 of the leader", lambda n=number: self._kill(n))
+                if self._sizes.work_queue_only:
+                    self._work_queue_cases()
+                else:
+                    self._all_cases(place)
             except Exception as error:
                 self._failed("start", error)
             finally:
                 self._case("stop", self._peer.stop)
+
+    def _all_cases(self, place: Path) -> None:
+        self._case("memory of a node, idle", self._idle)
+        self._case("warm-up", self._warm_up)
+        time.sleep(self._sizes.calm_s)
+        one_by_one = partial(self._latency, rows.ONE_BY_ONE)
+        count = partial(self._with_processor_time, rows.ONE_BY_ONE, one_by_one)
+        self._case("publish, one after the other", count)
+        self._case("end to end", self._flow)
+        self._case("publish, 128 B", lambda: self._publish(128))
+        self._case("publish, 1 KiB", lambda: self._publish(1024))
+        self._case("publish, right after a load", partial(self._latency, rows.AFTER_LOAD))
+        if isinstance(self._peer, RemotingPeer):
+            remoting = self._peer
+            self._case("one message a request", lambda: self._unbatched_sends(remoting))
+        self._case("consume, each acknowledged", lambda: self._consume(1))
+        self._case("consume, per 100", lambda: self._consume(100))
+        if isinstance(self._peer, RemotingPeer):
+            self._case("Apache's Java client", lambda: self._java(remoting, place))
+        self._case("memory of a node, peak", self._peak)
+        self._work_queue_cases()
+        for number in range(self._sizes.kills):
+            self._case("kill -9 of the leader", lambda n=number: self._kill(n))
+
+    def _work_queue_cases(self) -> None:
+        peer, backlog = self._peer, self._sizes.backlog
+        if not isinstance(peer, work_queue.WorkQueuePeer):
+            return
+
+        def drain(row: rows.Row, workers: work_queue.Workers, timed: int) -> None:
+            self._add(*row, run(work_queue.drain(peer, workers, timed), DRAIN_S).rate)
+
+        for row, workers, timed in (
+            (rows.PREFETCHING, work_queue.PREFETCHING, backlog),
+            (rows.ONE_AT_A_TIME, work_queue.ONE_AT_A_TIME, backlog // 4),
+        ):
+            self._case(row[0], partial(drain, row, workers, timed))
 
     def _start(self, directory: Path) -> Path:
         """Start the peer and return its directory. Retry once, in case a port was taken."""

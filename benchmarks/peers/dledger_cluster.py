@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 from benchmarks.peers.remoting import RemotingPeer
+from benchmarks.peers.work_queue import GROUP, WAIT_S, Take, WorkQueuePeer
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from cli.cluster.status import ClusterStatus
+from dledger import AsyncAdmin, AsyncSimpleConsumer, SimpleConsumerConfig
 from dledger.version import VERSION
 
 REPLICAS = 3
 CAUGHT_UP_S = 30.0
 
 
-class Dledger(RemotingPeer):
+class Dledger(RemotingPeer, WorkQueuePeer):
     """Three replicas and a nameserver with default settings."""
 
     title = "dledger"
     consensus = "Raft"
+    acks = "confirmed, synced on a majority"
     synced = "a majority's"
 
     def missing(self) -> str | None:
@@ -42,6 +48,28 @@ class Dledger(RemotingPeer):
     def nodes(self) -> dict[str, int]:
         names = [f"broker-a-{number}" for number in range(REPLICAS)]
         return {name: pid for name in names if (pid := self._cluster.pid(name)) is not None}
+
+    @contextlib.asynccontextmanager
+    async def worker(self, topic: str, prefetch: int) -> AsyncIterator[Take]:
+        config = SimpleConsumerConfig(receive_max=prefetch)
+        async with AsyncSimpleConsumer(
+            f"{GROUP}-{topic}",
+            subscriptions={topic: "*"},
+            nameserver=self.nameserver,
+            config=config,
+        ) as consumer:
+
+            async def take() -> list[bytes]:
+                messages = await consumer.receive(prefetch, wait_s=WAIT_S)
+                await asyncio.gather(*map(consumer.ack, messages))
+                return [message.body for message in messages]
+
+            yield take
+
+    async def unacknowledged(self, topic: str) -> int:
+        async with AsyncAdmin(nameserver=self.nameserver) as admin:
+            queues = await admin.consumer_progress(f"{GROUP}-{topic}", topic)
+            return sum(queue.lag for queue in queues)
 
     async def leader(self, topic: str) -> str:
         status = self._cluster.wait(lambda status: status.is_serving)

@@ -6,16 +6,33 @@ import asyncio
 import contextlib
 import subprocess
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, ClusterMetadata, NewTopic
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    Consumer,
+    KafkaException,
+    Producer,
+    ShareConsumer,
+    TopicPartition,
+)
+from confluent_kafka.admin import (
+    AdminClient,
+    AlterConfigOpType,
+    ClusterMetadata,
+    ConfigEntry,
+    ConfigResource,
+    NewTopic,
+    ResourceType,
+)
 
 from benchmarks.peers import jvm
-from benchmarks.peers.peer import Handle, Peer, Send, Throughput
+from benchmarks.peers.peer import Handle, Send, Throughput
 from benchmarks.peers.servers import Servers
+from benchmarks.peers.work_queue import GROUP, WAIT_S, Take, WorkQueuePeer
 from cli.cluster import free_port_base
 
 JARS = "kafka"
@@ -29,18 +46,20 @@ listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}
 log.dirs={directory}
 min.insync.replicas=2
 offsets.topic.num.partitions=1
+share.coordinator.state.topic.num.partitions=1
 """
 POLL_S = 0.1
 READY_S = 10.0
 READ = 500
 
 
-class Kafka(jvm.Nodes, Peer):
+class Kafka(jvm.Nodes, WorkQueuePeer):
     """Kafka, which acknowledges once all in-sync replicas (at least two) have a message."""
 
     title = "Kafka, default"
     consensus = "all in-sync replicas, which Raft chooses"
     synced = "none (left to the system)"
+    acks = "confirmed, replicated, not synced"
     client = "confluent-kafka"
     warm_up = 8.0  # for three JVMs
     config = CONFIG
@@ -56,6 +75,7 @@ class Kafka(jvm.Nodes, Peer):
         self._servers = Servers(directory)
         self._base = free_port_base(6)
         self._killed = None
+        self._unconfirmed: dict[str, int] = {}  # topic -> messages without a confirmed ack
         for number in NUMBERS:
             self._format(number)
         for number in NUMBERS:
@@ -196,6 +216,61 @@ class Kafka(jvm.Nodes, Peer):
                 consumer.commit(offsets=last, asynchronous=False)
             return Throughput(read, time.perf_counter() - started)
 
+    async def fill(self, topic: str, bodies: Sequence[bytes], prefetch: int) -> None:
+        """Store batches of `prefetch` messages, because a share consumer leases whole batches."""
+        admin = AdminClient(self._client())
+        start = ConfigEntry(
+            "share.auto.offset.reset", "earliest", incremental_operation=AlterConfigOpType.SET
+        )
+        group = ConfigResource(ResourceType.GROUP, f"{GROUP}-{topic}", incremental_configs=[start])
+        await asyncio.wrap_future(admin.incremental_alter_configs([group])[group])
+        # acks=1 only shortens the filling: consumers get a message once it is replicated.
+        options = {"acks": 1, "batch.num.messages": prefetch, "linger.ms": 1000}
+        producer = Producer(self._client(**options))
+        for body in bodies:
+            producer.produce(topic, body)
+        await asyncio.to_thread(producer.flush)
+        self._unconfirmed[topic] = len(bodies)
+
+    @contextlib.asynccontextmanager
+    async def worker(self, topic: str, prefetch: int) -> AsyncIterator[Take]:
+        """Join a share group. The client blocks, so each worker has a thread."""
+        options = {
+            "group.id": f"{GROUP}-{topic}",
+            "share.acknowledgement.mode": "explicit",
+            "max.poll.records": prefetch,
+        }
+        consumer, loop = ShareConsumer(self._client(**options)), asyncio.get_running_loop()
+        consumer.subscribe([topic])
+
+        def poll() -> list[bytes]:
+            messages = consumer.poll(WAIT_S)
+            if len(messages) > prefetch:
+                raise RuntimeError(f"leased {len(messages)} messages with prefetch {prefetch}")
+            for message in messages:
+                if message.error():
+                    raise KafkaException(message.error())
+                consumer.acknowledge(message)
+            for error in consumer.commit_sync().values():
+                if error is not None:
+                    raise error
+            return [message.value() for message in messages]
+
+        async def take() -> list[bytes]:
+            bodies = await loop.run_in_executor(thread, poll)
+            self._unconfirmed[topic] -= len(bodies)
+            return bodies
+
+        with ThreadPoolExecutor(1) as thread:
+            try:
+                yield take
+            finally:
+                await loop.run_in_executor(thread, consumer.close)
+
+    async def unacknowledged(self, topic: str) -> int:
+        """Count by the broker's confirmations: this client cannot query a share group."""
+        return self._unconfirmed[topic]
+
     async def leader(self, topic: str) -> str:
         return f"n{self._metadata().topics[topic].partitions[0].leader}"
 
@@ -205,6 +280,7 @@ class KafkaSynced(Kafka):
 
     title = "Kafka, synced"
     synced = "all in-sync replicas'"
+    acks = "confirmed, synced on all in-sync replicas"
     config = CONFIG + "log.flush.interval.messages=1\n"
 
 

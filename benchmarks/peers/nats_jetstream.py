@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import time
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import nats
@@ -18,13 +18,13 @@ from nats.js.api import AckPolicy, ConsumerConfig, StorageType, StreamConfig
 from benchmarks.peers.peer import (
     INSTALL_DIR,
     Handle,
-    Peer,
     Send,
     Throughput,
     closing,
     send_until_acked,
 )
 from benchmarks.peers.servers import Servers
+from benchmarks.peers.work_queue import GROUP, WAIT_S, Take, WorkQueuePeer
 from cli.cluster import free_port_base
 
 CONFIG = """server_name: n{number}
@@ -37,10 +37,11 @@ READY_S = 60.0
 FETCH = 500
 
 
-class _JetStream(Peer):
+class _JetStream(WorkQueuePeer):
     """Three NATS servers. A publish returns when the stream has acknowledged it."""
 
     consensus = "Raft"
+    acks = "not confirmed"
     client = "nats-py"
     sync = ""
 
@@ -162,6 +163,39 @@ class _JetStream(Peer):
                     if read % each == 0:
                         await message.ack()
             return Throughput(read, time.perf_counter() - started)
+
+    async def fill(self, topic: str, bodies: Sequence[bytes], prefetch: int) -> None:
+        """Store a backlog, and create the durable consumer that the workers share."""
+        await super().fill(topic, bodies, prefetch)
+        connection = await self._connect()
+        async with closing(connection):
+            config = ConsumerConfig(durable_name=GROUP, ack_policy=AckPolicy.EXPLICIT)
+            info = await connection.jetstream().add_consumer(topic, config)
+            self._consumer_leader = int(info.cluster.leader[1:])
+
+    @contextlib.asynccontextmanager
+    async def worker(self, topic: str, prefetch: int) -> AsyncIterator[Take]:
+        connection = await self._connect(self._consumer_leader)
+        async with closing(connection):
+            subscription = await connection.jetstream().pull_subscribe_bind(GROUP, topic)
+
+            async def take() -> list[bytes]:
+                try:
+                    messages = await subscription.fetch(prefetch, timeout=WAIT_S)
+                except TimeoutError:
+                    return []
+                for message in messages:
+                    await message.ack()
+                return [message.data for message in messages]
+
+            yield take
+            await connection.flush()
+
+    async def unacknowledged(self, topic: str) -> int:
+        connection = await self._connect()
+        async with closing(connection):
+            info = await connection.jetstream().consumer_info(topic, GROUP)
+            return info.num_pending + info.num_ack_pending
 
     async def leader(self, topic: str) -> str:
         return f"n{await self._leader(topic)}"

@@ -41,6 +41,7 @@ class Peer(abc.ABC):
         consensus: The replication protocol.
         synced: The disks that are synced before a message is acknowledged.
         client: The client library.
+        acks: Whether a worker's acknowledgement is confirmed, and how durable it is then.
         warm_up: Multiplier of the warm-up time needed to reach full speed.
     """
 
@@ -48,6 +49,7 @@ class Peer(abc.ABC):
     consensus: str
     synced: str
     client: str
+    acks: str = ""
     warm_up: float = 1.0
 
     @abc.abstractmethod

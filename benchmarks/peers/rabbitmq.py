@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
@@ -11,20 +12,22 @@ import aio_pika
 from aio_pika.abc import AbstractConnection, AbstractIncomingMessage
 
 from benchmarks.peers.conda import MissingError, installed
-from benchmarks.peers.peer import Handle, MessageCounter, Peer, Send, Throughput, closing
+from benchmarks.peers.peer import Handle, MessageCounter, Send, Throughput, closing
 from benchmarks.peers.rabbitmq_node import PACKAGE, Nodes
 from benchmarks.peers.servers import Servers
+from benchmarks.peers.work_queue import WAIT_S, Take, WorkQueuePeer
 from cli.cluster import free_port_base
 
 PREFETCH = 1000
 
 
-class RabbitMQ(Peer):
+class RabbitMQ(WorkQueuePeer):
     """Three RabbitMQ nodes, used with publisher confirms and consumer acks."""
 
     title = "RabbitMQ quorum queue"
     consensus = "Raft"
     synced = "a majority's"
+    acks = "not confirmed"
     client = "aio-pika"
 
     def missing(self) -> str | None:
@@ -43,8 +46,7 @@ class RabbitMQ(Peer):
         self._leaders: dict[str, int] = {}  # queue -> number of the node that leads it
         self._killed: int | None = None
         self._kills = 0
-        # Unbind the schedulers, or all three nodes would use the same few CPUs.
-        self._nodes = Nodes(self._servers, free_port_base(7), 3, emulator="+sbt u")
+        self._nodes = Nodes(self._servers, free_port_base(7), 3)
         self._nodes.start(1, 2, 3)
 
     def stop(self) -> None:
@@ -99,14 +101,45 @@ class RabbitMQ(Peer):
 
     @contextlib.asynccontextmanager
     async def _consumer(
-        self, topic: str, take: Callable[[AbstractIncomingMessage], Awaitable[None]]
+        self,
+        topic: str,
+        take: Callable[[AbstractIncomingMessage], Awaitable[None]],
+        prefetch: int = PREFETCH,
     ) -> AsyncIterator[None]:
         connection = await self._connect(self._leaders[topic])
         async with closing(connection):
             channel = await connection.channel()
-            await channel.set_qos(prefetch_count=PREFETCH)
+            await channel.set_qos(prefetch_count=prefetch)
             await (await channel.get_queue(topic)).consume(take)
             yield
+
+    @contextlib.asynccontextmanager
+    async def worker(self, topic: str, prefetch: int) -> AsyncIterator[Take]:
+        """Consume by push, since RabbitMQ advises against polling with `basic.get`."""
+        delivered = asyncio.Queue[AbstractIncomingMessage]()
+
+        async def take() -> list[bytes]:
+            try:
+                async with asyncio.timeout(WAIT_S):
+                    messages = [await delivered.get()]
+            except TimeoutError:
+                return []
+            messages += [delivered.get_nowait() for _ in range(delivered.qsize())]
+            await asyncio.gather(*(message.ack() for message in messages))
+            return [message.body for message in messages]
+
+        async with self._consumer(topic, delivered.put, prefetch):
+            yield take
+
+    async def unacknowledged(self, topic: str) -> int:
+        connection = await self._connect(self._leaders[topic])
+        async with closing(connection):
+            channel = await connection.channel()
+            while True:  # a consumer's messages count only once it is gone
+                found = (await channel.declare_queue(topic, passive=True)).declaration_result
+                if not found.consumer_count:
+                    return found.message_count
+                await asyncio.sleep(0.1)
 
     async def leader(self, topic: str) -> str:
         return f"rabbit{self._leaders[topic]}"

@@ -21,19 +21,18 @@ cluster_formation.peer_discovery_backend = classic_config
 class Nodes:
     """Nodes 1 to `count`, which discover each other through a private `epmd`."""
 
-    def __init__(self, servers: Servers, base: int, count: int = 1, emulator: str = "") -> None:
+    def __init__(self, servers: Servers, base: int, count: int = 1) -> None:
         """Start `epmd`, but no nodes.
 
         Args:
             servers: Owner of the processes and files.
             base: The first of the `1 + 2 * count` ports to use.
             count: Cluster size.
-            emulator: Extra Erlang options.
 
         Raises:
             MissingError: RabbitMQ is missing and cannot be installed.
         """
-        self._servers, self._base, self._count, self._emulator = servers, base, count, emulator
+        self._servers, self._base, self._count = servers, base, count
         self._prefix = installed(*PACKAGE)
         self._path = {"PATH": f"{self._prefix}/bin:{os.environ['PATH']}"}
         (servers.directory / ".erlang.cookie").touch(0o600)
@@ -63,6 +62,8 @@ class Nodes:
         (directory / "rabbitmq.conf").write_text(config)
         (directory / "plugins").write_text("[].\n")
         arguments = "-noinput -setcookie dledger -kernel inet_dist_use_interface {127,0,0,1}"
+        if self._count > 1:  # unbind the schedulers, or all nodes would use the same few CPUs
+            arguments = f"+sbt u {arguments}"
         return {
             **self._path,
             "HOME": str(self._servers.directory),  # location of the Erlang cookie
@@ -76,7 +77,7 @@ class Nodes:
             "RABBITMQ_MNESIA_BASE": str(directory / "data"),
             "RABBITMQ_LOG_BASE": str(directory / "log"),
             "RABBITMQ_PID_FILE": str(directory / "pid"),
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"{self._emulator} {arguments}".strip(),
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": arguments,
         }
 
 

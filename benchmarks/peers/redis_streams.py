@@ -7,19 +7,20 @@ import contextlib
 import shutil
 import subprocess
 import time
-from collections.abc import AsyncIterator
+import uuid
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import redis.asyncio as redis
 from redis.asyncio.sentinel import Sentinel
 from redis.exceptions import RedisError
 
-from benchmarks.peers.peer import Handle, Peer, Send, Throughput
+from benchmarks.peers.peer import Handle, Send, Throughput
 from benchmarks.peers.servers import READY_S, Servers
+from benchmarks.peers.work_queue import GROUP, WAIT_S, Take, WorkQueuePeer
 from cli.cluster import free_port_base
 
 NAME = "peers"
-GROUP = "readers"
 READ = 500
 WAIT_MS = 5000
 SENTINEL = """port {port}
@@ -36,12 +37,13 @@ class NotReplicatedError(Exception):
     """WAIT timed out without a replica, so the message may be lost with the primary."""
 
 
-class RedisStreams(Peer):
+class RedisStreams(WorkQueuePeer):
     """Redis, written with XADD and WAIT 1. Each window is sent as one pipeline."""
 
     title = "Redis stream, WAIT 1, AOF always"
     consensus = "none"
     synced = "the primary's"
+    acks = "confirmed, synced on the primary"
     client = "redis-py, hiredis"
 
     def missing(self) -> str | None:
@@ -202,6 +204,39 @@ class RedisStreams(Peer):
                 await pipeline.execute()
                 read += len(entries)
             return Throughput(read, time.perf_counter() - started)
+
+    async def fill(self, topic: str, bodies: Sequence[bytes], prefetch: int) -> None:
+        async with self._client(self._primary) as client:
+            pipeline = client.pipeline(transaction=False)
+            for body in bodies:
+                pipeline.xadd(topic, {"b": body})
+            await pipeline.wait(2, WAIT_MS).execute()
+
+    @contextlib.asynccontextmanager
+    async def worker(self, topic: str, prefetch: int) -> AsyncIterator[Take]:
+        name = uuid.uuid4().hex
+        async with self._client(self._primary) as client:
+
+            async def take() -> list[bytes]:
+                found = await client.xreadgroup(
+                    GROUP, name, {topic: ">"}, count=prefetch, block=round(WAIT_S * 1000)
+                )
+                if not found:
+                    return []
+                pipeline = client.pipeline(transaction=False)
+                for entry, _ in found[0][1]:
+                    pipeline.xack(topic, GROUP, entry)
+                pipeline.wait(1, WAIT_MS)
+                if (await pipeline.execute())[-1] < 1:
+                    raise NotReplicatedError
+                return [fields[b"b"] for _, fields in found[0][1]]
+
+            yield take
+
+    async def unacknowledged(self, topic: str) -> int:
+        async with self._client(self._primary) as client:
+            (group,) = await client.xinfo_groups(topic)
+            return group["lag"] + group["pending"]
 
     async def leader(self, topic: str) -> str:
         return f"redis{self._primary}"

@@ -3,6 +3,7 @@
     make bench-peers                            about an hour; to build/peers.json
     build/peers/venv/bin/python benchmarks/peers/run.py --quick      smoke test
     ... run.py --peer rabbitmq --peer dledger   only these peers
+    ... run.py --work-queue                     only the work-queue cases
     ... run.py --from build/peers.json --write  write saved results to the docs
 
 Exit code: 0 if every available peer was measured, 1 if a case failed, 2 for a usage error.
@@ -32,6 +33,7 @@ from interop.table import rewrite
 PAGE = Path(__file__).with_name("README.md")
 MANUAL_PAGE = machine.ROOT / "docs" / "performance.md"
 OUT = machine.ROOT / "build" / "peers.json"
+WORK_QUEUE_OUT = OUT.with_name("peers-work-queue.json")
 # Peer name -> "module:class". Imported lazily, since a client may not be installed.
 PEERS = {
     "dledger": "benchmarks.peers.dledger_cluster:Dledger",
@@ -82,6 +84,7 @@ def measure(
             "consensus": found.consensus,
             "synced": found.synced,
             "client": found.client,
+            "acks": found.acks,
         }
     results.facts[rows.LIMIT] = LIMIT_FACTS
     began = time.monotonic()
@@ -97,8 +100,9 @@ def measure(
         print_progress(f"round {number + 1} of {sizes.rounds}: {', '.join(order)}")
         for name in order:
             Round(name, peers[name], sizes, results).run()
-        ceiling = disk_ceiling.measure(sizes.limit_megabytes, 64 * 1024, WINDOW * 1024)
-        results.samples.append(Sample(rows.LIMIT, *rows.LARGE, ceiling["messages_1k_per_s"]))
+        if not sizes.work_queue_only:
+            ceiling = disk_ceiling.measure(sizes.limit_megabytes, 64 * 1024, WINDOW * 1024)
+            results.samples.append(Sample(rows.LIMIT, *rows.LARGE, ceiling["messages_1k_per_s"]))
         keep(results)
     return results
 
@@ -113,6 +117,7 @@ def run_all(options: argparse.Namespace) -> dict[str, Any]:
             machine=about,
             rounds=results.rounds,
             minutes=round((time.monotonic() - began) / 60, 1),
+            work_queue_only=options.work_queue,
             problems=results.problems,
             lines=report.lines(results),
         )
@@ -120,8 +125,11 @@ def run_all(options: argparse.Namespace) -> dict[str, Any]:
             options.json.parent.mkdir(parents=True, exist_ok=True)
             options.json.write_text(json.dumps(content, indent=1, ensure_ascii=False) + "\n")
 
-    sizes = dataclasses.replace(Sizes(), rounds=options.rounds, kills=options.kills)
+    sizes = dataclasses.replace(
+        Sizes(), rounds=options.rounds, kills=options.kills, backlog=options.backlog
+    )
     sizes = QUICK if options.quick else sizes
+    sizes = dataclasses.replace(sizes, work_queue_only=options.work_queue)
     keep(measure(options.peer or list(PEERS), sizes, options.minutes, keep))
     return content
 
@@ -133,7 +141,18 @@ def main() -> int:
         "--peer", action="append", choices=PEERS, help=("peer to measure (default: all)")
     )
     parser.add_argument("--quick", action="store_true", help="smoke test with small sizes")
+    parser.add_argument(
+        "--work-queue",
+        action="store_true",
+        help=f"measure and write only the work-queue cases; results go to {WORK_QUEUE_OUT.name}",
+    )
     parser.add_argument("--rounds", type=int, default=Sizes.rounds)
+    parser.add_argument(
+        "--backlog",
+        type=int,
+        default=Sizes.backlog,
+        help="timed messages of the consumer with prefetch; the 32 workers get a quarter",
+    )
     parser.add_argument("--kills", type=int, default=Sizes.kills, help="leader kills per round")
     parser.add_argument(
         "--minutes",
@@ -149,8 +168,10 @@ def main() -> int:
     )
     parser.add_argument("--write", action="store_true", help="write the tables to the docs")
     options = parser.parse_args()
+    if options.backlog < QUICK.backlog:
+        parser.error(f"backlog {options.backlog} is too small: pass at least {QUICK.backlog}")
     if not options.quick:
-        options.json = options.json or OUT
+        options.json = options.json or (WORK_QUEUE_OUT if options.work_queue else OUT)
     machine.interrupt_on_sigterm()
     if options.earlier:
         content = json.loads(options.earlier.read_text())
@@ -158,8 +179,11 @@ def main() -> int:
         content = run_all(options)
     table = report.markdown(content["lines"], content["problems"])
     about = f"Medians of {content['rounds']} rounds on {machine.environment(content['machine'])}."
-    print(f"{table}\n\n{about}")
+    work_queue = f"{summary.work_queue_table(content['lines'])}\n\n{about}"
+    print(f"{table}\n\n{work_queue}")
     if options.write:
+        rewrite(MANUAL_PAGE, {summary.WORK_QUEUE: work_queue})
+    if options.write and not content.get("work_queue_only"):
         rewrite(PAGE, {report.MARKER: f"{about}\n\n{table}"})
         rewrite(MANUAL_PAGE, {"machine": about, **summary.tables(content["lines"])})
     return int(any(": failed: " in problem for problem in content["problems"]))

@@ -38,6 +38,8 @@ TABLES: dict[str, dict[str, Column]] = {
     },
     "failover": {"Failover, s": rows.FAILOVER, "Idle, MB": rows.IDLE, "Peak, MB": rows.PEAK},
 }
+WORK_QUEUE = "work queue"  # marker in the page
+WORK_QUEUE_COLUMNS = {"Prefetch 256": rows.PREFETCHING, "32 workers": rows.ONE_AT_A_TIME}
 
 
 def tables(lines: Iterable[Mapping[str, Any]]) -> dict[str, str]:
@@ -58,6 +60,31 @@ def tables(lines: Iterable[Mapping[str, Any]]) -> dict[str, str]:
         measured = ([title, *row] for title, row in cells.items() if set(row) != {"-"})
         found[marker] = markdown_table(["Broker", *columns], measured)
     return found
+
+
+def work_queue_table(lines: Iterable[Mapping[str, Any]]) -> str:
+    """Return the median work-queue rates with their ranges, and dledger's ratio to each."""
+    found = {
+        (line["peer"], row): line
+        for line in lines
+        if (row := (line["name"], line["figure"])) in WORK_QUEUE_COLUMNS.values()
+    }
+    head = ["Broker", "A worker's ack"]
+    cells = {
+        peer: [line.get("title", peer), line.get("acks", "")] for (peer, _), line in found.items()
+    }
+    for title, row in WORK_QUEUE_COLUMNS.items():
+        head += [title, "dledger ÷ broker"]
+        own = found.get(("dledger", row))
+        for peer, texts in cells.items():
+            rate = ratio = "-"
+            if line := found.get((peer, row)):
+                median, low, high = (rounded(line[key]) for key in ("value", "low", "high"))
+                rate = f"{median} ({low} to {high})" if line["samples"] > 1 else median
+                if own and own is not line:
+                    ratio = f"{own['value'] / line['value']:.2f}"
+            texts.extend((rate, ratio))
+    return markdown_table(head, cells.values())
 
 
 def _cell(column: Column, medians: Medians) -> str:

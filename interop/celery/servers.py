@@ -5,15 +5,13 @@ from __future__ import annotations
 import shutil
 from abc import ABC, abstractmethod
 from pathlib import Path
-from typing import ClassVar, Final, Self
+from typing import ClassVar, Self
 
 from benchmarks.peers.conda import installed
 from benchmarks.peers.rabbitmq_node import Nodes
 from benchmarks.peers.servers import Servers
 from cli.cluster import LocalCluster, check_port_free, free_port_base
 from cli.cluster.layout import ClusterSpec
-
-_PORTS: Final = 3
 
 
 class Dledger(LocalCluster):
@@ -36,14 +34,15 @@ class Dledger(LocalCluster):
 
 
 class Server(ABC):
-    """Context manager that runs a single node of another broker."""
+    """Context manager that runs another broker."""
 
     name: ClassVar[str]
+    ports: ClassVar[int] = 3
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.directory = directory
-        self.port = free_port_base(_PORTS)
+        self.port = free_port_base(self.ports)
         self._servers = Servers(directory)
 
     def __enter__(self) -> Self:
@@ -112,6 +111,7 @@ class RabbitMQ(Server):
     """A RabbitMQ node, which uses three consecutive ports."""
 
     name = "rabbit1"
+    size: ClassVar[int] = 1
 
     @property
     def url(self) -> str:
@@ -119,10 +119,18 @@ class RabbitMQ(Server):
         return f"amqp://guest:guest@127.0.0.1:{self._nodes.port(1)}//"
 
     def __enter__(self) -> Self:
-        self._check_ports(*range(self.port, self.port + _PORTS))
-        self._nodes = Nodes(self._servers, self.port)
-        return super().__enter__()
+        self._check_ports(*range(self.port, self.port + self.ports))
+        self._nodes = Nodes(self._servers, self.port, self.size)
+        self._nodes.start(*range(1, self.size + 1))
+        return self
 
     def start(self) -> None:
         """Start the node and wait until it accepts connections."""
         self._nodes.start(1)
+
+
+class RabbitMQCluster(RabbitMQ):
+    """Three RabbitMQ nodes. Clients connect to the first, which leads the queues they declare."""
+
+    size = 3
+    ports = 7

@@ -208,6 +208,23 @@ def test_saved_results_are_printed_and_written_to_the_docs(
     assert "| a |" in manual.read_text() and "| dledger |" not in manual.read_text()
 
 
+def test_a_work_queue_run_leaves_the_other_cases_and_tables_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    manual, peer = tmp_path / "performance.md", FakePeer()
+    manual.write_text("<!-- work queue: begin -->\n<!-- work queue: end -->\n")
+    monkeypatch.setattr(harness, "PAGE", tmp_path / "absent.md")
+    monkeypatch.setattr(harness, "MANUAL_PAGE", manual)
+    monkeypatch.setattr(harness, "load", lambda _: peer)
+    monkeypatch.setattr(
+        sys, "argv", ["run.py", "--quick", "--peer=nats", "--work-queue", "--write"]
+    )
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    assert harness.main() == 0
+    assert "| 32 workers |" in manual.read_text()
+    assert peer.topics == {}
+
+
 @pytest.mark.parametrize(
     ("arguments", "written"),
     [([], "usual.json"), (["--quick"], None), (["--quick", "--json", "other.json"], "other.json")],
@@ -243,6 +260,8 @@ def test_dledger_is_measured_where_no_other_peer_is_installed(tmp_path: Path) ->
         "publish, one message a request, window 1,000, 1 KiB",
         "consume a backlog, 1 KiB, each acknowledged",
         "consume a backlog, 1 KiB, acknowledged per 100",
+        "work queue, 1 KiB, one consumer with prefetch 256",
+        "work queue, 1 KiB, 32 workers, one message at a time",
         "kill -9 of the leader to the next acknowledgement",
         "memory of a node, idle",
         "memory of a node, peak",

@@ -22,3 +22,17 @@ def test_a_table_has_only_the_brokers_that_were_measured_for_it():
 
 def test_the_clients_share_of_a_core_is_its_rate_times_its_cpu_time():
     assert tables()["cpu"] == ["| A | - | 20 | 65.8 |"]
+
+
+def test_the_work_queue_table_has_ranges_and_ratios():
+    samples = [
+        *(Sample("dledger", *rows.PREFETCHING, rate) for rate in (200, 300, 900)),
+        Sample("a", *rows.PREFETCHING, 600),
+        Sample("a", *rows.ONE_AT_A_TIME, 50),
+        Sample("b", *rows.LARGE, 1),
+    ]
+    lines = report.lines(Results(facts={"a": {"acks": "confirmed"}}, samples=samples))
+    assert summary.work_queue_table(lines).splitlines()[2:] == [
+        "| dledger |  | 300 (200 to 900) | - | - | - |",
+        "| a | confirmed | 600 | 0.50 | 50 | - |",
+    ]
