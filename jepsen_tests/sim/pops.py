@@ -19,6 +19,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -28,6 +29,7 @@ from dledger.client.admin.client import AsyncAdmin
 from dledger.client.config import AdminConfig, SimpleConsumerConfig
 from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
 from dledger.client.leasing.pop_requests import Popper
+from dledger.client.tasks import run_concurrently
 from dledger.codes import DEAD_LETTER_PREFIX, RequestCode
 from dledger.errors import DLedgerError
 from dledger.message import Message, Property, ReceivedMessage, decode_receipt
@@ -162,6 +164,7 @@ class Pops(Feature):
         self._tag = random.choice(("*", "a"))
         self._in_order = random.random() < 0.4
         self._retry_max = random.choice((0, 0, 1, 3))
+        self._is_concurrent = self.random("concurrency").random() < 0.4  # calls share requests
         violated = self.world.oracle.violated
         if self.world.plan.clocks_jump:
 
@@ -266,39 +269,54 @@ class Pops(Feature):
                 await asyncio.sleep(BACKOFF_S)
         while not self._is_over:
             invisible_s = 6.0 if self._settling else random.choice((0.3, 1.0, 4.0))
+            count = random.choice((1, 4, 32))
+            counts = (count, 1, 8) if self._is_concurrent else (count,)
             try:
-                found = await self._receive(consumer, random.choice((1, 4, 32)), invisible_s)
+                found = await self._receive(consumer, counts, invisible_s)
             except DLedgerError:
                 await asyncio.sleep(BACKOFF_S)
                 continue
-            for message in found:
-                await self._handle(consumer, message, random)
+            if self._is_concurrent:
+                choice = random.random()
+                await asyncio.gather(
+                    *(self._handle(consumer, each, random, choice) for each in found)
+                )
+            else:
+                for message in found:
+                    await self._handle(consumer, message, random, random.random())
             await self._try_stale_ack(consumer)
             await asyncio.sleep(PAUSE_S)
         await consumer.close()
 
     async def _receive(
-        self, consumer: AsyncSimpleConsumer, count: int, invisible_s: float
+        self, consumer: AsyncSimpleConsumer, counts: tuple[int, ...], invisible_s: float
     ) -> list[ReceivedMessage]:
-        """Receive messages; leases count from the start of the last pop request."""
-        loop, requested_s = self.world.loop, 0.0
-        pop = consumer._popper.pop
+        """Receive concurrently; a lease counts from the start of its pop request."""
+        loop, pop = self.world.loop, consumer._popper.pop
+        requested_s: dict[int, float] = {}
+        found: list[ReceivedMessage] = []
 
         async def noted(*arguments: Any, **settings: Any) -> Any:
-            nonlocal requested_s
-            requested_s = loop.time()
-            return await pop(*arguments, **settings)
+            began_s = loop.time()
+            popped = await pop(*arguments, **settings)
+            requested_s.update(dict.fromkeys(map(id, popped), began_s))
+            return popped
+
+        async def receive(count: int) -> None:
+            wait_s = 0.05 if self._is_concurrent else 0.5  # the others' leases are running
+            for message in await consumer.receive(count, invisible_s=invisible_s, wait_s=wait_s):
+                key, began_s = _message_key(message), requested_s[id(message)]
+                self._oracle.record_delivery(key, began_s, loop.time(), invisible_s)
+                self._oracle.record_handle(key, _pop_ms(message))
+                found.append(message)
 
         consumer._popper.pop = noted  # type: ignore[method-assign]
         try:
-            found = await consumer.receive(count, invisible_s=invisible_s, wait_s=0.5)
+            errors = await run_concurrently([partial(receive, count) for count in counts])
         finally:
             consumer._popper.pop = pop  # type: ignore[method-assign]
-        for message in found:
-            self._oracle.record_delivery(
-                _message_key(message), requested_s, loop.time(), invisible_s
-            )
-            self._oracle.record_handle(_message_key(message), _pop_ms(message))
+        if errors[0] is not None and not found:
+            raise errors[0]
         return found
 
     async def _try_stale_ack(self, consumer: AsyncSimpleConsumer) -> None:
@@ -316,9 +334,9 @@ class Pops(Feature):
             judge.check_stale_ack(_message_key(old), requested_s, loop.time())
 
     async def _handle(
-        self, consumer: AsyncSimpleConsumer, message: ReceivedMessage, random: Random
+        self, consumer: AsyncSimpleConsumer, message: ReceivedMessage, random: Random, choice: float
     ) -> None:
-        loop, key, choice = self.world.loop, _message_key(message), random.random()
+        loop, key = self.world.loop, _message_key(message)
         if not self._settling:
             if choice < 0.4:
                 had = msgspec.structs.replace(message, properties=dict(message.properties))
