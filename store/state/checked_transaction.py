@@ -7,7 +7,7 @@ memory, and were verified when it first touched them. Every method may raise `Da
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final, Literal, NamedTuple, Self
 
 from store.state.page_checksums import Leaf, PageChecksums
@@ -59,6 +59,8 @@ class Transaction:
 
     def change_rows(self, changes: Mapping[bytes, bytes | None], *, db: Database) -> None:
         """Insert or replace rows, and delete those whose value is None."""
+        if not changes:
+            return
         deleted = sorted([key for key, value in changes.items() if value is None])
         kept = sorted([key for key, value in changes.items() if value is not None])
         for keys in (deleted, kept):
@@ -149,10 +151,3 @@ class Cursor:
         """Delete the row and move to the next one. Return whether there was a row."""
         self._transaction.verify_change(self._db, self.key(), is_deletion=True)
         return bool(self._raw.delete())
-
-    def putmulti(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        """Insert or replace rows. This is fastest if they are sorted."""
-        rows = list(rows)
-        for key, _ in rows:
-            self._transaction.verify_change(self._db, key, is_deletion=False)
-        self._raw.putmulti(rows)

@@ -204,5 +204,4 @@ def write_rows(
 ) -> None:
     """Write changed rows in a transaction."""
     for name, changes in rows.values.items():
-        if changes:
-            transaction.change_rows(changes, db=environment.databases[name])
+        transaction.change_rows(changes, db=environment.databases[name])

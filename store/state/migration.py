@@ -134,4 +134,4 @@ def put_all(environment: LmdbEnvironment, name: str, rows: Iterable[tuple[bytes,
 def _put(
     database: Database, rows: list[tuple[bytes, bytes]], transaction: WriteTransaction
 ) -> None:
-    transaction.cursor(database).putmulti(rows)
+    transaction.change_rows(dict(rows), db=database)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from operator import itemgetter
 from struct import Struct
 from typing import Final
 
@@ -72,13 +71,14 @@ def write_positions(
     positions, sizes = environment.databases[TIMER_POSITIONS], environment.databases[TIMER_SIZES]
     finest = _SHIFTS[-1]
     growth: Counter[int] = Counter()
-    for location in sorted(removed):
-        transaction.delete(_U64.pack(location.position), db=positions)
+    rows: dict[bytes, bytes | None] = {}
+    for location in removed:
+        rows[_U64.pack(location.position)] = None
         growth[location.position >> finest] -= _counted(location)
-    for key, location in sorted(added, key=itemgetter(1)):
-        row = _POSITION_ROW.pack(key, location.size_bytes)
-        transaction.put(_U64.pack(location.position), row, db=positions)
+    for key, location in added:
+        rows[_U64.pack(location.position)] = _POSITION_ROW.pack(key, location.size_bytes)
         growth[location.position >> finest] += _counted(location)
+    transaction.change_rows(rows, db=positions)
     ranges: Counter[bytes] = Counter()
     for number, size_bytes in growth.items():
         for shift in _SHIFTS:

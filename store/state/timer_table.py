@@ -326,12 +326,10 @@ class TimerChanges:
     def execute(self, transaction: WriteTransaction) -> None:
         """Write the changes. May be called again with a new transaction."""
         databases = self._environment.databases
-        # Each table is changed in the order of its keys, so that each page is verified once.
         for table, rows in _table_rows(self._removed):
-            for key, _ in rows:
-                transaction.delete(key, db=databases[table])
+            transaction.change_rows(dict.fromkeys(rows), db=databases[table])
         for table, rows in _table_rows(self._added):
-            transaction.cursor(databases[table]).putmulti(rows)
+            transaction.change_rows(rows, db=databases[table])
         for topic, row in self._rows.items():
             self._write_row(transaction, topic, row)
         if self._removed or self._added:
@@ -532,17 +530,17 @@ class TimerReader:
             ]
 
 
-def _table_rows(timers: dict[bytes, StoredTimer]) -> list[tuple[str, list[tuple[bytes, bytes]]]]:
-    """Return the sorted rows that some timers have in each table with a row per timer key."""
+def _table_rows(timers: dict[bytes, StoredTimer]) -> list[tuple[str, dict[bytes, bytes]]]:
+    """Return the rows that some timers have in each table with a row per timer key."""
     if not timers:
         return []
-    rows, unique, order = [], [], []
+    rows, unique, order = {}, {}, {}
     for key, (row, topic, unique_key, generation, _) in timers.items():
         packed = _GENERATION.pack(generation)
-        rows.append((key, bytes(row)))
-        unique.append((_unique_prefix(unique_key) + key, packed))
-        order.append((_name(topic) + packed + key, b""))
-    return [(TIMERS, sorted(rows)), (TIMER_KEYS, sorted(unique)), (TIMER_ORDER, sorted(order))]
+        rows[key] = bytes(row)
+        unique[_unique_prefix(unique_key) + key] = packed
+        order[_name(topic) + packed + key] = b""
+    return [(TIMERS, rows), (TIMER_KEYS, unique), (TIMER_ORDER, order)]
 
 
 def _first(tables: _Tables, now_ms: int, count: int) -> list[bytes]:

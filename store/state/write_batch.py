@@ -486,18 +486,18 @@ class WriteBatch:
     def _write(self) -> None:
         """Write this batch and those written behind in one transaction."""
         dead = set(self._dead_topics)
-        bounds = [
-            (keys.QUEUE_KEY.pack(*queue), keys.QUEUE_BOUNDS.pack(*offsets))
-            for queue, offsets in sorted((self._unwritten.bounds | self._bounds).items())
+        bounds = {
+            keys.QUEUE_KEY.pack(*queue): keys.QUEUE_BOUNDS.pack(*offsets)
+            for queue, offsets in (self._unwritten.bounds | self._bounds).items()
             if queue[0] not in dead
-        ]
+        }
         producers = self._unwritten.producers | self._producers.changed
 
         def operations(transaction: WriteTransaction) -> None:
             write_rows(self._environment, transaction, self._reader.unwritten)
             self._put_tables(transaction)
             databases = self._environment.databases
-            transaction.cursor(databases["queues"]).putmulti(bounds)
+            transaction.change_rows(bounds, db=databases["queues"])
             transaction.change_rows(producers, db=databases["producer_lanes"])
             self._put_meta(transaction)
 
@@ -555,9 +555,7 @@ class WriteBatch:
             self._tables.groups,
         )
         self.timers.execute(transaction)
-        if self._offsets:
-            offsets = sorted(self._offsets.items())
-            transaction.cursor(databases[CONSUMER_OFFSETS]).putmulti(offsets)
+        transaction.change_rows(self._offsets, db=databases[CONSUMER_OFFSETS])
         write_rows(self._environment, transaction, self.rows.pending)
 
     def _put_meta(self, transaction: WriteTransaction) -> None:
@@ -572,7 +570,7 @@ class WriteBatch:
             (keys.NEXT_TOPIC_ID_KEY, keys.TOPIC_ID.pack(tables.next_topic_id)),
             (keys.RETAINED_KEY, keys.RETAINED.pack(tables.retained_offset)),
         ]
-        transaction.cursor(self._environment.databases["meta"]).putmulti(rows)
+        transaction.change_rows(dict(rows), db=self._environment.databases["meta"])
 
     def _delete_topic_offsets(self, transaction: WriteTransaction, topic_id: int) -> None:
         cursor = transaction.cursor(self._environment.databases[CONSUMER_OFFSETS])

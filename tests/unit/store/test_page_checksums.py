@@ -50,7 +50,7 @@ def change(environment: LmdbEnvironment, rows: Rows, random: Random, count: int)
         cursor.set_range(low)
         while low <= cursor.key() < high:
             cursor.delete()
-        transaction.cursor(database).putmulti(puts.items())
+        transaction.change_rows(puts, db=database)
 
     environment.write(operations, bytes_estimate=0)
     rows[name] = {key: row for key, row in rows[name].items() if not low <= key < high} | puts
