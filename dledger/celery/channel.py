@@ -370,7 +370,7 @@ class Channel(RoutingChannel):
             mailbox.consume(reader, self.connection.inbox)
         else:
             limit = self.cluster_client.queues.delivery_limit(self._names.queue(queue))
-            self._prefetch.delivers_singly = worker.runs_tasks_inline()
+            self._prefetch.runs_tasks_inline = worker.runs_tasks_inline()
             self._shared(queue).consume(partial(self._deliver, deliver, no_ack), limit)
 
     def basic_cancel(self, consumer_tag: str) -> None:

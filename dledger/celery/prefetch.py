@@ -113,8 +113,7 @@ class PrefetchBuffer:
         self._delivered = 0
         self._read_ahead = ReadAhead()
         self.reads_ahead = True  # off if a few requeues would dead-letter a task
-        # Celery acknowledges from its event loop, which must run between the tasks of `solo`.
-        self.delivers_singly = False
+        self.runs_tasks_inline = False
         self._is_releasing = False
         self._done = 0
         self._dispositions: deque[tuple[Lease, Disposition]] = deque()
@@ -204,9 +203,12 @@ class PrefetchBuffer:
     def _deliver_buffered(self) -> bool:
         """Deliver as many messages as the worker accepts; return whether there were any."""
         before = self._delivered
+        # Celery acknowledges from its event loop, which must therefore run between inline tasks.
+        # For quick tasks that would cost more than it gains: reading ahead hides their commits.
+        is_single = self.runs_tasks_inline and not (self.reads_ahead and self.has_quick_tasks)
         try:
             # Deliver at most the messages buffered now, because the worker has other work too.
-            for _ in range(1 if self.delivers_singly else len(self._buffer)):
+            for _ in range(1 if is_single else len(self._buffer)):
                 if self._allowed() == 0:
                     break
                 try:
@@ -222,7 +224,9 @@ class PrefetchBuffer:
         return self._delivered > before
 
     def _resume_fetching(self) -> None:
-        """Wake a fetch that waits for credit, without waiting for the next flush. Thread-safe."""
+        """Wake a fetch that waits for credit. Thread-safe."""
+        if self._is_flush_scheduled and self._buffer:
+            return  # the flush does, and the worker has tasks until then
         if self.scheduler.is_waiting and self.left() > 0:
             self.scheduler.is_waiting = False  # one wake-up is enough
             self.cluster_client.call_soon(self.scheduler.changed)
@@ -260,7 +264,7 @@ class PrefetchBuffer:
             except ClientClosedError:
                 self._is_flush_scheduled = False
                 raise
-        elif not self._buffer:  # otherwise the next delivery does
+        else:
             self._resume_fetching()
 
     def _schedule_flush(self) -> None:
@@ -268,7 +272,8 @@ class PrefetchBuffer:
         wait_s = self._flushed_s + ACK_INTERVAL_S - loop.time()
         if wait_s > 0:
             loop.call_later(wait_s, self.flush)
-            self.scheduler.changed()
+            if not self._buffer:
+                self.scheduler.changed()
         else:
             self.flush()
 
