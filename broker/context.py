@@ -15,7 +15,7 @@ from broker.interfaces import LogView, RaftView
 from broker.replicated.group_clock import GroupClock
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.consumer_activity import Activity
-from broker.runtime.fence import Fence, FencedError
+from broker.runtime.fence import Fence, RetiredError
 from broker.runtime.message_ages import MessageAges
 from broker.runtime.quotas import Quotas
 from broker.runtime.statistics import Counters, Statistics
@@ -104,9 +104,9 @@ class BrokerContext:
         self.fence = Fence(self.store.rows)
 
     def check_not_retired(self) -> None:
-        """Raise `FencedError` if this broker group is retired."""
+        """Raise `RetiredError` if this broker group is retired."""
         if self.fence.stored.is_retired:
-            raise FencedError(self.config.broker_name, "retired")
+            raise RetiredError(self.config.broker_name)
 
     def check_append(self, size_bytes: int, is_owed: bool) -> None:
         """Refuse messages as `WriteGate.check_messages` does, and all new ones after a retirement.

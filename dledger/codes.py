@@ -273,6 +273,7 @@ class Refusal(StrEnum):
     BACKLOG_NEARLY_FULL = "backlog-nearly-full"  # a smaller send may fit
     MESSAGE_GONE = "message-gone"  # the message to redeliver is no longer stored
     REPLY_NOT_DELIVERED = "reply-not-delivered"
+    RETIRED = "retired"  # the broker group stores no new messages
 
 
 # dledger's extension fields, which other implementations ignore.

@@ -61,7 +61,7 @@ from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.pop import BindingChange
-from dledger.remoting.bodies.topic_groups import Binding, TopicGroups, TopicQuery
+from dledger.remoting.bodies.topic_groups import Binding, TopicGroups, TopicQuery, TopicReport
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 from dledger.retention import HOUR_MS
@@ -155,9 +155,11 @@ class PeerGroups:
         async with self._asking:
             wanted = self._kept_topics() | context.config.named_topics
             peers = sorted(self.owners.responsive)
-            query = TopicQuery(context.config.broker_name, sorted(wanted), peers=peers)
+            query = TopicQuery(
+                context.config.broker_name, sorted(wanted), peers=peers, is_adopting=True
+            )
             report = await fetch_report(self._others, source, query, TIMEOUT_S)
-            await self._store(source, report.topics, wanted, creates_now=True)
+            await self._store(source, report, wanted, creates_now=True)
         connection.reply(command)
 
     async def run(self) -> None:
@@ -217,15 +219,17 @@ class PeerGroups:
                             heard.unknown.update(doubtful)
                             health.record_failure(TASK, _stalled(name, answer))
                         continue
-                    self._absent[name], self._answers[name] = kept - answer.keys(), answer
+                    self._absent[name] = kept - answer.topics.keys()
+                    self._answers[name] = answer.topics
                     known[name] = outlasting = {
                         topic
-                        for topic, found in answer.items()
+                        for topic, found in answer.topics.items()
                         if found.is_kept or RETENTION_MS in self._to_adopt(topic, found)
                     }
                     heard.kept.update(outlasting)
-                    for topic, found in answer.items():
-                        heard.groups[topic].update(found.groups)
+                    listed = {topic: found.groups for topic, found in answer.topics.items()}
+                    for topic, groups in (answer.subscribers | listed).items():
+                        heard.groups[topic].update(groups)
                 for name, answer in answers.items():
                     if context.raft.is_serving and not isinstance(answer, DLedgerError):
                         await self._store(name, answer, wanted)
@@ -314,7 +318,7 @@ class PeerGroups:
         default_ms = self._context.config.store.retention_hours * HOUR_MS
         return attributes_to_adopt(self._context.store.topic(name), found.protections, default_ms)
 
-    async def _ask_all(self, query: TopicQuery) -> dict[str, Answer | DLedgerError]:
+    async def _ask_all(self, query: TopicQuery) -> dict[str, TopicReport | DLedgerError]:
         names = await self._others.names()
         self._absent = {name: self._absent[name] for name in names if name in self._absent}
         self._answers = {name: self._answers[name] for name in names if name in self._answers}
@@ -324,7 +328,7 @@ class PeerGroups:
         answers = await asyncio.gather(*(self._ask_one(name, query) for name in names))
         return dict(zip(names, answers, strict=True))
 
-    async def _ask_one(self, name: str, query: TopicQuery) -> Answer | DLedgerError:
+    async def _ask_one(self, name: str, query: TopicQuery) -> TopicReport | DLedgerError:
         requested_s, raft = self._context.clock.monotonic(), self._context.raft
         term = raft.term if raft.is_serving else 0
         try:
@@ -339,13 +343,21 @@ class PeerGroups:
             return error
         self.owners.record_report(name, report, requested_s)
         self._terms[name] = term
-        return report.topics
+        return report
 
     async def _store(
-        self, source: str, answer: Answer, wanted: Collection[str], *, creates_now: bool = False
+        self,
+        source: str,
+        report: TopicReport,
+        wanted: Collection[str],
+        *,
+        creates_now: bool = False,
     ) -> None:
         context, store = self._context, self._context.store
-        for number, (name, found) in enumerate(answer.items(), 1):
+        for name, groups in report.subscribers.items() if has_group_table(store) else ():
+            known = self._groups_from(source, name) | self._groups_from(topic_groups.HERE, name)
+            await self._change_groups(source, name, set(groups) - known, set())
+        for number, (name, found) in enumerate(report.topics.items(), 1):
             attributes = {} if self._topics.is_being_reset(name) else self._to_adopt(name, found)
             is_protected = attributes or found.groups
             if is_protected and name.startswith(DEAD_LETTER_PREFIX) and store.topic(name) is None:
@@ -385,16 +397,24 @@ class PeerGroups:
 
     async def _store_groups(self, source: str, config: TopicConfig, groups: set[str]) -> None:
         topic = config.name
-        listed = topic_groups.groups_of(self._context.store.rows, topic)
-        known = {group for group, sources in listed.items() if source in sources}
+        known = self._groups_from(source, topic)
         # A group that has used the topic here stays until a command removes it here.
-        own = {group for group, sources in listed.items() if topic_groups.HERE in sources}
+        own = self._groups_from(topic_groups.HERE, topic)
         if not is_provisional(self._context, config):
             # A queue that is being bound gets its offsets from that request, at the end.
             own |= {each.queue for each in self.owners.recent_bindings(source, topic)}
-        added = [(topic, group) for group in sorted(groups - known - own)]
-        removed = [(topic, group) for group in sorted(known - groups)]
-        step = max(1, min(PAIRS_PER_COMMAND, OFFSETS_PER_COMMAND // (config.read_queue_count or 1)))
+        await self._change_groups(source, topic, groups - known - own, known - groups)
+
+    def _groups_from(self, source: str, topic: str) -> set[str]:
+        listed = topic_groups.groups_of(self._context.store.rows, topic)
+        return {group for group, sources in listed.items() if source in sources}
+
+    async def _change_groups(self, source: str, topic: str, new: set[str], gone: set[str]) -> None:
+        added = [(topic, group) for group in sorted(new)]
+        removed = [(topic, group) for group in sorted(gone)]
+        config = self._context.store.topic(topic)
+        queue_count = max(1, config.read_queue_count) if config else 1
+        step = max(1, min(PAIRS_PER_COMMAND, OFFSETS_PER_COMMAND // queue_count))
         for at in range(0, max(len(added), len(removed)), step):
             some = slice(at, at + step)
             change = topic_groups.ChangeTopicGroups(added[some], removed[some], source)

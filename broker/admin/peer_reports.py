@@ -14,7 +14,7 @@ from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated import bindings, topic_groups
 from broker.replicated.topic_generations import former_groups, generation_of
 from broker.topics.consumption import Consumption, groups_for_copy
-from dledger.codes import RETRY_PREFIX, RequestCode
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, RequestCode
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import Metadata, decode_body
@@ -50,7 +50,31 @@ async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreati
     deleted = {
         name: groups for name, groups in former_groups(store.rows).items() if not store.topic(name)
     }
-    return TopicReport(answer, frozenset(store.topics), former, is_contended, deleted)
+    names = frozenset(store.topics)
+    subscribers = await _subscribers(context, query, names, deleted)
+    return TopicReport(answer, names, former, is_contended, deleted, subscribers)
+
+
+async def _subscribers(
+    context: BrokerContext,
+    query: TopicQuery,
+    existing: frozenset[str],
+    deleted: dict[str, list[str]],
+) -> dict[str, list[str]]:
+    """Return `TopicReport.subscribers`."""
+    rows, found = context.store.rows, {}
+    names = {name for name in query.topics if name.startswith(DEAD_LETTER_PREFIX)}
+    if query.is_adopting:
+        names.update(deleted)
+        for page in topic_groups.all_topics(rows, TOPICS_PER_ITERATION):
+            names |= page
+            await asyncio.sleep(0)
+    for number, name in enumerate(sorted(names - existing), 1):
+        if groups := {*topic_groups.groups_of(rows, name), *deleted.get(name, ())}:
+            found[name] = sorted(groups)
+        if number % TOPICS_PER_ITERATION == 0:
+            await asyncio.sleep(0)
+    return found
 
 
 async def fetch_report(

@@ -3,9 +3,9 @@
 A 5.x consumer visits only the broker groups in which one of its topics is readable. A retry moves
 if it is for a member that does not visit this one, and for none of the named members that do.
 
-The target commits its copy first. The original is then acknowledged if it has been popped, and
-skipped otherwise, so the leases and acknowledgements of other retries stay valid. Retries that
-would be skipped with it are stored again at the end of their queue.
+The target commits its copy first, and the original is then acknowledged, so the leases and
+acknowledgements of other retries stay valid. Retries that were never popped are leased for the
+move. Those that stay and precede one that moves are stored again at the end of their queue.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from itertools import groupby
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from broker.access.permissions import SERVERS
 from broker.context import BrokerContext
@@ -25,7 +25,9 @@ from broker.migration.remaining import pending
 from broker.other_groups import OtherGroups
 from broker.replicated import pop_table
 from broker.replicated.commands import encode_entry
-from broker.replicated.pop_commands import Ack, AckMessages, Part, PopMessages
+from broker.replicated.feature_levels import Level
+from broker.replicated.pop_commands import Ack, AckMessages, Part, Pop, PopBatch, Popped
+from broker.replicated.pop_leases import EndLeases, LeasedRun
 from broker.runtime.consumer_activity import GroupQueue
 from dledger.codes import RETRY_PREFIX, Permission
 from dledger.codes import RequestCode as Code
@@ -38,6 +40,7 @@ from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 _SEARCHES_MAX: Final = 10_000
+_LEASE_MS: Final = 30_000  # how long a failover during a move can hide the retries that stay
 
 
 class _Demand(NamedTuple):
@@ -92,15 +95,17 @@ class RetryExportHandlers:
 
     async def _move_batch(self, request: MoveRetries) -> int:
         """A refusal is raised only when no other queue can proceed."""
+        if self._context.store.level < Level.DATA_IN_LOG:
+            return 0  # the retries stay until all replicas are upgraded
         refusal: DLedgerError | None = None
         async for queue, demand in paced(list(self._queues(request))):
-            for move in (self._move_popped, self._move_unpopped):
-                try:
+            try:
+                for move in (self._move_popped, self._move_unpopped):
                     if count := await move(queue, demand, request.target):
                         await self._context.raft.apply_barrier()
                         return count
-                except (DiskFullError, RequestError) as error:
-                    refusal = error
+            except (DiskFullError, RequestError) as error:
+                refusal = error
         if refusal is not None:
             raise refusal
         return 0
@@ -157,16 +162,31 @@ class RetryExportHandlers:
         is_moved, same = next(groupby(self._read(queue, offsets), demand.includes))
         batch = list(same)
         self._exporter.follow_reset(*queue)
-        if is_moved:
-            await self._exporter.send_stored(target, batch)
-        else:
-            await self._imports.store_again(GroupQueue(group, topic.name, queue_id), batch)
-        start, stop = offsets.start, offsets.start + len(batch)
-        skip = Part(topic.name, queue_id, cursor, committed, start, stop, start, bits=b"")
-        await context.raft.submit(
-            encode_entry(PopMessages(group, context.clock.wall_ms(), 0, "", [skip]))
-        )
+        start, bits = offsets.start, pop_table.pack_bits((1 << len(batch)) - 1)
+        part = Part(topic.name, queue_id, cursor, committed, start, start + len(batch), start, bits)
+        if (run := await self._lease(group, part)) is None:
+            return len(batch)
+        try:
+            if is_moved:
+                await self._exporter.send_stored(target, batch)
+            else:
+                await self._imports.store_again(GroupQueue(group, topic.name, queue_id), batch)
+        except (DiskFullError, RequestError):
+            returned = [LeasedRun(group, topic.name, queue_id, run)]
+            await context.raft.submit(
+                encode_entry(EndLeases(context.group_clock.now_ms(), [], returned))
+            )
+            raise
+        ack = Ack(group, topic.name, queue_id, run, bits)
+        await context.raft.submit(encode_entry(AckMessages([ack])))
         return len(batch)
+
+    async def _lease(self, group: str, part: Part) -> pop_table.RunKey | None:
+        """Hide retries from the members. Return their run, or None if a member's pop came first."""
+        context, pop = self._context, Pop(group, _LEASE_MS, "", [part], is_delivery=False)
+        command = PopBatch(context.clock.wall_ms(), [pop], context.group_clock.stamp_ms())
+        [popped] = cast("tuple[Popped]", await context.raft.submit(encode_entry(command)))
+        return pop_table.RunKey(part.start, popped.pop_ms) if all(popped.accepted) else None
 
     def _search(self, queue: _RetryQueue, demand: _Demand, offsets: range) -> int | None:
         """Search the next batch. Return its size, or None if it has a retry that is to move."""
@@ -198,8 +218,6 @@ def _movable(run: pop_table.RunRow, now_ms: int) -> int:
     """Return the bitmap of a run's retries that no lease keeps here.
 
     A member with other topics leases a retry again and again, only to pass over it. So a lease
-    counts only if it is the retry's first, or if the broker renews it for its holder.
+    counts only if the broker renews it for its holder.
     """
-    is_expired = run.until_ms <= now_ms
-    counts = run.delivery_counts()
-    return sum(bits for count, bits in counts if is_expired or (count > 1 and not run.holder))
+    return 0 if run.holder and run.until_ms > now_ms else pop_table.unpack_bits(run.bits)

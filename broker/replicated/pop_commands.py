@@ -117,12 +117,17 @@ class PopMessages(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Pop(msgspec.Struct, frozen=True, array_like=True):
-    """One pop of a `PopBatch`. The fields are as in `PopMessages`."""
+    """One pop of a `PopBatch`. The other fields are as in `PopMessages`.
+
+    Attributes:
+        is_delivery: False if the broker leases new messages itself, which uses up no attempt.
+    """
 
     group: _Name
     invisible_ms: U62
     attempt_id: str
     parts: list[Part]
+    is_delivery: bool = True
 
     def alone(self, now_ms: int, group_ms: int) -> PopMessages:
         """Return the command for only this pop."""
@@ -231,7 +236,7 @@ def apply_pops(batch: WriteBatch, command: PopBatch) -> tuple[Popped, ...]:
         pop_ms = max([command.now_ms, *(part.pop_ms_min for part in accepted)])
         until_ms = (command.group_ms or command.now_ms) + pop.invisible_ms
         for part in accepted:
-            part.apply(pop_ms, until_ms, pop.attempt_id)
+            part.apply(pop_ms, until_ms, pop)
         results.append(Popped(pop_ms, tuple([part is not None for part in checked])))
     changed = [name for name, queue in queues.items() if queue.is_changed]
     for name in changed:
@@ -297,8 +302,8 @@ class _Checked:
         self.pop_ms_min = max([self.pop_ms_min, *(pick.key.pop_ms + 1 for pick in part.taken)])
         return True
 
-    def apply(self, pop_ms: int, until_ms: int, attempt_id: str) -> None:
-        rows, part = self.batch.rows, self.part
+    def apply(self, pop_ms: int, until_ms: int, pop: Pop) -> None:
+        rows, part, attempt_id = self.batch.rows, self.part, pop.attempt_id
         if part.seen_cursor < 0:
             drop_runs(rows, self.queue)
             row = QueueRow(cursor=part.begin, floor=self.offset)
@@ -312,6 +317,8 @@ class _Checked:
         if part.bits:
             repeats = bool(attempt_id) and attempt_id == row.attempt_id
             run = self._run(until_ms, 0 if repeats else 1)
+            if not pop.is_delivery:
+                run = msgspec.structs.replace(run, deliveries=0)
             put_run(rows, self.queue, RunKey(part.start, pop_ms), run)
             count += 1
         if self.is_new and not part.bits:

@@ -24,7 +24,7 @@ each command that raises the level to that or a higher one.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Annotated, Final
 
 import msgspec
@@ -81,6 +81,14 @@ def topics_of(rows: Rows, group: str) -> list[str]:
     """Return the topics that wait for a consumer group. They need not exist."""
     found = rows.scan(POP, _prefix(b"W", group), limit=_ROWS_MAX)
     return [key[_NAME_AT:].decode() for key, _ in found]
+
+
+def all_topics(rows: Rows, page_size: int) -> Iterator[set[str]]:
+    """Yield the topics that wait for any consumer group, in pages that are read on demand."""
+    start = b""
+    while found := rows.scan(POP, b"W", start=start, limit=page_size):
+        yield {key[_NAME_AT:].decode() for key, _ in found}
+        start = found[-1][0] + b"\0"
 
 
 def sources_of(rows: Rows, topic: str, group: str) -> Sources:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from broker.replicated.fence import state_of
-from dledger.codes import ResponseCode
+from dledger.codes import Refusal, ResponseCode
 from dledger.errors import DLedgerError
 from store.state.feature_tables import RowReader
 
 
 class FencedError(DLedgerError):
-    """A fenced or retired broker group refuses new messages. Clients treat it as down."""
+    """A fenced broker group refuses new messages. Clients treat it as down."""
 
     definite = True
     retryable = True
@@ -20,6 +20,15 @@ class FencedError(DLedgerError):
             f"broker group {broker_name} was {cause}, so it stores no new messages: send to "
             f"another broker group, or run `dledger broker-group add {broker_name}`"
         )
+
+
+class RetiredError(FencedError):
+    """A retired broker group refuses new messages."""
+
+    refusal = Refusal.RETIRED
+
+    def __init__(self, broker_name: str) -> None:
+        super().__init__(broker_name, "retired")
 
 
 class Fence:

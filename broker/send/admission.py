@@ -19,7 +19,7 @@ from broker.delays.admission import Delays
 from broker.messages.envelopes import find_reached_queue
 from broker.messages.retention_policy import policy_of
 from broker.replicated.transaction_table import HALF_TOPIC
-from broker.runtime.fence import FencedError
+from broker.runtime.fence import FencedError, RetiredError
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.send.encoding import EncodedSend, Origin
 from broker.send.lite_admission import admit_lite
@@ -55,7 +55,7 @@ def topic_refusal(
     if context.fence.is_fenced and not name.startswith(GROUP_TOPIC_PREFIXES):
         return FencedError(context.config.broker_name)
     if context.fence.stored.is_retired:
-        return FencedError(context.config.broker_name, "retired")
+        return RetiredError(context.config.broker_name)
     return None
 
 

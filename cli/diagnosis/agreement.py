@@ -6,7 +6,7 @@ Queue counts and topic permissions may differ, and a topic need not be in every 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -111,12 +111,17 @@ def compare_nameservers(order_topics: Mapping[str, Properties]) -> list[Finding]
     return [Finding(check=CHECK, level=Level.PROBLEM, text=text)] if text else []
 
 
-def compare_unrouted(unrouted: Mapping[str, Properties], names: Iterable[str]) -> list[Finding]:
-    """Report the named broker groups that only some nameservers, given by address, leave out."""
+def compare_unrouted(
+    unrouted: Mapping[str, Properties], names: Iterable[str], retired: Container[str] = ()
+) -> list[Finding]:
+    """Report the broker groups that a nameserver offers, although they are retired or left out.
+
+    `unrouted` has the broker groups that each nameserver leaves out, by its address.
+    """
     findings = []
     for name in names:
         offering = [address for address, table in unrouted.items() if name not in table]
-        if 0 < len(offering) < len(unrouted):
+        if offering and (name in retired or len(offering) < len(unrouted)):
             text = (
                 f"{name} should get no sends, but nameserver {offering[0]} offers it to producers; "
                 f"run `{command_line('broker-group retire', name)}`, or stop it and run "

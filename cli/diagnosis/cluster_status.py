@@ -164,7 +164,7 @@ async def check_agreement(remoting: RemotingClient, status: ClusterStatus) -> li
     return [
         *compare_groups(found),
         *compare_nameservers(order_topics),
-        *compare_unrouted(unrouted, names),
+        *compare_unrouted(unrouted, names, [name for name in found if found[name].is_retired]),
         *(Finding(check=CHECK, level=Level.WARNING, text=text) for text in warnings),
     ]
 

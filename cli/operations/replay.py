@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from cli.errors import CommandError
 from cli.output import print_notice
 from cli.runner import require_group
-from dledger.codes import ResponseCode
+from dledger.codes import Refusal, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError, MessageRejectedError, NotFoundError
 
 if TYPE_CHECKING:
@@ -90,6 +90,12 @@ async def _replay_queue(
                 try:
                     await dead.replay(letter, ReplayTarget(job.target))
                 except DLedgerError as error:
+                    if error.refusal is Refusal.RETIRED and not queue.waiting:
+                        print_notice(
+                            f"skipped the retired broker group {queue.queue.broker_name}: its "
+                            "dead letters were moved or replayed"
+                        )
+                        return
                     if not _is_refusal(error):
                         raise
                     result.refused.append((letter, str(error)))

@@ -40,6 +40,7 @@ from dledger.codes import (
     OUTCOME_REFUSED,
     OUTCOME_UNKNOWN,
     PROBE_GROUP,
+    Refusal,
     RequestCode,
     ResponseCode,
 )
@@ -596,7 +597,7 @@ class ClientSession:
                     and error.code == ResponseCode.SYSTEM_ERROR
                     and not unknown
                 )
-                if final:
+                if final or error.refusal is Refusal.RETIRED:
                     raise error
                 has_moved = step is Step.FIND_LEADER and self.known_leader(broker_name) != address
                 hints = hints + 1 if has_moved else 0

@@ -71,6 +71,7 @@ class TopicQuery(Struct, frozen=True):
         new_bindings, removed_bindings: The bindings that the source is about to add or remove.
         peers: The broker groups that respond to the source. The report includes the consumer
             groups that are known from any other one.
+        is_adopting: The source takes over from the responding broker group, which is retired.
     """
 
     source: str
@@ -81,6 +82,7 @@ class TopicQuery(Struct, frozen=True):
     new_bindings: list[Binding] = []
     removed_bindings: list[Binding] = []
     peers: list[str] = []
+    is_adopting: bool = False
 
 
 class TopicReport(Struct, frozen=True):
@@ -93,6 +95,8 @@ class TopicReport(Struct, frozen=True):
             subscribed to it, or that had it before it was deleted.
         is_contended: It is creating that topic too, and one of the two is a parent of lite topics.
         deleted: The consumer groups of its deleted topics, by topic. Empty for a narrow query.
+        subscribers: Like `waiting_groups`, for each wanted dead-letter topic that it lacks, since
+            their creation is not announced. For an adoption, for every topic that it lacks.
     """
 
     topics: dict[str, TopicGroups]
@@ -100,3 +104,4 @@ class TopicReport(Struct, frozen=True):
     waiting_groups: list[str] = []
     is_contended: bool = False
     deleted: dict[str, list[str]] = {}
+    subscribers: dict[str, list[str]] = {}

@@ -5,9 +5,12 @@ from importlib import import_module
 
 import pytest
 
-from dledger import MessageQueue, SimpleConsumer
+from broker.replicated.commands import encode_entry
+from broker.replicated.topic_groups import ChangeTopicGroups
+from dledger import GroupConfig, MessageQueue, SimpleConsumer
 from dledger.client.admin.migration import Migration
 from dledger.codes import RequestCode
+from dledger.message import Property, encode_properties
 from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2, to_ext
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator, queue_b
@@ -38,9 +41,15 @@ def request(two, code, header, body=b""):
     return response.remark if response.code else ""
 
 
-def send(two, topic):
+def send(two, topic, **fields):
     header = SendMessageHeaderV2(
-        producer_group="p", topic=topic, queue_id=0, sys_flag=0, born_timestamp_ms=1, flag=0
+        producer_group="p",
+        topic=topic,
+        queue_id=0,
+        sys_flag=0,
+        born_timestamp_ms=1,
+        flag=0,
+        **fields,
     )
     return request(two, RequestCode.SEND_MESSAGE_V2, header, b"x")
 
@@ -59,6 +68,7 @@ def test_it_stores_no_message_until_it_is_added_again(two):
     two.cluster.restart("broker-b-0")
     two.cluster.wait_until_serving()
     two.call(lambda admin: admin.migration().set_routed("broker-b", True))  # a lost mark
+    assert "broker-b should get no sends" in two.run("doctor", code=4)
     assert "broker-b is retired" in two.run("broker-group retire broker-a", *QUICKLY, code=1)
     two.cluster.create_topic("later")
     assert "was retired" in send(two, "later")
@@ -124,3 +134,44 @@ def test_inherited_readers_are_reported_until_they_are_released(two):
     two.call(lambda admin: admin.retention().release("%DLQ%g", "audit"))
     for name in names:
         assert not exchange(two, name).groups["%DLQ%g"]
+
+
+def subscribe_only_in_broker_b(two, topic):
+    host = two.cluster._hosts["broker-b-0"]
+    command = encode_entry(ChangeTopicGroups([(topic, "audit")]))
+
+    async def submit():
+        await host._broker.raft.submit(command)
+
+    host._loop.run(submit())
+
+
+def test_the_subscribers_of_topics_that_do_not_exist_are_taken_over(two):
+    topics = "later", "%DLQ%g", "t"
+    for topic in topics:
+        subscribe_only_in_broker_b(two, topic)
+    two.cluster.delete_topic("t")
+    two.run("broker-group retire broker-b", *QUICKLY)
+    two.cluster.stop("broker-b-0")
+    two.run("broker-group forget broker-b")
+    exchange(two, "broker-a")
+    for topic in topics:
+        two.cluster.create_topic(topic, groups=["broker-a"])
+        found = two.call(lambda admin, topic=topic: admin.retention().waiting_for(topic))
+        assert "audit" in found["broker-a"], topic
+
+
+def test_dead_letters_wait_for_a_subscriber_from_a_broker_group_without_their_topic(two):
+    subscribe_only_in_broker_b(two, "%DLQ%g")
+    two.cluster.create_topic("%DLQ%g", queue_count=1, groups=["broker-a"])
+    assert "audit" in exchange(two, "broker-a").groups["%DLQ%g"]
+    assert "audit" in two.call(lambda admin: admin.retention().waiting_for("%DLQ%g"))["broker-a"]
+
+
+def test_a_replay_of_all_dead_letters_takes_the_moved_copies(two):
+    two.call(lambda admin: admin.create_group(GroupConfig(name="g")))
+    two.cluster.create_topic("%DLQ%g", queue_count=1)
+    send(two, "%DLQ%g", properties=encode_properties({Property.RETRY_TOPIC: "t"}).decode())
+    two.run("broker-group retire broker-b", *QUICKLY)
+    assert "skipped the retired broker group broker-b" in two.run("dlq replay g --all")
+    assert two.call(lambda admin: admin.offset_max(MessageQueue("%RETRY%g", "broker-a", 0))) == 1

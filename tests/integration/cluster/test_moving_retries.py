@@ -1,5 +1,6 @@
 """Retries move from broker-a to the 5.x consumers of a topic that only broker-b has."""
 
+import asyncio
 from contextlib import asynccontextmanager
 from importlib import import_module
 from unittest import mock
@@ -98,12 +99,43 @@ async def test_a_refusal_to_store_retries_again_duplicates_none():
     async with two_groups() as retries:
         await retries.store("t", "here", "t")
         with mock.patch.object(imports, "check_room_for_copy", side_effect=DiskFullError("full")):
-            for _ in range(2):
-                with pytest.raises(BrokerResponseError, match="full"):
-                    await retries.move(["t"])
-                assert await retries.count("broker-b") == 1
-        assert await retries.move(["t"]) == 2
-        assert await retries.count("broker-a") == 4
+            with pytest.raises(BrokerResponseError, match="full"):
+                await retries.move(["t"])
+            assert await retries.count("broker-b") == 1
+            assert await retries.move(["t"]) == 2
+        assert await retries.count("broker-a") == 3
+        async with retries.member(0, "here") as member:
+            [retry] = await member.receive()
+            assert (retry.body, retry.system_properties.delivery_attempt) == (b"here", 1)
+
+
+async def test_a_member_does_not_get_the_retries_that_are_being_stored_again(monkeypatch):
+    store_again, begun, allowed = imports.ImportHandlers.store_again, [], []
+
+    async def slowly(*arguments):
+        begun.append(True)
+        await until(lambda: allowed)
+        await store_again(*arguments)
+
+    monkeypatch.setattr(imports.ImportHandlers, "store_again", slowly)
+    async with two_groups() as retries, retries.member(0, "here") as member:
+        await retries.store("here", "here", "t")
+        moving = asyncio.create_task(retries.move(["t"]))
+        await until(lambda: begun)
+        during = await member.receive()
+        allowed.append(True)
+        assert await moving == 1
+        assert [each.body for each in during + await member.receive()] == [b"here"] * 2
+
+
+async def test_passing_over_a_retry_uses_up_no_attempt():
+    async with two_groups() as retries, retries.member(0, "here") as member:
+        await retries.admin.create_group(GroupConfig(name="g", retry_max=0))
+        await retries.store("t")
+        for _ in range(3):
+            assert await member.receive() == []
+            await retries.cluster.advance(seconds=61)
+        assert await retries.move(["t"]) == 1
 
 
 async def test_a_retry_stays_only_for_a_member_that_would_receive_it():
@@ -130,7 +162,6 @@ async def test_a_retry_that_another_member_passes_over_moves(is_leased_again):
     async with two_groups() as retries, retries.member(0, "here") as member:
         await retries.store("t")
         assert await member.receive() == []
-        assert await retries.move(["t"]) == 0, "its first lease counts"
         await retries.cluster.advance(seconds=61)
         if is_leased_again:
             assert await member.receive() == []
