@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 
 from dledger.clock import Clock
-from dledger.codes import LANGUAGE, RequestCode, ResponseCode
+from dledger.codes import EXT_RETIRED, LANGUAGE, RequestCode, ResponseCode
 from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
@@ -480,7 +480,9 @@ class NameserverHandlers:
     def _wipe_write(self, connection: Connection, command: Command) -> Reply:
         name = command.header(headers.WritePermissionHeader).broker_name
         count = self._routes.set_write_wiped(name, True)
-        self._key_values.save_write_wiped(name, name in self._routes.write_wiped)
+        self._key_values.save_write_wiped(
+            name, name in self._routes.write_wiped, is_retired=EXT_RETIRED in command.ext
+        )
         return to_ext(headers.WipeWritePermissionResponse(topic_count=count)), b""
 
     def _add_write(self, connection: Connection, command: Command) -> Reply:

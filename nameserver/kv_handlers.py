@@ -12,6 +12,7 @@ from dledger.codes import (
     FENCED,
     FORGOTTEN_GROUPS_NAMESPACE,
     ORDER_TOPIC_NAMESPACE,
+    RETIRED,
     WRITE_WIPED_NAMESPACE,
 )
 from dledger.errors import DLedgerError, NotFoundError
@@ -141,10 +142,12 @@ class KeyValueHandlers:
         if self._table.delete(ORDER_TOPIC_NAMESPACE, topic):
             self._save()
 
-    def save_write_wiped(self, broker_name: str, is_wiped: bool) -> None:
+    def save_write_wiped(
+        self, broker_name: str, is_wiped: bool, *, is_retired: bool = False
+    ) -> None:
         """Persist whether an administrator has made a broker group read-only."""
         if is_wiped:
-            value = self.write_wiped.get(broker_name, "true")
+            value = FENCED if self.is_fenced(broker_name) else RETIRED if is_retired else "true"
             self._table.put(WRITE_WIPED_NAMESPACE, broker_name, value)
         elif not self._table.delete(WRITE_WIPED_NAMESPACE, broker_name):
             return

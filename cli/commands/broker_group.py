@@ -254,7 +254,7 @@ def forget(
 
     async def operation(admin: PartialAdmin) -> str:
         """Forget the broker group, and return the reason why it may still have messages."""
-        reason = "" if group in await admin.migration().unrouted() else f"{group} was not retired"
+        reason = "" if group in await admin.migration().retired() else f"{group} was not retired"
         if group in await admin.migration().fenced():
             reason = f"{group} may not have been retired since its return"
         await admin.forget(group)

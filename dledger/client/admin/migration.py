@@ -9,9 +9,11 @@ from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import (
+    EXT_RETIRED,
     FENCED,
     FORGOTTEN_GROUPS_NAMESPACE,
     ORDER_TOPIC_NAMESPACE,
+    RETIRED,
     WRITE_WIPED_NAMESPACE,
     ResponseCode,
 )
@@ -126,6 +128,15 @@ class Migration:
         header = WritePermissionHeader(broker_name=broker_name)
         await self._session.request_all_nameservers(code, header)
 
+    async def record_retirement(self, broker_name: str) -> None:
+        """Tell the nameservers that a broker group's retirement is complete."""
+        ext = {**to_ext(WritePermissionHeader(broker_name=broker_name)), EXT_RETIRED: "1"}
+        await self._session.request_all_nameservers(Code.WIPE_WRITE_PERM_OF_BROKER, ext)
+
+    async def retired(self) -> set[str]:
+        """Return the broker groups whose retirement is recorded as complete."""
+        return {name for name, value in (await self._marks()).items() if value == RETIRED}
+
     async def set_retired(self, broker_name: str, is_retired: bool) -> None:
         """Make a broker group refuse all new messages, even retries, or accept them again."""
         await self._session.call_leader(
@@ -134,7 +145,9 @@ class Migration:
 
     async def copy_topic_groups(self, source: str, target: str) -> None:
         """Make the kept topics of `target` wait for the consumer groups that `source` waits for."""
-        await self._call_if_supported(target, Code.ADOPT_TOPIC_GROUPS, source)
+        await self._session.call_leader(
+            target, Code.ADOPT_TOPIC_GROUPS, None, encode_body(source), timeout_s=TIMEOUT_S
+        )
 
     async def broker_groups(self) -> set[str]:
         """Return the broker groups that have registered and are not forgotten, even if down."""

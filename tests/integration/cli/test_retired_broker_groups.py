@@ -4,6 +4,7 @@ import asyncio
 from importlib import import_module
 
 import pytest
+from msgspec.structs import replace
 
 from broker.replicated.commands import encode_entry
 from broker.replicated.topic_groups import ChangeTopicGroups
@@ -175,3 +176,37 @@ def test_a_replay_of_all_dead_letters_takes_the_moved_copies(two):
     two.run("broker-group retire broker-b", *QUICKLY)
     assert "skipped the retired broker group broker-b" in two.run("dlq replay g --all")
     assert two.call(lambda admin: admin.offset_max(MessageQueue("%RETRY%g", "broker-a", 0))) == 1
+
+
+@pytest.mark.parametrize(
+    ("staying", "leaving"),
+    [("--no-keep-until-consumed", "--keep-until-consumed"), ("--retention 1h", "")],
+)
+def test_no_message_moves_to_where_it_is_deleted_sooner(two, staying, leaving):
+    two.run(f"topic create t --broker-group broker-a {staying}")
+    two.run(f"topic create t --broker-group broker-b {leaving}")
+    send(two, "t")
+    assert "deletes them sooner" in two.run("broker-group retire broker-b", *QUICKLY, code=1)
+    two.run("topic create t --keep-until-consumed")
+    two.run("broker-group retire broker-b", *QUICKLY)
+
+
+def test_the_broker_groups_that_stay_must_be_upgraded(two, monkeypatch):
+    metadata = Migration.metadata
+
+    async def older(self, name):
+        found = await metadata(self, name)
+        return replace(found, is_retired=None) if name == "broker-a" else found
+
+    monkeypatch.setattr(Migration, "metadata", older)
+    assert "broker-a runs an older" in two.run("broker-group retire broker-b", *QUICKLY, code=1)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+def test_forget_warns_unless_the_retirement_has_finished(two, is_finished):
+    if not is_finished:
+        send(two, "t")
+        read_only_in_broker_b(two, "t")
+    two.run("broker-group retire broker-b --grace 0 --timeout 0", code=0 if is_finished else 3)
+    two.cluster.stop("broker-b-0")
+    assert ("was not retired" in two.run("broker-group forget broker-b")) != is_finished
