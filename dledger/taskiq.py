@@ -286,7 +286,8 @@ class _Listener:
         return self._prefetch or self._capacity.begin_fetch()
 
     def _arrived(self, leases: list[Lease]) -> None:
-        self._capacity.end_fetch(len(leases))
+        has_redelivery = any(each.message.reconsume_times for each in leases)
+        self._capacity.end_fetch(len(leases), has_redelivery=has_redelivery)
         self._buffer.extend(leases)
         self._changed.set()
 
@@ -325,8 +326,12 @@ class _Listener:
         task.add_done_callback(ended)
 
     async def finish(self, lease: Lease) -> None:
-        """Acknowledge a task that has run. A prefetched task does not wait for the commit."""
-        if self._buffer or self._unstarted_count:
+        """Acknowledge a task that has run. A prefetched task does not wait for the commit.
+
+        If that task kills the process, this one runs again. So a redelivered task always waits.
+        """
+        may_overlap = self._prefetch != 1 and not lease.message.reconsume_times
+        if may_overlap and (self._buffer or self._unstarted_count):
             self.leases.end(lease, Disposition.ACK)
         else:
             await self.leases.acknowledge(lease, Disposition.ACK)

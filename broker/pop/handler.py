@@ -684,9 +684,9 @@ class PopHandlers(Service):
     # --- events ---------------------------------------------------------------------------------
 
     def on_applied(self, effects: AppliedEffects) -> None:
-        """Wake the pops of the queues that have new messages."""
+        """Wake the pops of the queues that have new messages or an offset reset."""
         if self.polls.table:
-            for queue in effects.queues:
+            for queue in (*effects.queues, *effects.resets):
                 self._wake(*queue)
         if effects.topics:
             self._full = set(filter(self._context.store.topic_by_id, self._full))

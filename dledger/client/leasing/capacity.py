@@ -63,9 +63,12 @@ class WorkerCapacity:
             self._probe_ended.clear()
         return max(1, min(self._window, self._capacity - self._task_count))
 
-    def end_fetch(self, count: int) -> None:
-        """Record that a fetch has returned `count` tasks."""
-        self._window = min(self._fetch_max, 2 * self._window) if count else 1
+    def end_fetch(self, count: int, *, has_redelivery: bool = False) -> None:
+        """Record that a fetch has returned `count` tasks.
+
+        A redelivered task may have killed its last worker, and must not take others with it again.
+        """
+        self._window = min(self._fetch_max, 2 * self._window) if count and not has_redelivery else 1
         if not count:
             self.end_probe()
 

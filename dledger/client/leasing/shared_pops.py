@@ -40,7 +40,7 @@ LeaseMessages: TypeAlias = Callable[
 
 class _Receive(NamedTuple):
     demand: Demand
-    result: asyncio.Future[list[ReceivedMessage] | None]  # None if it shares no pop
+    result: asyncio.Future[list[ReceivedMessage]]
 
 
 class SharedPops:
@@ -65,28 +65,22 @@ class SharedPops:
 
     async def pop(self, demand: Demand) -> list[ReceivedMessage]:
         """Lease messages for one receive. The wait ends early if another receive's wait does."""
-        if demand.count_max >= self._count_max:
-            return await self._lease(demand, ())
         loop, key = asyncio.get_running_loop(), (demand.lease_s, demand.first)
         joining = self._joining.setdefault(key, [])
         if not joining:
             loop.call_soon(self._start, *key)
-        result: asyncio.Future[list[ReceivedMessage] | None] = loop.create_future()
+        result: asyncio.Future[list[ReceivedMessage]] = loop.create_future()
         joining.append(_Receive(demand, result))
         try:
-            found = await result
+            return await result
         except asyncio.CancelledError:
             if not result.cancelled() and not result.exception() and (found := result.result()):
                 self._tasks.spawn(self._popper.release_unused(found), "release messages")
             raise
-        return await self._lease(demand, ()) if found is None else found
 
     def _start(self, lease_s: float, first: PopSource | None) -> None:
         for batch in _batches(_pending(self._joining.pop((lease_s, first))), self._count_max):
-            if len(batch) == 1:
-                batch[0].result.set_result(None)
-            else:
-                self._tasks.spawn(self._serve(batch), "shared pop")
+            self._tasks.spawn(self._serve(batch), "shared pop")
 
     async def _serve(self, batch: list[_Receive]) -> None:
         """Pop until all have messages or none is left: a short response does not prove that."""
@@ -121,6 +115,8 @@ def _pending(receives: list[_Receive]) -> list[_Receive]:
 
 
 def _total(demands: list[Demand]) -> Demand:
+    if len(demands) == 1:
+        return demands[0]
     return demands[0]._replace(
         count_max=sum([each.count_max for each in demands]),
         until_s=min([each.until_s for each in demands]),

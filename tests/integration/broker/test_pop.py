@@ -593,6 +593,20 @@ def test_a_reset_applies_to_pops_immediately(tmp_path):
     with_broker(tmp_path, scenario)
 
 
+def test_a_reset_wakes_a_waiting_pop(tmp_path):
+    async def scenario(broker, client, popper):
+        await send(client, "a")
+        [(_, handle)] = await popper.pop()
+        assert await popper.ack(handle) == 0
+        waiting = asyncio.create_task(popper.pop(poll_ms=20_000))
+        await until(lambda: pops_waiting(client, 1), "the pop waits")
+        reset = {"group": "g", "topic": "t", "timestamp": "0", "queueId": "0", "offset": "0"}
+        await client.call(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset)
+        assert bodies(await waiting) == ["a"]
+
+    with_broker(tmp_path, scenario)
+
+
 def test_a_reset_to_the_committed_offset_redelivers_acked_messages(tmp_path):
     async def scenario(broker, client, popper):
         await send(client, "a", "b", "c")

@@ -116,6 +116,19 @@ async def test_the_messages_of_a_cancelled_receive_are_released(queue, is_served
         assert cancelled.cancelled() and queue.codes.count(BATCH) == 1
 
 
+@pytest.mark.parametrize("count", [COUNT, 32])
+async def test_a_cancelled_receive_that_shares_no_pop_releases_its_messages(queue, count):
+    async def cancel():
+        cancelled.cancel()
+        await asyncio.sleep(0)
+
+    async with queue as consumer:
+        queue.after[POP] = cancel
+        [cancelled] = queue.receives([count])
+        await asyncio.wait([cancelled])
+        assert [each.reconsume_times for each in await consumer.receive(COUNT)] == [0] * COUNT
+
+
 async def test_closing_releases_the_messages_of_a_shared_pop(queue, monkeypatch):
     async def close():
         closing.append(asyncio.create_task(consumer.close()))

@@ -4,7 +4,7 @@ import random
 
 from broker.replicated.pop_commands import Ack, Acked, AckMessages
 from broker.replicated.pop_table import SPAN_MAX, RunKey, pack_bits
-from store.state.feature_tables import RowChanges
+from store.state.feature_tables import RowReader
 from tests.support.pop_queue import PopQueue
 
 COUNT = 3 * SPAN_MAX
@@ -25,12 +25,12 @@ def test_the_repeated_acks_of_one_command_share_their_scans(tmp_path, monkeypatc
         )
         if is_current:
             done.add(offset)
-    limits, scan = [], RowChanges.scan
+    limits, scan = [], RowReader.scan
 
     def counting_scan(rows, *arguments, **options):
         limits.append(options["limit"])
         return scan(rows, *arguments, **options)
 
-    monkeypatch.setattr(RowChanges, "scan", counting_scan)
+    monkeypatch.setattr(RowReader, "scan", counting_scan)
     assert state.machine.apply(AckMessages(acks)) == [tuple(expected)]
     assert sum(limit > 3 for limit in limits) == 3

@@ -24,6 +24,7 @@ class Worker:
     """A worker on an endless queue. After `short_count` tasks of `task_s`, no task ends."""
 
     group = "q"
+    reconsume_times = 0
     check_access = change = release = AsyncMock()
 
     def __init__(self, short_count, task_s=0.0, *, groups="a", prefetch=None, **settings):
@@ -60,7 +61,12 @@ class Worker:
         await asyncio.sleep(COMMIT_S)
         self.fetches.append(count)
         offsets = itertools.islice(self._offsets, count)
-        return [ReceivedMessage(topic="q", body=self._body, physical_offset=n) for n in offsets]
+        return [
+            ReceivedMessage(
+                topic="q", body=self._body, physical_offset=n, reconsume_times=self.reconsume_times
+            )
+            for n in offsets
+        ]
 
     async def ack(self, _message):
         await asyncio.sleep(COMMIT_S * 0.9)
@@ -94,6 +100,20 @@ def test_an_explicit_prefetch_is_the_size_of_every_fetch(prefetch):
 def test_a_prefetched_task_starts_while_the_last_one_is_acknowledged(settings):
     worker = Worker(7, 0.2, max_async_tasks=1, **settings)
     assert worker.starts[:6] == [0, 0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("prefetch", "reconsume_times"), [(1, 0), (None, 1)])
+def test_a_task_that_kills_the_worker_cannot_keep_repeating_the_last_one(
+    monkeypatch, prefetch, reconsume_times
+):
+    monkeypatch.setattr(Worker, "reconsume_times", reconsume_times)
+    worker = Worker(7, 0.2, prefetch=prefetch, max_async_tasks=1, max_prefetch=1)
+    assert worker.starts[:4] == [0, 1, 2, 3]
+
+
+def test_redelivered_tasks_are_fetched_one_at_a_time(monkeypatch):
+    monkeypatch.setattr(Worker, "reconsume_times", 1)
+    assert set(Worker(100, 0.02, max_async_tasks=24).fetches) == {1}
 
 
 def test_an_early_acknowledgement_is_committed_before_its_task_starts():
