@@ -544,6 +544,14 @@ def test_a_lite_pop_waits_for_the_rebuild_of_an_index_file(
         for name in ("state_store", "index_file")
     )
     read_units, calls = state_store.StateStore.read_units, []
+    delivery = import_module(f"{server_loader.__name__}.broker.lite.delivery").LiteDelivery
+    propose = delivery._propose
+
+    def propose_without_cached_names(self, pop, consumers, *arguments, **options):
+        consumers.names.clear()  # so the apply reads the message too
+        propose(self, pop, consumers, *arguments, **options)
+
+    monkeypatch.setattr(delivery, "_propose", propose_without_cached_names)
 
     def fail_after_the_selection(*arguments: object) -> object:
         calls.append(arguments)
