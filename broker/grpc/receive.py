@@ -32,10 +32,8 @@ from broker.grpc.statuses import CallRefusedError
 from broker.messages.lite_rules import group_rules
 from broker.pop.handler import COUNT_MAX, INVISIBLE_MAX_MS
 from broker.pop.request_state import ANY_QUEUE
-from broker.pop.selection import RUNS_MAX
 from broker.pull.latest_offset import first_seen_ms
 from broker.pull.long_polls import LongPolls
-from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row, runs_by_time, valid_cursor
@@ -175,17 +173,8 @@ class GrpcReceiveHandlers:
                 queue_offset=handle.offset,
                 invisible_ms=min(header.invisible_ms, FIRST_INVISIBLE_MS),
             )
-            call.submit(self._pass_over_code(change), change, done=lambda _: None)
+            call.submit(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, change, done=lambda _: None)
         return own
-
-    def _pass_over_code(self, change: ChangeInvisibleTimeHeader) -> RequestCode:
-        """Passing over counts as a delivery only if the waiting retries could block their queue."""
-        store = self._context.store
-        if store.level >= Level.TOPIC_POLICIES and (topic := store.topic(change.topic)):
-            key = queue_key(change.consumer_group, topic.topic_id, change.queue_id)
-            if (row := queue_row(store.rows, key)) is None or row.run_count < RUNS_MAX // 2:
-                return RequestCode.RELEASE_POPPED
-        return RequestCode.CHANGE_MESSAGE_INVISIBLETIME
 
     async def _poll(
         self,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Mapping
 from typing import Final
 
@@ -25,7 +26,7 @@ from dledger.retention import (
     parse_policy,
 )
 
-__all__ = ["RetentionPolicy", "attributes_to_adopt", "policy_of", "protections"]
+__all__ = ["RetentionPolicy", "attributes_to_adopt", "keeps_less", "policy_of", "protections"]
 
 _DEFAULTS: Final = {
     BACKLOG_MESSAGES_MAX: DEAD_LETTERS_MAX,
@@ -69,6 +70,25 @@ def attributes_to_adopt(
         for name, default in {**_DEFAULTS, RETENTION_MS: default_retention_ms}.items()
         if name not in own and theirs.get(name, 0) > default
     }
+
+
+def keeps_less(
+    topic: TopicConfig, default_ms: float, theirs: Mapping[str, str], their_default_ms: float
+) -> bool:
+    """Return whether a topic gives up unconsumed messages sooner than with other attributes.
+
+    It is judged as if it had already adopted what it lacks. The defaults are for the retention.
+    """
+    own, other = policy_of(topic), parse_policy(theirs, default_policy(topic.name))
+    adopted = parse_policy({**theirs, **topic.attributes}, default_policy(topic.name))
+    if (own.ttl_ms or math.inf) < (other.ttl_ms or math.inf):
+        return True
+    if other.dead_letter_expired and not adopted.dead_letter_expired:
+        return True
+    if own.keep_until_consumed or adopted.keep_until_consumed:
+        return False
+    retention_ms = own.retention_ms or max(default_ms, other.retention_ms or 0)
+    return other.keep_until_consumed or retention_ms < (other.retention_ms or their_default_ms)
 
 
 @functools.lru_cache(maxsize=4096)

@@ -78,8 +78,13 @@ class Exporter:
             real_topic(stored) if due_ms else stored_topic(stored) for stored, due_ms, _ in messages
         }
         on_demand = (RETRY_PREFIX, DEAD_LETTER_PREFIX, GIVEN_UP_TOPIC)
-        topics = (self._context.store.topic(name) for name in names if name.startswith(on_demand))
-        body = ImportMessages(topics=list(filter(None, topics)), messages=list(messages))
+        topics = list(filter(None, map(self._context.store.topic, sorted(names))))
+        body = ImportMessages(
+            topics=[topic for topic in topics if topic.name.startswith(on_demand)],
+            messages=list(messages),
+            attributes={topic.name: dict(topic.attributes) for topic in topics},
+            retention_hours=self._context.config.store.retention_hours,
+        )
         await self._others.call(target, Code.IMPORT_MESSAGES, body)
 
     async def send_stored(self, target: str, batch: Iterable[bytes]) -> None:

@@ -14,7 +14,7 @@ from broker.delays.admission import Delays
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of, queue_for
 from broker.messages.expiry import has_ttl, may_expire, ttl_ms_of
-from broker.messages.retention_policy import policy_of
+from broker.messages.retention_policy import keeps_less, policy_of
 from broker.migration.remaining import holds_user_messages
 from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.consumer_activity import GroupQueue
@@ -44,6 +44,7 @@ from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import ImportMessages, decode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
+from dledger.retention import HOUR_MS
 
 
 class ImportHandlers:
@@ -97,6 +98,7 @@ class ImportHandlers:
             self._context.check_not_retired()
             for topic in request.topics:
                 await self._ensure_topic(topic)
+            self._check_retention(request)
             self._context.gate.check_new_data()
             queues: dict[tuple[str, int], list[EncodedMessage]] = defaultdict(list)
             sizes = Counter[tuple[str, int]]()
@@ -121,6 +123,16 @@ class ImportHandlers:
             await asyncio.gather(*(self._append(*queue, each) for queue, each in queues.items()))
             gate = self._context.gate  # the next measurement may be many batches away
             gate.kept = grown(gate.kept, stored_bytes, delayed_bytes)
+
+    def _check_retention(self, request: ImportMessages) -> None:
+        default_ms = self._context.config.store.retention_hours * HOUR_MS
+        for name, theirs in request.attributes.items():
+            topic = self._context.store.topic(name)
+            if topic and keeps_less(topic, default_ms, theirs, request.retention_hours * HOUR_MS):
+                raise RequestError(
+                    f"topic {name} would give up the messages sooner here: use `dledger topic "
+                    "update` to give it the same retention and time to live in all broker groups"
+                )
 
     def _check_room(self, stored_bytes: int, delayed_bytes: int) -> None:
         needed_bytes = stored_bytes + delayed_room_bytes(delayed_bytes)

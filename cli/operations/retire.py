@@ -16,7 +16,6 @@ All progress is in the cluster's own state, so an interrupted run continues when
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -40,7 +39,6 @@ from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import CopyIds
 from dledger.remoting.bodies.migration import Metadata, MoveMessages, Remaining
-from dledger.retention import HOUR_MS, default_policy, parse_policy
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -140,22 +138,6 @@ class Succession:
             if None not in rooms and size_bytes > (room_bytes := sum(filter(None, rooms))):
                 return names, size_bytes, room_bytes
         return None
-
-    def topics_deleted_sooner(self, remaining: Remaining) -> list[str]:
-        """Return the topics that may have messages to move, and whose target keeps them less long.
-
-        A target adopts the attributes that it lacks, so only those that it has can conflict.
-        """
-        moves, found = self.move_request(), []
-        for name, topic in sorted(self.own.topics.items()):
-            target = self.staying[moves.topic_targets.get(name, moves.target)]
-            if remaining.timers or name in remaining.unread:
-                merged = {**topic.attributes, **target.topics.get(name, topic).attributes}
-                if _lifetime_ms(target, name, merged) < _lifetime_ms(
-                    self.own, name, topic.attributes
-                ):
-                    found.append(name)
-        return found
 
     def id_shortage(self) -> tuple[str, int] | None:
         """Return a target that lacks room for the deduplication ids, with the number that fit.
@@ -260,7 +242,6 @@ class Retirement:
                 "another broker group first, with `dledger topic create TOPIC --permission rw`"
             )
         remaining = await self._migration.remaining(self._name, succession.consumers())
-        self._check_retention(succession, remaining)
         if shortage := succession.shortage(remaining):
             targets, needed_bytes, room_bytes = shortage
             raise CommandError(
@@ -279,14 +260,6 @@ class Retirement:
                 "limits.dedup_ids_max, enlarge the disks, or choose another target with --to"
             )
         return succession
-
-    def _check_retention(self, succession: Succession, remaining: Remaining) -> None:
-        if topics := succession.topics_deleted_sooner(remaining):
-            raise CommandError(
-                f"messages of the topics {_some(topics)} would move to a broker group that deletes "
-                f"them sooner than {self._name}: give each topic the same retention everywhere, "
-                "with `dledger topic create TOPIC`"
-            )
 
     async def _succession(self) -> Succession:
         running = (await self._admin.cluster()).brokers.keys()
@@ -401,7 +374,6 @@ class Retirement:
                 return
             if is_empty and not empty_checks:
                 continue
-            self._check_retention(succession, remaining)
             if await self._move(succession.move_request(), remaining):
                 deadline = _now_s() + timeout_s
             elif not remaining.is_empty:
@@ -492,14 +464,6 @@ def describe(remaining: Remaining) -> str:
     }
     parts[:0] = [f"{count:,} {name}" for name, count in counts.items() if count]
     return _some(parts) or "writes in flight, or outputs of ack-and-send that it has yet to forward"
-
-
-def _lifetime_ms(metadata: Metadata, topic: str, attributes: Mapping[str, str]) -> float:
-    """Return how long an unconsumed message stays in a broker group."""
-    policy = parse_policy(attributes, default_policy(topic))
-    if policy.keep_until_consumed:
-        return math.inf
-    return policy.retention_ms or float(metadata.settings["store.retention_hours"]) * HOUR_MS
 
 
 def _now_s() -> float:

@@ -155,10 +155,14 @@ class ImportMessages(Struct, frozen=True, kw_only=True):
         topics: Topics that brokers create on demand and that the messages need.
         messages: Messages in the stored format, each with its due time in ms, or 0 if it is not
             delayed, and with the part of a time to live that it has used up, in ms.
+        attributes: The attributes of their topics in the source. Older versions do not send them.
+        retention_hours: The source's default retention.
     """
 
     topics: list[TopicConfig]
     messages: list[tuple[bytes, int, int]]
+    attributes: dict[str, dict[str, str]] = {}
+    retention_hours: float = 0.0
 
 
 def encode_body(body: object) -> bytes:

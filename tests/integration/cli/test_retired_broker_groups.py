@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from broker.replicated.commands import encode_entry
 from broker.replicated.topic_groups import ChangeTopicGroups
-from dledger import GroupConfig, MessageQueue, SimpleConsumer
+from dledger import GroupConfig, Message, MessageQueue, Producer, SimpleConsumer
 from dledger.client.admin.migration import Migration
 from dledger.codes import RequestCode
 from dledger.message import Property, encode_properties
@@ -180,15 +180,31 @@ def test_a_replay_of_all_dead_letters_takes_the_moved_copies(two):
 
 @pytest.mark.parametrize(
     ("staying", "leaving"),
-    [("--no-keep-until-consumed", "--keep-until-consumed"), ("--retention 1h", "")],
+    [
+        ("--no-keep-until-consumed", "--keep-until-consumed"),
+        ("--retention 1h", ""),
+        ("--ttl 1h", ""),
+    ],
 )
 def test_no_message_moves_to_where_it_is_deleted_sooner(two, staying, leaving):
     two.run(f"topic create t --broker-group broker-a {staying}")
     two.run(f"topic create t --broker-group broker-b {leaving}")
     send(two, "t")
-    assert "deletes them sooner" in two.run("broker-group retire broker-b", *QUICKLY, code=1)
-    two.run("topic create t --keep-until-consumed")
+    assert "give up the messages sooner" in two.run(
+        "broker-group retire broker-b", *QUICKLY, code=3
+    )
+    two.run("topic update t --keep-until-consumed --ttl 2h")
     two.run("broker-group retire broker-b", *QUICKLY)
+
+
+def test_closing_a_topic_moves_no_delayed_message_to_where_it_is_deleted_sooner(two):
+    two.run("topic update t --broker-group broker-a --retention 1h")
+    with Producer(**two.place) as producer:
+        producer.send(Message("t", b"x").with_delay(3600), queue=queue_b("t"))
+    assert "give up the messages sooner" in two.run(
+        "topic update t --permission r --broker-group broker-b"
+    )
+    assert two.call(lambda admin: admin.migration().remaining("broker-b", {})).timers == 1
 
 
 def test_the_broker_groups_that_stay_must_be_upgraded(two, monkeypatch):

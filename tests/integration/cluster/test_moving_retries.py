@@ -128,13 +128,11 @@ async def test_a_member_does_not_get_the_retries_that_are_being_stored_again(mon
         assert [each.body for each in during + await member.receive()] == [b"here"] * 2
 
 
-async def test_passing_over_a_retry_uses_up_no_attempt():
+async def test_a_retry_moves_before_passing_over_has_used_up_its_last_attempt():
     async with two_groups() as retries, retries.member(0, "here") as member:
         await retries.admin.create_group(GroupConfig(name="g", retry_max=0))
         await retries.store("t")
-        for _ in range(3):
-            assert await member.receive() == []
-            await retries.cluster.advance(seconds=61)
+        assert await member.receive() == []
         assert await retries.move(["t"]) == 1
 
 
