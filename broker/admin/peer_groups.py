@@ -153,7 +153,9 @@ class PeerGroups:
         """
         context, source = self._context, decode_body(command.body, str)
         async with self._asking:
-            wanted = self._kept_topics() | context.config.named_topics
+            topics = filter(may_span, context.store.topics.values())  # any may become kept later
+            wanted = {each.name for each in topics if not context.is_system_topic(each.name)}
+            wanted |= self._kept_topics() | context.config.named_topics
             peers = sorted(self.owners.responsive)
             query = TopicQuery(
                 context.config.broker_name, sorted(wanted), peers=peers, is_adopting=True

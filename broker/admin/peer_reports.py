@@ -14,7 +14,7 @@ from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated import bindings, topic_groups
 from broker.replicated.topic_generations import former_groups, generation_of
 from broker.topics.consumption import Consumption, groups_for_copy
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, RequestCode
+from dledger.codes import RETRY_PREFIX, RequestCode
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import Metadata, decode_body
@@ -63,7 +63,7 @@ async def _subscribers(
 ) -> dict[str, list[str]]:
     """Return `TopicReport.subscribers`."""
     rows, found = context.store.rows, {}
-    names = {name for name in query.topics if name.startswith(DEAD_LETTER_PREFIX)}
+    names = set(query.topics)
     if query.is_adopting:
         names.update(deleted)
         for page in topic_groups.all_topics(rows, TOPICS_PER_ITERATION):

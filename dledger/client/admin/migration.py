@@ -144,7 +144,7 @@ class Migration:
         )
 
     async def copy_topic_groups(self, source: str, target: str) -> None:
-        """Make the kept topics of `target` wait for the consumer groups that `source` waits for."""
+        """Make the topics of `target` wait for the consumer groups that `source` waits for."""
         await self._session.call_leader(
             target, Code.ADOPT_TOPIC_GROUPS, None, encode_body(source), timeout_s=TIMEOUT_S
         )

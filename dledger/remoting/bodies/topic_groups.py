@@ -95,8 +95,8 @@ class TopicReport(Struct, frozen=True):
             subscribed to it, or that had it before it was deleted.
         is_contended: It is creating that topic too, and one of the two is a parent of lite topics.
         deleted: The consumer groups of its deleted topics, by topic. Empty for a narrow query.
-        subscribers: Like `waiting_groups`, for each wanted dead-letter topic that it lacks, since
-            their creation is not announced. For an adoption, for every topic that it lacks.
+        subscribers: Like `waiting_groups`, for each wanted topic that it lacks. For an adoption,
+            for every topic that it lacks.
     """
 
     topics: dict[str, TopicGroups]

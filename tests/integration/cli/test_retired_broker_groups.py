@@ -162,11 +162,18 @@ def test_the_subscribers_of_topics_that_do_not_exist_are_taken_over(two):
         assert "audit" in found["broker-a"], topic
 
 
-def test_dead_letters_wait_for_a_subscriber_from_a_broker_group_without_their_topic(two):
-    subscribe_only_in_broker_b(two, "%DLQ%g")
-    two.cluster.create_topic("%DLQ%g", queue_count=1, groups=["broker-a"])
-    assert "audit" in exchange(two, "broker-a").groups["%DLQ%g"]
-    assert "audit" in two.call(lambda admin: admin.retention().waiting_for("%DLQ%g"))["broker-a"]
+@pytest.mark.parametrize("topic", ["%DLQ%g", "kept"])
+def test_a_topic_waits_for_a_subscriber_from_a_broker_group_that_lacks_it(two, topic):
+    two.run(f"topic create {topic} --keep-until-consumed --broker-group broker-a")
+    subscribe_only_in_broker_b(two, topic)
+    assert "audit" in exchange(two, "broker-a").groups[topic]
+    assert "audit" in two.call(lambda admin: admin.retention().waiting_for(topic))["broker-a"]
+
+
+def test_the_readers_of_a_topic_that_is_not_kept_are_taken_over(two):
+    subscribe_only_in_broker_b(two, "t")
+    two.run("broker-group retire broker-b", *QUICKLY)
+    assert "audit" in two.call(lambda admin: admin.retention().waiting_for("t"))["broker-a"]
 
 
 def test_a_replay_of_all_dead_letters_takes_the_moved_copies(two):
