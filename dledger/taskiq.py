@@ -201,7 +201,8 @@ class DLedgerBroker(AsyncBroker):
         await receiver.check_access()
         if not any(isinstance(each, _ExecutionObserver) for each in self.middlewares):
             self.add_middlewares(_ExecutionObserver())
-        listener = _Listener(receiver, leases, self._prefetch)
+        is_adaptive = not self._prefetch and await client.is_known_to_redeliver(self.queue_name)
+        listener = _Listener(receiver, leases, None if is_adaptive else self._prefetch or 1)
         connection.listeners.add(listener)
         client.join(self.queue_name)
         try:

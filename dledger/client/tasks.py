@@ -55,14 +55,15 @@ class TaskSet:
     """Background tasks on one event loop, kept referenced while running and logged on failure."""
 
     def __init__(self) -> None:
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
 
-    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
         """Run a coroutine as a named background task."""
         task = start_task(work, name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(log_failure)
+        return task
 
     async def drain(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for all tasks to finish, without cancelling them."""

@@ -38,6 +38,7 @@ from dledger.codes import (
 from dledger.errors import (
     BrokerResponseError,
     ConnectFailedError,
+    DLedgerError,
     InvalidParameterError,
     MessageRejectedError,
     NotPermittedError,
@@ -56,6 +57,7 @@ SEND_TIMEOUT_S: Final = 10.0
 PRIORITY_MAX: Final = 255  # as in RabbitMQ
 _HEARTBEAT_S: Final = 10.0
 _PURGE_LEASE_S: Final = 30.0
+_GROUP_LOOKUP_S: Final = 3.0
 
 
 def is_invalid(error: BaseException) -> bool:
@@ -232,6 +234,15 @@ class WorkQueueClient:
             config = known or GroupConfig(name=queue)
             await self.admin.create_group(msgspec.structs.replace(config, retry_max=count - 1))
         self._delivery_limits[queue] = count
+
+    async def is_known_to_redeliver(self, queue: str) -> bool:
+        """Return whether a queue's tasks get a second delivery; False if no broker says so soon."""
+        try:
+            async with asyncio.timeout(_GROUP_LOOKUP_S):
+                group = await self.consumer_group(queue)
+        except (DLedgerError, TimeoutError):
+            return False
+        return group is None or group.retry_max != 0
 
     async def consumer_group(self, queue: str) -> GroupConfig | None:
         """Return the settings of a queue's consumer group, or None if it does not exist."""

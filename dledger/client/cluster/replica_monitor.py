@@ -44,7 +44,7 @@ class ReplicaMonitor:
         probe: Callable[[str], Awaitable[Command]],
         find_successor: Callable[[str, str], Awaitable[bool]],
         give_up: Callable[[str], None],
-        spawn: Callable[[Coroutine[Any, Any, None], str], None],
+        spawn: Callable[[Coroutine[Any, Any, None], str], object],
     ) -> None:
         """Store the callbacks.
 

@@ -81,6 +81,7 @@ class ChangeBatcher:
         """Let the requests of all changes so far begin, without waiting for their responses."""
         await asyncio.sleep(0)  # `_send` runs
         await asyncio.sleep(0)  # so do the tasks that it has started or woken
+        await asyncio.sleep(0)  # and the request of a change that is alone
 
     def _send(self, name: str, topic: str) -> None:
         waiting = [each for each in self._waiting.pop((name, topic)) if not each.outcome.done()]

@@ -58,6 +58,10 @@ class Poller:
             long_poll.cancel()
         await asyncio.gather(*long_polls, return_exceptions=True)
 
+    def subscription_changed(self, topic: str) -> None:
+        """Withdraw the pops that wait with a topic's former filter."""
+        self._waiting_pops.withdraw(topic)
+
     async def pop(
         self, count: int, lease_s: float, first: PopSource | None, deadline: float, wait_s: float
     ) -> list[ReceivedMessage]:

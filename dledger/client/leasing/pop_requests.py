@@ -18,6 +18,7 @@ from dledger.client.consumer.redelivery import BrokerRedelivery
 from dledger.client.consumer.subscription_check import to_subscription_data
 from dledger.client.leasing.ack_batcher import AckBatcher, call_with_handle, error_of
 from dledger.client.leasing.change_batcher import ChangeBatcher, Outcome
+from dledger.client.tasks import TaskSet
 from dledger.codes import (
     EXT_EXTEND_IF_BLOCKED,
     EXT_NO_FORWARD,
@@ -112,6 +113,7 @@ class Popper:
         self.session = session
         self.group = group
         self.can_withdraw: set[str] = set()
+        self._tasks = TaskSet()
         self._acks = AckBatcher(session, group)
         self._changes = ChangeBatcher(session, group, self._lease_fields)
         self._changing: WeakValueDictionary[int, _Turns] = WeakValueDictionary()
@@ -389,14 +391,17 @@ class Popper:
             invisible_ms=invisible_ms,
         )
         ext = {**to_ext(header), **self._lease_fields}
-        try:
+
+        async def request() -> None:
             response = await call_with_handle(self.session, handle, code, ext)
-        except DLedgerError as error:
+            changed = response.header(ChangeInvisibleTimeResponse)
+            record(changed.pop_ms, changed.invisible_ms, changed.revive_queue)
+
+        # The new handle is recorded even if this call is cancelled.
+        if error := await asyncio.shield(self._tasks.spawn(error_of(request()), "change lease")):
             if outcome is Outcome.UNKNOWN:
                 error.definite = False  # type: ignore[misc]
-            raise
-        changed = response.header(ChangeInvisibleTimeResponse)
-        record(changed.pop_ms, changed.invisible_ms, changed.revive_queue)
+            raise error
 
     def source_of(self, message: ReceivedMessage) -> MessageQueue:
         """Return the queue from which `message` was popped, which may be in the retry topic."""

@@ -50,6 +50,12 @@ class WaitingPops:
         await self._withdrawals.drain(timeout_s)
         await asyncio.gather(*self._withdrawals.cancel(), return_exceptions=True)
 
+    def withdraw(self, topic: str) -> None:
+        """Withdraw the pops of a topic whose subscription has changed."""
+        for pop, (source, _) in list(self._awaited.items()):
+            if source.topic == topic:
+                self._abandon(pop)
+
     async def pop(
         self,
         arguments: PopArguments,

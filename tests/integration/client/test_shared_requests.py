@@ -197,3 +197,17 @@ async def test_a_change_does_not_overtake_an_earlier_acknowledgement(queue):
         calls = consumer.ack(message), consumer.change_invisible_duration(message, 0)
         acked, changed = await asyncio.gather(*calls, return_exceptions=True)
         assert acked is None and isinstance(changed, ReceiptHandleError)
+
+
+async def test_a_message_can_be_acknowledged_after_its_only_lease_change_was_cancelled(queue):
+    async def cancel():
+        changing.cancel()
+        await asyncio.sleep(0)
+
+    async with queue as consumer:
+        [message] = await consumer.receive(1)
+        queue.after[SINGLE] = cancel
+        changing = asyncio.create_task(consumer.change_invisible_duration(message, 60))
+        await asyncio.wait([changing])
+        assert changing.cancelled()
+        await consumer.ack(message)

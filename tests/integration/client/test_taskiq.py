@@ -18,7 +18,9 @@ from taskiq.exceptions import SendTaskError
 from taskiq.receiver import Receiver
 
 from dledger import AsyncAdmin, AsyncProducer, Message, SimpleConsumer
+from dledger.client.leasing.capacity import WorkerCapacity
 from dledger.client.leasing.leases import Disposition, LeaseManager
+from dledger.client.leasing.pop_requests import Popper
 from dledger.errors import ConfigError, ConnectFailedError
 from dledger.model import GroupConfig
 from dledger.taskiq import DLedgerBroker
@@ -199,12 +201,31 @@ async def filled_worker(cluster, queue):
             await finish.wait()
 
     async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
-        await admin.create_group(GroupConfig(name=queue, retry_max=0))
         await asyncio.gather(*(work.kiq(number) for number in range(60)))
         async with working(broker, max_async_tasks=4):
             await until(lambda: len(started) == 34)
+            await admin.create_group(GroupConfig(name=queue, retry_max=0))
             yield broker, started, admin
             finish.set()
+
+
+@pytest.mark.parametrize("retry_max", [0, 1])
+async def test_tasks_with_a_single_attempt_are_fetched_singly(cluster, monkeypatch, retry_max):
+    queue, counts, pop = f"attempts-{retry_max}", set(), Popper.pop
+
+    def recorded(self, source, subscription, count, *arguments, **options):
+        counts.add(count)
+        return pop(self, source, subscription, count, *arguments, **options)
+
+    monkeypatch.setattr(Popper, "pop", recorded)
+    monkeypatch.setattr(WorkerCapacity, "begin_fetch", lambda _self: 8)
+    async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+        await admin.create_group(GroupConfig(name=queue, retry_max=retry_max))
+    broker, record, ran = recording(cluster, queue)
+    await record.kiq(1)
+    async with working(broker):
+        await until(lambda: ran)
+    assert (counts == {1}) == (retry_max == 0)
 
 
 async def has_no_lag_but(admin, queue, count):

@@ -170,3 +170,14 @@ async def test_a_replayed_dead_letter_interrupts_a_waiting_pop(requests):
                 await admin.dead_letters().replay(letter, "group")
             assert [message.tags for message in await receiving] == ["a"]
             await until(lambda: requests.sent[RequestCode.POLLING_INFO], "the pop is withdrawn")
+
+
+async def test_unsubscribing_withdraws_a_waiting_pop(cluster, topic, requests):
+    async with consumer_of(cluster, topic) as consumer:
+        receiving = asyncio.create_task(consumer.receive(1, wait_s=60))
+        await requests.until_waiting(1)
+        await consumer.unsubscribe(topic)
+        await requests.until_waiting(0)
+        assert requests.sent[RequestCode.POLLING_INFO]
+        receiving.cancel()
+        await asyncio.gather(receiving, return_exceptions=True)
