@@ -33,6 +33,7 @@ from broker.admin.peer_reports import (
 )
 from broker.admin.topic_owners import TopicOwners
 from broker.context import BrokerContext
+from broker.disk.queue_walk import paced
 from broker.exchanges.adoption import adopt_bindings, confirm, record_doubt
 from broker.exchanges.handler import PeerBinding
 from broker.handler_registry import HandledBy, handles
@@ -56,7 +57,7 @@ from broker.topics.queue_changes import TopicChanges
 from dledger.attributes import RETENTION_MS
 from dledger.codes import DEAD_LETTER_PREFIX, EXCHANGE_AWAITS
 from dledger.codes import RequestCode as Code
-from dledger.errors import DLedgerError
+from dledger.errors import DLedgerError, RequestError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import decode_body, encode_body
@@ -162,7 +163,20 @@ class PeerGroups:
             )
             report = await fetch_report(self._others, source, query, TIMEOUT_S)
             await self._store(source, report, wanted, creates_now=True)
+            self._check_adopted(report.topics)
         connection.reply(command)
+
+    def _check_adopted(self, answer: Answer) -> None:
+        """Raise `RequestError` if a topic has put off an attribute until a later exchange."""
+        for name, found in answer.items():
+            if (topic := self._context.store.topic(name)) and (
+                self._to_adopt(name, found)
+                or (found.is_kept and is_undecided(self._context, topic))
+            ):
+                raise RequestError(
+                    f"topic {name} has just been changed, so it cannot adopt the retention of "
+                    "the retired broker group yet: wait a minute"
+                )
 
     async def run(self) -> None:
         """Ask periodically, and as leader also when a topic has been added, until cancelled."""
@@ -356,9 +370,8 @@ class PeerGroups:
         creates_now: bool = False,
     ) -> None:
         context, store = self._context, self._context.store
-        for name, groups in report.subscribers.items() if has_group_table(store) else ():
-            known = self._groups_from(source, name) | self._groups_from(topic_groups.HERE, name)
-            await self._change_groups(source, name, set(groups) - known, set())
+        if has_group_table(store):
+            await self._store_subscribers(source, report.subscribers)
         for number, (name, found) in enumerate(report.topics.items(), 1):
             attributes = {} if self._topics.is_being_reset(name) else self._to_adopt(name, found)
             is_protected = attributes or found.groups
@@ -405,18 +418,31 @@ class PeerGroups:
         if not is_provisional(self._context, config):
             # A queue that is being bound gets its offsets from that request, at the end.
             own |= {each.queue for each in self.owners.recent_bindings(source, topic)}
-        await self._change_groups(source, topic, groups - known - own, known - groups)
+        await self._change_groups(source, config, groups - known - own, known - groups)
+
+    async def _store_subscribers(self, source: str, subscribers: dict[str, list[str]]) -> None:
+        """Add consumer groups. Those of missing topics get no offsets, so they share commands."""
+        pairs: list[tuple[str, str]] = []
+        async for topic, groups in paced(subscribers.items()):
+            known = self._groups_from(source, topic) | self._groups_from(topic_groups.HERE, topic)
+            if config := self._context.store.topic(topic):
+                await self._change_groups(source, config, set(groups) - known, set())
+            else:
+                pairs += [(topic, group) for group in groups if group not in known]
+        for at in range(0, len(pairs), PAIRS_PER_COMMAND):
+            change = topic_groups.ChangeTopicGroups(pairs[at : at + PAIRS_PER_COMMAND], [], source)
+            await self._context.raft.submit(encode_entry(change))
 
     def _groups_from(self, source: str, topic: str) -> set[str]:
         listed = topic_groups.groups_of(self._context.store.rows, topic)
         return {group for group, sources in listed.items() if source in sources}
 
-    async def _change_groups(self, source: str, topic: str, new: set[str], gone: set[str]) -> None:
-        added = [(topic, group) for group in sorted(new)]
-        removed = [(topic, group) for group in sorted(gone)]
-        config = self._context.store.topic(topic)
-        queue_count = max(1, config.read_queue_count) if config else 1
-        step = max(1, min(PAIRS_PER_COMMAND, OFFSETS_PER_COMMAND // queue_count))
+    async def _change_groups(
+        self, source: str, topic: TopicConfig, new: set[str], gone: set[str]
+    ) -> None:
+        added = [(topic.name, group) for group in sorted(new)]
+        removed = [(topic.name, group) for group in sorted(gone)]
+        step = max(1, min(PAIRS_PER_COMMAND, OFFSETS_PER_COMMAND // (topic.read_queue_count or 1)))
         for at in range(0, max(len(added), len(removed)), step):
             some = slice(at, at + step)
             change = topic_groups.ChangeTopicGroups(added[some], removed[some], source)

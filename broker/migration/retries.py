@@ -34,7 +34,7 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import DiskFullError, DLedgerError, RequestError
 from dledger.message import decode_stored
 from dledger.message.dead_letter_ids import is_retry_for
-from dledger.model import TopicConfig
+from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.migration import MoveRetries, decode_body, encode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
@@ -141,8 +141,11 @@ class RetryExportHandlers:
         context, found, size_bytes = self._context, dict[int, bytes](), 0
         _, cursor = self._position(queue)
         runs = pop_table.runs_of_queue(context.store.rows, queue.key) if cursor >= 0 else []
+        group = context.store.group(queue.group)
         for start, run in runs:
-            for offset in pop_table.offsets_of(start, _movable(run, context.group_clock.now_ms())):
+            for offset in pop_table.offsets_of(
+                start, _movable(run, context.group_clock.now_ms(), group)
+            ):
                 for stored in filter(demand.includes, self._read(queue, range(offset, offset + 1))):
                     size_bytes += len(stored)
                     if found and (size_bytes > BATCH_BYTES_MAX or len(found) == BATCH_COUNT_MAX):
@@ -214,10 +217,14 @@ class RetryExportHandlers:
         return self._exporter.read(*place, offsets) if is_stored else []
 
 
-def _movable(run: pop_table.RunRow, now_ms: int) -> int:
+def _movable(run: pop_table.RunRow, now_ms: int, group: GroupConfig | None) -> int:
     """Return the bitmap of a run's retries that no lease keeps here.
 
     A member with other topics leases a retry again and again, only to pass over it. So a lease
-    counts only if the broker renews it for its holder.
+    counts only if the broker renews it for its holder, or if it is the first of several.
     """
-    return 0 if run.holder and run.until_ms > now_ms else pop_table.unpack_bits(run.bits)
+    if run.until_ms <= now_ms:
+        return pop_table.unpack_bits(run.bits)
+    has_one_attempt = group is not None and group.retry_max == 0
+    counts = () if run.holder else run.delivery_counts()
+    return sum(bits for count, bits in counts if count != 1 or has_one_attempt)

@@ -233,3 +233,11 @@ def test_forget_warns_unless_the_retirement_has_finished(two, is_finished):
     two.run("broker-group retire broker-b --grace 0 --timeout 0", code=0 if is_finished else 3)
     two.cluster.stop("broker-b-0")
     assert ("was not retired" in two.run("broker-group forget broker-b")) != is_finished
+
+
+def test_a_retirement_is_unfinished_until_the_successor_has_adopted_the_retention(two):
+    two.run("topic update t --retention 30d")
+    two.run("topic update t --retention default --broker-group broker-a")
+    assert "cannot adopt the retention" in two.run("broker-group retire broker-b", *QUICKLY, code=3)
+    two.run("topic update t --retention 30d")
+    two.run("broker-group retire broker-b", *QUICKLY)

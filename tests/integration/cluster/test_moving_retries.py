@@ -124,7 +124,7 @@ async def test_a_member_does_not_get_the_retries_that_are_being_stored_again(mon
         await until(lambda: begun)
         during = await member.receive()
         allowed.append(True)
-        assert await moving == 1
+        assert await moving == 0, "the member has passed over it, and that lease counts"
         assert [each.body for each in during + await member.receive()] == [b"here"] * 2
 
 
@@ -160,6 +160,7 @@ async def test_a_retry_that_another_member_passes_over_moves(is_leased_again):
     async with two_groups() as retries, retries.member(0, "here") as member:
         await retries.store("t")
         assert await member.receive() == []
+        assert await retries.move(["t"]) == 0, "its first lease counts"
         await retries.cluster.advance(seconds=61)
         if is_leased_again:
             assert await member.receive() == []
