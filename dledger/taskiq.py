@@ -35,7 +35,7 @@ from taskiq import (
 )
 
 from dledger.client.leasing.capacity import WorkerCapacity
-from dledger.client.leasing.fetcher import Fetcher, FetchScheduler
+from dledger.client.leasing.fetcher import DELIVERY_LIMIT, Fetcher, FetchScheduler
 from dledger.client.leasing.leases import Disposition, Lease, LeaseManager
 from dledger.client.leasing.receiver import Receiver
 from dledger.client.workqueue import PRIORITY_MAX, WorkQueueClient, is_invalid
@@ -201,8 +201,10 @@ class DLedgerBroker(AsyncBroker):
         await receiver.check_access()
         if not any(isinstance(each, _ExecutionObserver) for each in self.middlewares):
             self.add_middlewares(_ExecutionObserver())
-        is_adaptive = not self._prefetch and await client.is_known_to_redeliver(self.queue_name)
-        listener = _Listener(receiver, leases, None if is_adaptive else self._prefetch or 1)
+        prefetch, limit = self._prefetch, DELIVERY_LIMIT
+        if prefetch is None and (limit := await client.fetch_delivery_limit(self.queue_name)) == 1:
+            prefetch, limit = 1, DELIVERY_LIMIT  # a crash would dead-letter a whole fetch
+        listener = _Listener(receiver, leases, prefetch, limit)
         connection.listeners.add(listener)
         client.join(self.queue_name)
         try:
@@ -268,7 +270,9 @@ class _Connection:
 class _Listener:
     """The prefetch buffer of one `listen` call. It is filled only while Taskiq asks for a task."""
 
-    def __init__(self, receiver: Receiver, leases: LeaseManager, prefetch: int | None) -> None:
+    def __init__(
+        self, receiver: Receiver, leases: LeaseManager, prefetch: int | None, delivery_limit: int
+    ) -> None:
         self.leases = leases
         self._capacity = WorkerCapacity(PREFETCH_MAX)
         self._unstarted_count = 0  # of the messages that Taskiq has taken
@@ -278,7 +282,9 @@ class _Listener:
         self._is_asked = self._is_closed = False
         self._changed = asyncio.Event()
         self._scheduler = FetchScheduler(self._credit)
-        self._fetcher = Fetcher(receiver, self._scheduler, leases, deliver=self._arrived)
+        self._fetcher = Fetcher(
+            receiver, self._scheduler, leases, deliver=self._arrived, delivery_limit=delivery_limit
+        )
         self._fetcher.start()
 
     def _credit(self) -> int:

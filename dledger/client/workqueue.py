@@ -235,14 +235,14 @@ class WorkQueueClient:
             await self.admin.create_group(msgspec.structs.replace(config, retry_max=count - 1))
         self._delivery_limits[queue] = count
 
-    async def is_known_to_redeliver(self, queue: str) -> bool:
-        """Return whether a queue's tasks get a second delivery; False if no broker says so soon."""
+    async def fetch_delivery_limit(self, queue: str) -> int:
+        """Return a queue's limit of deliveries, or the lowest one if no broker responds soon."""
         try:
             async with asyncio.timeout(_GROUP_LOOKUP_S):
                 group = await self.consumer_group(queue)
         except (DLedgerError, TimeoutError):
-            return False
-        return group is None or group.retry_max != 0
+            return 1
+        return DELIVERY_LIMIT if group is None or group.retry_max < 0 else group.retry_max + 1
 
     async def consumer_group(self, queue: str) -> GroupConfig | None:
         """Return the settings of a queue's consumer group, or None if it does not exist."""

@@ -12,6 +12,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from dledger.client.config import SimpleConsumerConfig
@@ -42,6 +43,7 @@ class Poller:
         self._retry_checked_s = -math.inf
         # Long polls in flight, at most one per source. They outlive the call that started them.
         self._long_polls: dict[PopSource, asyncio.Task[bool]] = {}
+        self._changed = asyncio.Event()
         self._round_robin = 0
         self._is_closed = False
         self._waiting_pops = WaitingPops(receiver)
@@ -58,9 +60,14 @@ class Poller:
             long_poll.cancel()
         await asyncio.gather(*long_polls, return_exceptions=True)
 
-    def subscription_changed(self, topic: str) -> None:
-        """Withdraw the pops that wait with a topic's former filter."""
-        self._waiting_pops.withdraw(topic)
+    def subscriptions_changed(self) -> None:
+        """End all waits, so that they begin again with the current topics and filters."""
+        self._waiting_pops.withdraw_all()
+        for long_poll in self._long_polls.values():
+            long_poll.cancel()
+        self._long_polls.clear()
+        self._changed.set()
+        self._changed.clear()
 
     async def pop(
         self, count: int, lease_s: float, first: PopSource | None, deadline: float, wait_s: float
@@ -177,7 +184,9 @@ class Poller:
                 self._start_long_poll(source, wait_s)
         long_polls = dict(self._long_polls)
         if not long_polls:  # no subscriptions
-            await asyncio.sleep(wait_s)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._changed.wait()
             return None
         done, _ = await asyncio.wait(
             long_polls.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
@@ -187,7 +196,8 @@ class Poller:
         for source, long_poll in long_polls.items():
             if long_poll not in done:
                 continue
-            self._long_polls.pop(source, None)
+            if self._long_polls.get(source) is long_poll:
+                del self._long_polls[source]
             if long_poll.cancelled() or long_poll.exception() is not None:
                 has_failed = True
             elif long_poll.result():

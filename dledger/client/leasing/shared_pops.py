@@ -60,6 +60,7 @@ class SharedPops:
 
     async def close(self, timeout_s: float) -> None:
         """After `stop`, wait up to `timeout_s` for the pops and releases."""
+        await asyncio.sleep(0)  # a receive that was just cancelled starts its release
         await self._tasks.drain(timeout_s)
         await asyncio.gather(*self._tasks.cancel(), return_exceptions=True)
 

@@ -45,16 +45,14 @@ class WaitingPops:
 
     async def close(self, timeout_s: float) -> None:
         """Withdraw the pops, and release the messages that they get within `timeout_s`."""
-        for pop in list(self._awaited):
-            self._abandon(pop)
+        self.withdraw_all()
         await self._withdrawals.drain(timeout_s)
         await asyncio.gather(*self._withdrawals.cancel(), return_exceptions=True)
 
-    def withdraw(self, topic: str) -> None:
-        """Withdraw the pops of a topic whose subscription has changed."""
-        for pop, (source, _) in list(self._awaited.items()):
-            if source.topic == topic:
-                self._abandon(pop)
+    def withdraw_all(self) -> None:
+        """Withdraw the pops in the background. Their calls return None."""
+        for pop in list(self._awaited):
+            self._abandon(pop)
 
     async def pop(
         self,

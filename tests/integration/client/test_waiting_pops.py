@@ -181,3 +181,16 @@ async def test_unsubscribing_withdraws_a_waiting_pop(cluster, topic, requests):
         assert requests.sent[RequestCode.POLLING_INFO]
         receiving.cancel()
         await asyncio.gather(receiving, return_exceptions=True)
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_a_waiting_receive_follows_a_new_subscription(cluster, topic, requests, is_paused):
+    async with consumer_of(cluster, topic, "*" if is_paused else "a") as consumer:
+        receiving = asyncio.create_task(consumer.receive(1, wait_s=10))
+        await until(lambda: requests.waiting or requests.sent[RequestCode.NOTIFICATION])
+        if is_paused:
+            await consumer.unsubscribe(topic)
+            await requests.until_waiting(0)
+        await consumer.subscribe(topic)
+        await send(cluster, topic, "b")
+        assert [each.body for each in await asyncio.wait_for(receiving, 8)] == [b"b"]

@@ -25,6 +25,7 @@ class Worker:
 
     group = "q"
     reconsume_times = 0
+    delivery_limit = 17
     check_access = change = release = AsyncMock()
 
     def __init__(self, short_count, task_s=0.0, *, groups="a", prefetch=None, **settings):
@@ -42,6 +43,7 @@ class Worker:
 
         async def main():
             client = AsyncMock(receiver=Mock(return_value=self), join=Mock())
+            client.fetch_delivery_limit.return_value = self.delivery_limit
             connection = SimpleNamespace(client=client, leases=LeaseManager(3600), listeners=set())
             broker._connection = AsyncMock(return_value=connection)
             finish = asyncio.Event()
@@ -114,6 +116,13 @@ def test_a_task_that_kills_the_worker_cannot_keep_repeating_the_last_one(
 def test_redelivered_tasks_are_fetched_one_at_a_time(monkeypatch):
     monkeypatch.setattr(Worker, "reconsume_times", 1)
     assert set(Worker(100, 0.02, max_async_tasks=24).fetches) == {1}
+
+
+def test_tasks_on_their_last_delivery_run_one_at_a_time(monkeypatch):
+    monkeypatch.setattr(Worker, "reconsume_times", 1)
+    monkeypatch.setattr(Worker, "delivery_limit", 2)
+    monkeypatch.setitem(globals(), "COMMIT_S", 1)
+    assert len(Worker(0, max_async_tasks=8).starts) == 1
 
 
 def test_an_early_acknowledgement_is_committed_before_its_task_starts():
