@@ -73,22 +73,19 @@ def attributes_to_adopt(
 
 
 def keeps_less(
-    topic: TopicConfig, default_ms: float, theirs: Mapping[str, str], their_default_ms: float
+    topic: TopicConfig, default_ms: float, theirs: TopicConfig, their_default_ms: float
 ) -> bool:
-    """Return whether a topic gives up unconsumed messages sooner than with other attributes.
+    """Return whether a topic gives up unconsumed messages sooner than its copy elsewhere.
 
-    It is judged as if it had already adopted what it lacks. The defaults are for the retention.
+    The defaults are those for the retention.
     """
-    own, other = policy_of(topic), parse_policy(theirs, default_policy(topic.name))
-    adopted = parse_policy({**theirs, **topic.attributes}, default_policy(topic.name))
+    own, other = policy_of(topic), policy_of(theirs)
     if (own.ttl_ms or math.inf) < (other.ttl_ms or math.inf):
         return True
-    if other.dead_letter_expired and not adopted.dead_letter_expired:
+    if other.dead_letter_expired and not own.dead_letter_expired:
         return True
-    if own.keep_until_consumed or adopted.keep_until_consumed:
-        return False
-    retention_ms = own.retention_ms or max(default_ms, other.retention_ms or 0)
-    return other.keep_until_consumed or retention_ms < (other.retention_ms or their_default_ms)
+    is_shorter = (own.retention_ms or default_ms) < (other.retention_ms or their_default_ms)
+    return not own.keep_until_consumed and (other.keep_until_consumed or is_shorter)
 
 
 @functools.lru_cache(maxsize=4096)

@@ -7,6 +7,8 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from broker.access.permissions import SERVERS
 from broker.append.kept_share import delayed_room_bytes, grown, room_bytes
 from broker.context import BrokerContext
@@ -14,7 +16,7 @@ from broker.delays.admission import Delays
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of, queue_for
 from broker.messages.expiry import has_ttl, may_expire, ttl_ms_of
-from broker.messages.retention_policy import keeps_less, policy_of
+from broker.messages.retention_policy import attributes_to_adopt, keeps_less, policy_of, protections
 from broker.migration.remaining import holds_user_messages
 from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.consumer_activity import GroupQueue
@@ -22,8 +24,10 @@ from broker.runtime.fence import FencedError
 from broker.runtime.message_reader import real_topic
 from broker.send.message_ttl import TtlTopics
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
+from broker.topics.automatic_attributes import adopt_attributes
 from broker.topics.catalog import Catalog, await_created
 from broker.topics.consumption import Consumption, check_room_for_copy
+from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.codes import DEAD_LETTER_PREFIX, TTL_PROPERTY
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -98,7 +102,7 @@ class ImportHandlers:
             self._context.check_not_retired()
             for topic in request.topics:
                 await self._ensure_topic(topic)
-            self._check_retention(request)
+            await self._match_retention(request)
             self._context.gate.check_new_data()
             queues: dict[tuple[str, int], list[EncodedMessage]] = defaultdict(list)
             sizes = Counter[tuple[str, int]]()
@@ -124,11 +128,24 @@ class ImportHandlers:
             gate = self._context.gate  # the next measurement may be many batches away
             gate.kept = grown(gate.kept, stored_bytes, delayed_bytes)
 
-    def _check_retention(self, request: ImportMessages) -> None:
-        default_ms = self._context.config.store.retention_hours * HOUR_MS
-        for name, theirs in request.attributes.items():
-            topic = self._context.store.topic(name)
-            if topic and keeps_less(topic, default_ms, theirs, request.retention_hours * HOUR_MS):
+    async def _match_retention(self, request: ImportMessages) -> None:
+        """Let the topics adopt what they lack, and refuse the batch if one still keeps less."""
+        context = self._context
+        default_ms = context.config.store.retention_hours * HOUR_MS
+        for name, attributes in request.attributes.items():
+            if (topic := context.store.topic(name)) is None:
+                continue
+            theirs = replace(topic, attributes=attributes)
+            lacking = attributes_to_adopt(topic, protections(theirs), default_ms)
+            is_stated = (
+                KEEP_UNTIL_CONSUMED in topic.attributes or policy_of(topic).keep_until_consumed
+            )
+            if policy_of(theirs).keep_until_consumed and not is_stated:
+                lacking[KEEP_UNTIL_CONSUMED] = "true"
+            await adopt_attributes(context, name, lacking, request.source)
+            if keeps_less(
+                self._existing(name), default_ms, theirs, request.retention_hours * HOUR_MS
+            ):
                 raise RequestError(
                     f"topic {name} would give up the messages sooner here: use `dledger topic "
                     "update` to give it the same retention and time to live in all broker groups"

@@ -39,6 +39,7 @@ from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import CopyIds
 from dledger.remoting.bodies.migration import Metadata, MoveMessages, Remaining
+from dledger.retention import default_policy, parse_policy
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -437,6 +438,12 @@ async def move_delayed(
     for source in sources:
         request, total = MoveMessages(target=target, topic=topic), 0
         try:
+            if await _differ_unchecked(admin, configs, source, target):
+                report(
+                    f"warning: delayed messages stay in {source}, because {topic} has another "
+                    f"retention or time to live in {target}: make them equal, and repeat this"
+                )
+                continue
             while count := await migration.move(source, request):
                 total += count
             left = (await migration.remaining(source, {})).timers
@@ -448,6 +455,21 @@ async def move_delayed(
         if left:
             retire = command_line("broker-group retire", source)
             report(f"{source} has {left:,} more delayed messages and retries; `{retire}` moves all")
+
+
+async def _differ_unchecked(
+    admin: AsyncAdmin, configs: Mapping[str, TopicConfig], *names: str
+) -> bool:
+    """Return whether a topic's retention differs, and a broker group is too old to compare it."""
+    found = {name: await admin.migration().metadata(name) for name in names if name in configs}
+    policies = {
+        (
+            parse_policy(configs[name].attributes, default_policy(configs[name].name)),
+            metadata.settings.get("store.retention_hours"),
+        )
+        for name, metadata in found.items()
+    }
+    return len(policies) > 1 and any(each.is_retired is None for each in found.values())
 
 
 def describe(remaining: Remaining) -> str:

@@ -156,12 +156,13 @@ class ImportMessages(Struct, frozen=True, kw_only=True):
         messages: Messages in the stored format, each with its due time in ms, or 0 if it is not
             delayed, and with the part of a time to live that it has used up, in ms.
         attributes: The attributes of their topics in the source. Older versions do not send them.
-        retention_hours: The source's default retention.
+        source, retention_hours: The sending broker group, and its default retention.
     """
 
     topics: list[TopicConfig]
     messages: list[tuple[bytes, int, int]]
     attributes: dict[str, dict[str, str]] = {}
+    source: str = ""
     retention_hours: float = 0.0
 
 

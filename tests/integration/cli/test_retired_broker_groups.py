@@ -204,17 +204,29 @@ def test_no_message_moves_to_where_it_is_deleted_sooner(two, staying, leaving):
     two.run("broker-group retire broker-b", *QUICKLY)
 
 
-def test_closing_a_topic_moves_no_delayed_message_to_where_it_is_deleted_sooner(two):
+@pytest.mark.parametrize("warning", ["give up the messages sooner", "another retention"])
+def test_closing_a_topic_moves_no_delayed_message_to_where_it_is_deleted_sooner(
+    two, monkeypatch, warning
+):
+    if warning == "another retention":
+        report_an_older_broker_a(monkeypatch)
     two.run("topic update t --broker-group broker-a --retention 1h")
     with Producer(**two.place) as producer:
         producer.send(Message("t", b"x").with_delay(3600), queue=queue_b("t"))
-    assert "give up the messages sooner" in two.run(
-        "topic update t --permission r --broker-group broker-b"
-    )
+    assert warning in two.run("topic update t --permission r --broker-group broker-b")
     assert two.call(lambda admin: admin.migration().remaining("broker-b", {})).timers == 1
 
 
-def test_the_broker_groups_that_stay_must_be_upgraded(two, monkeypatch):
+def test_a_topic_adopts_the_retention_with_the_first_moved_message(two):
+    two.run("topic update t --broker-group broker-b --retention 30d --keep-until-consumed")
+    with Producer(**two.place) as producer:
+        producer.send(Message("t", b"x").with_delay(3600), queue=queue_b("t"))
+    two.run("topic update t --permission r --broker-group broker-b")
+    policies = two.call(lambda admin: admin.retention().get("t"))
+    assert policies["broker-a"] == policies["broker-b"]
+
+
+def report_an_older_broker_a(monkeypatch):
     metadata = Migration.metadata
 
     async def older(self, name):
@@ -222,6 +234,10 @@ def test_the_broker_groups_that_stay_must_be_upgraded(two, monkeypatch):
         return replace(found, is_retired=None) if name == "broker-a" else found
 
     monkeypatch.setattr(Migration, "metadata", older)
+
+
+def test_the_broker_groups_that_stay_must_be_upgraded(two, monkeypatch):
+    report_an_older_broker_a(monkeypatch)
     assert "broker-a runs an older" in two.run("broker-group retire broker-b", *QUICKLY, code=1)
 
 

@@ -185,3 +185,12 @@ async def test_a_retired_broker_group_refuses_a_retry_that_it_has_asked_for():
             await retries.move(["t"])
         await retries.admin.migration().set_retired("broker-b", False)
         assert await retries.move(["t"]) == 1
+
+
+async def test_a_retry_moves_to_its_consumer_whatever_the_retention_there():
+    async with two_groups() as retries:
+        await retries.admin.create_topic(
+            "%RETRY%g", queue_count=1, broker_names=["broker-b"], keep_until_consumed=False
+        )
+        await retries.store("t")
+        assert await retries.move(["t"]) == 1
