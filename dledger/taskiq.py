@@ -274,7 +274,7 @@ class _Listener:
         self, receiver: Receiver, leases: LeaseManager, prefetch: int | None, delivery_limit: int
     ) -> None:
         self.leases = leases
-        self._capacity = WorkerCapacity(PREFETCH_MAX)
+        self.capacity = WorkerCapacity(PREFETCH_MAX)
         self._unstarted_count = 0  # of the messages that Taskiq has taken
         self._running: set[asyncio.Task[Any]] = set()
         self._prefetch = prefetch
@@ -290,22 +290,22 @@ class _Listener:
     def _credit(self) -> int:
         if not self._is_asked or self._buffer:
             return 0
-        return self._prefetch or self._capacity.begin_fetch()
+        return self._prefetch or self.capacity.begin_fetch()
 
     def _arrived(self, leases: list[Lease]) -> None:
         has_redelivery = any(each.message.reconsume_times for each in leases)
-        self._capacity.end_fetch(len(leases), has_redelivery=has_redelivery)
+        self.capacity.end_fetch(len(leases), has_redelivery=has_redelivery)
         self._buffer.extend(leases)
         self._changed.set()
 
     async def next(self) -> Lease | None:
         """Wait for the next message; return `None` once the listener is closed."""
-        self._capacity.record_asked()
+        self.capacity.record_asked()
         while not self._is_closed:
             if self._buffer:
                 lease = self._buffer.popleft()
                 if not lease.is_lost:
-                    self._capacity.record_taken()
+                    self.capacity.record_taken()
                     self._unstarted_count += 1
                     return lease
                 self.leases.end(lease, Disposition.REQUEUE)
@@ -326,7 +326,7 @@ class _Listener:
             self.leases.forget(lease)
             if task in self._running:  # it had one place, however many messages it processed
                 self._running.remove(task)
-                self._capacity.record_ended()
+                self.capacity.record_ended()
 
         self._unstarted_count -= 1
         self._running.add(task)
@@ -342,14 +342,14 @@ class _Listener:
             self.leases.end(lease, Disposition.ACK)
         else:
             await self.leases.acknowledge(lease, Disposition.ACK)
-        await self._capacity.wait_for_probe()
+        await self.capacity.wait_for_probe()
 
     async def close(self) -> None:
         """Stop fetching, and release the messages that Taskiq has not received."""
         self._is_closed = True
         self._changed.set()
         await self._fetcher.stop()
-        self._capacity.end_probe()
+        self.capacity.end_probe()
         while self._buffer:
             self.leases.end(self._buffer.popleft(), Disposition.REQUEUE)
 
@@ -402,6 +402,7 @@ class _Ack:
 
     async def __call__(self) -> None:
         """Acknowledge the task. Unless it has run, always wait for the broker's confirmation."""
+        self._listener.capacity.record_ack(has_run=self._run.is_executed)
         if self._run.is_executed and not self._run.unsent:
             await self._listener.finish(self._lease)
             return

@@ -29,6 +29,7 @@ class WorkerCapacity:
         self._fetch_max = fetch_max
         self._window = 1  # starts again at an empty queue, so that idle workers share a burst
         self._capacity = 1
+        self._acks_late: bool | None = None  # unknown until the first acknowledgement
         self._task_count = 0
         self._taken_s = math.inf
         self._had_room = False  # after it took the last task
@@ -55,8 +56,14 @@ class WorkerCapacity:
         """Record that a task has given up its place in the worker."""
         self._task_count -= 1
 
+    def record_ack(self, *, has_run: bool) -> None:
+        """Record an acknowledgement. If any precedes its task, a crash could lose a whole fetch."""
+        self._acks_late = has_run and self._acks_late is not False
+
     def begin_fetch(self) -> int:
         """Return how many tasks a worker that is asking can take, and probe for more."""
+        if not self._acks_late:
+            return 1
         is_enough = self._capacity >= 2 * self._fetch_max  # one fetch runs, the next is in flight
         if self._probe is None and not is_enough and self._loop.time() >= self._next_probe_s:
             self._probe = self._loop.call_later(PROBE_S, self._time_out)

@@ -125,6 +125,11 @@ def test_tasks_on_their_last_delivery_run_one_at_a_time(monkeypatch):
     assert len(Worker(0, max_async_tasks=8).starts) == 1
 
 
+def test_tasks_that_are_acknowledged_before_they_run_are_fetched_one_at_a_time():
+    worker = Worker(100, 0.05, max_async_tasks=24, ack_type=AcknowledgeType.WHEN_RECEIVED)
+    assert set(worker.fetches) == {1}
+
+
 def test_an_early_acknowledgement_is_committed_before_its_task_starts():
     worker = Worker(7, prefetch=8, max_async_tasks=1, ack_type=AcknowledgeType.WHEN_RECEIVED)
     assert worker.starts[:4] == [1, 2, 3, 4]
@@ -134,6 +139,7 @@ def test_an_early_acknowledgement_is_committed_before_its_task_starts():
 def test_fetches_start_at_one_after_an_empty_queue_or_a_blocked_loop(event, count):
     async def main():
         capacity = WorkerCapacity(PREFETCH_MAX)
+        capacity.record_ack(has_run=True)
         for _ in range(100):
             capacity.end_fetch(1)
             capacity.record_taken()
