@@ -253,6 +253,9 @@ def sql_filter(cell):
 def from_latest(cell):
     cell.create()
     cell.put(b"old")
+    # A consumer's estimate of its start is early by the delay of one response.
+    start_s = time.time() + 0.5
+    wait_until(lambda: time.time() > start_s)
     with cell.consuming(consume_from="latest") as job:
         job.wait(lambda: cell.put(b"new") or job.bodies)
     assert job.bodies[0] == b"new"
