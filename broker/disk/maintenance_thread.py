@@ -38,10 +38,13 @@ class MaintenanceThread:
     async def run(self, work: Callable[[], T], meanwhile: Callable[[], None] | None = None) -> T:
         """Run a job on the thread and return its result, or raise its exception."""
         running = asyncio.get_running_loop().run_in_executor(self._executor, work)
-        while meanwhile is not None and not running.done():
-            await asyncio.wait({running}, timeout=_MEANWHILE_S)
-            meanwhile()
-        return await running
+        try:
+            while meanwhile is not None and not running.done():
+                await asyncio.wait({running}, timeout=_MEANWHILE_S)
+                meanwhile()
+            return await running
+        finally:
+            running.cancel()  # a queued job must not start after its caller has cleaned up
 
     def close(self) -> None:
         """Wait for the running job and cancel the queued jobs."""
