@@ -278,6 +278,9 @@ class _Listener:
         self._unstarted_count = 0  # of the messages that Taskiq has taken
         self._running: set[asyncio.Task[Any]] = set()
         self._prefetch = prefetch
+        # A label can make the tasks of a large fetch acknowledge before they run. They take turns,
+        # so that a crash does not lose them all.
+        self.early_acks = contextlib.nullcontext() if prefetch else asyncio.Lock()
         self._buffer: deque[Lease] = deque()
         self._is_asked = self._is_closed = False
         self._changed = asyncio.Event()
@@ -409,7 +412,8 @@ class _Ack:
         disposition = self._disposition()
         if disposition is Disposition.REQUEUE:
             self._lease.back_off()
-        await self._leases.acknowledge(self._lease, disposition)
+        async with self._listener.early_acks:
+            await self._leases.acknowledge(self._lease, disposition)
 
     def _disposition(self) -> Disposition:
         """Repeat the checks that Taskiq's receiver makes before it runs a task."""

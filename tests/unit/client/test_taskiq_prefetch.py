@@ -130,6 +130,12 @@ def test_tasks_that_are_acknowledged_before_they_run_are_fetched_one_at_a_time()
     assert set(worker.fetches) == {1}
 
 
+def test_the_early_acknowledgements_of_one_fetch_take_turns(monkeypatch):
+    monkeypatch.setattr(WorkerCapacity, "begin_fetch", lambda _self: 8)
+    worker = Worker(0, max_async_tasks=8, ack_type=AcknowledgeType.WHEN_RECEIVED)
+    assert worker.starts[:8] == [1, 2, 3, 4, 5, 6, 7, 8]
+
+
 def test_an_early_acknowledgement_is_committed_before_its_task_starts():
     worker = Worker(7, prefetch=8, max_async_tasks=1, ack_type=AcknowledgeType.WHEN_RECEIVED)
     assert worker.starts[:4] == [1, 2, 3, 4]
