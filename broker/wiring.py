@@ -312,7 +312,7 @@ def make_services(
         context, catalog, in_flight, store_host=store_host, on_dead_lettered=on_visibility
     )
     other_groups = OtherGroups(context, client)
-    imports = ImportHandlers(context, catalog, delays, store_host=store_host)
+    imports = ImportHandlers(context, catalog, delays, timers, other_groups, store_host=store_host)
     exporter = Exporter(context, other_groups, resets.pending)
     times = SubscriptionTimeHandlers(context, other_groups)
     pops = PopHandlers(

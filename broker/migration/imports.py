@@ -13,11 +13,13 @@ from broker.access.permissions import SERVERS
 from broker.append.kept_share import delayed_room_bytes, grown, room_bytes
 from broker.context import BrokerContext
 from broker.delays.admission import Delays
+from broker.delays.delivery import TimerDelivery
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of, queue_for
 from broker.messages.expiry import has_ttl, may_expire, ttl_ms_of
 from broker.messages.retention_policy import attributes_to_adopt, keeps_less, policy_of, protections
 from broker.migration.remaining import holds_user_messages
+from broker.other_groups import OtherGroups
 from broker.replicated.messages_command import EncodedMessage
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.fence import FencedError
@@ -28,7 +30,7 @@ from broker.topics.automatic_attributes import adopt_attributes
 from broker.topics.catalog import Catalog, await_created
 from broker.topics.consumption import Consumption, check_room_for_copy
 from dledger.attributes import KEEP_UNTIL_CONSUMED
-from dledger.codes import DEAD_LETTER_PREFIX, TTL_PROPERTY
+from dledger.codes import DEAD_LETTER_PREFIX, ORIGINAL_TTL_PROPERTY, TTL_PROPERTY
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     InvalidParameterError,
@@ -55,12 +57,21 @@ class ImportHandlers:
     """Handler that appends moved messages, keeping their ids, properties, due times and expiry."""
 
     def __init__(
-        self, context: BrokerContext, catalog: Catalog, delays: Delays, *, store_host: bytes
+        self,
+        context: BrokerContext,
+        catalog: Catalog,
+        delays: Delays,
+        timers: TimerDelivery,
+        others: OtherGroups,
+        *,
+        store_host: bytes,
     ) -> None:
         """Create the handler. `store_host` is the packed address used in offset message IDs."""
         self._context = context
         self._catalog = catalog
         self._delays = delays
+        self._timers = timers
+        self._others = others
         self._store_host = store_host
         self._ttl_topics = TtlTopics(context)
         self._lock = asyncio.Lock()  # a retried request must see the timers of the first attempt
@@ -68,6 +79,7 @@ class ImportHandlers:
     @handles(Code.IMPORT_MESSAGES, at=HandledBy.LEADER, requires=[SERVERS])
     async def import_messages(self, connection: Connection, command: Command) -> None:
         """Respond once `_store` has returned."""
+        self._others.check_target(command)
         await self._store(decode_body(command.body, ImportMessages))
         connection.reply(command)
 
@@ -133,8 +145,7 @@ class ImportHandlers:
         context = self._context
         default_ms = context.config.store.retention_hours * HOUR_MS
         for name, attributes in request.attributes.items():
-            if (topic := context.store.topic(name)) is None:
-                continue
+            topic = self._existing(name)  # a timer for a missing topic would be dropped
             theirs = replace(topic, attributes=attributes)
             lacking = attributes_to_adopt(topic, protections(theirs), default_ms)
             is_stated = (
@@ -187,8 +198,10 @@ class ImportHandlers:
         return topic
 
     def _is_waiting(self, message: ReceivedMessage, stored: bytes, due_ms: int) -> bool:
+        """A timer in flight does not count: it may be moving to the source of this message."""
         return any(
             timer.deliver_ms == due_ms
+            and not self._timers.is_in_flight(timer)
             and stored_properties(waiting) == stored_properties(stored)
             and decode_stored(waiting, decompress=False).body == message.body
             for timer, waiting in self._context.timer_bodies.find(message.unique_key)
@@ -218,7 +231,9 @@ class ImportHandlers:
             return raw
         if not due_ms and (ttl_ms := ttl_ms_of(stored, policy_of(topic).ttl_ms)):
             left_ms = max(1, ttl_ms - age_ms)
-            changed = {**decode_properties(raw), TTL_PROPERTY: str(left_ms)}
+            changed = dict(decode_properties(raw))
+            changed.setdefault(ORIGINAL_TTL_PROPERTY, changed.get(TTL_PROPERTY, "0"))
+            changed[TTL_PROPERTY] = str(left_ms)
             with suppress(MessageRejectedError):  # without room for it, the TTL starts again
                 raw = encode_properties(changed)
         if has_ttl(raw):

@@ -1,0 +1,83 @@
+"""A message that moves between broker groups stays in one of them, with its time to live."""
+
+import asyncio
+from importlib import import_module
+
+import pytest
+
+from dledger import Admin, AsyncAdmin, Message, MessageQueue, Producer, SimpleConsumer
+from dledger.client.admin.dead_letters import ReplayTarget
+from dledger.codes import TTL_PROPERTY
+from dledger.errors import BrokerResponseError
+from dledger.remoting.bodies.migration import MoveMessages
+from dledger.testing import LocalCluster
+from tests.support.waiting import until
+
+export = import_module("dledger.testing.server_loader.broker.migration.export")
+A, B = "broker-a", "broker-b"
+
+
+@pytest.fixture
+def cluster():
+    with LocalCluster(1, 2) as started:
+        yield started
+
+
+def send_to_a(cluster, message):
+    with Producer(nameserver=cluster.nameserver) as producer:
+        producer.send(message, queue=MessageQueue("t", A, 0))
+
+
+async def move(cluster, source, target, **fields):
+    async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+        return await admin.migration().move(source, MoveMessages(target=target, **fields))
+
+
+async def timer_counts(cluster):
+    async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+        return [(await admin.migration().remaining(name, {})).timers for name in (A, B)]
+
+
+def test_a_delayed_message_that_is_moved_back_during_its_move_stays(cluster, monkeypatch):
+    send = export.Exporter.send
+
+    async def send_and_move_back(self, target, messages):
+        await send(self, target, messages)
+        if target == B:
+            await move(cluster, B, A)
+
+    monkeypatch.setattr(export.Exporter, "send", send_and_move_back)
+    cluster.create_topic("t")
+    send_to_a(cluster, Message("t", b"x").with_delay(3600))
+    asyncio.run(move(cluster, A, B))
+    assert asyncio.run(timer_counts(cluster)) == [1, 0]
+
+
+def test_a_broker_group_without_the_topic_refuses_a_delayed_message(cluster):
+    cluster.create_topic("t", groups=[A])
+    send_to_a(cluster, Message("t", b"x").with_delay(3600))
+    with pytest.raises(BrokerResponseError, match="does not exist"):
+        asyncio.run(move(cluster, A, B))
+    assert asyncio.run(timer_counts(cluster)) == [1, 0]
+
+
+def test_the_replay_of_a_moved_message_has_its_topics_time_to_live(cluster):
+    async def replay():
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            dead = admin.dead_letters()
+            for queue in await until(lambda: dead.queues("g")):
+                async for letter in dead.read(queue):
+                    await dead.replay(letter, ReplayTarget.TOPIC)
+
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("t", queue_count=1, ttl_s=3600)
+        send_to_a(cluster, Message("t", b"x"))
+        admin.move_offset("g", MessageQueue("t", A, 0), 1)
+    asyncio.run(move(cluster, A, B, topic="t", unread=True))
+    with SimpleConsumer("g", subscriptions={"t": "*"}, nameserver=cluster.nameserver) as consumer:
+        [moved] = consumer.receive()
+        assert TTL_PROPERTY in moved.properties
+        consumer.reject(moved)
+        asyncio.run(replay())
+        [replayed] = consumer.receive()
+        assert TTL_PROPERTY not in replayed.properties
