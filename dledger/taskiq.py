@@ -201,10 +201,10 @@ class DLedgerBroker(AsyncBroker):
         await receiver.check_access()
         if not any(isinstance(each, _ExecutionObserver) for each in self.middlewares):
             self.add_middlewares(_ExecutionObserver())
-        prefetch, limit = self._prefetch, DELIVERY_LIMIT
-        if prefetch is None and (limit := await client.fetch_delivery_limit(self.queue_name)) == 1:
-            prefetch, limit = 1, DELIVERY_LIMIT  # a crash would dead-letter a whole fetch
-        listener = _Listener(receiver, leases, prefetch, limit)
+        prefetch = self._prefetch
+        if prefetch is None and await client.fetch_delivery_limit(self.queue_name) < DELIVERY_LIMIT:
+            prefetch = 1  # crashes could dead-letter a whole fetch
+        listener = _Listener(receiver, leases, prefetch)
         connection.listeners.add(listener)
         client.join(self.queue_name)
         try:
@@ -270,9 +270,7 @@ class _Connection:
 class _Listener:
     """The prefetch buffer of one `listen` call. It is filled only while Taskiq asks for a task."""
 
-    def __init__(
-        self, receiver: Receiver, leases: LeaseManager, prefetch: int | None, delivery_limit: int
-    ) -> None:
+    def __init__(self, receiver: Receiver, leases: LeaseManager, prefetch: int | None) -> None:
         self.leases = leases
         self.capacity = WorkerCapacity(PREFETCH_MAX)
         self._unstarted_count = 0  # of the messages that Taskiq has taken
@@ -285,9 +283,7 @@ class _Listener:
         self._is_asked = self._is_closed = False
         self._changed = asyncio.Event()
         self._scheduler = FetchScheduler(self._credit)
-        self._fetcher = Fetcher(
-            receiver, self._scheduler, leases, deliver=self._arrived, delivery_limit=delivery_limit
-        )
+        self._fetcher = Fetcher(receiver, self._scheduler, leases, deliver=self._arrived)
         self._fetcher.start()
 
     def _credit(self) -> int:
@@ -340,6 +336,7 @@ class _Listener:
 
         If that task kills the process, this one runs again. So a redelivered task always waits.
         """
+        self.capacity.record_ack(has_run=True)
         may_overlap = self._prefetch != 1 and not lease.message.reconsume_times
         if may_overlap and (self._buffer or self._unstarted_count):
             self.leases.end(lease, Disposition.ACK)
@@ -405,13 +402,14 @@ class _Ack:
 
     async def __call__(self) -> None:
         """Acknowledge the task. Unless it has run, always wait for the broker's confirmation."""
-        self._listener.capacity.record_ack(has_run=self._run.is_executed)
         if self._run.is_executed and not self._run.unsent:
             await self._listener.finish(self._lease)
             return
         disposition = self._disposition()
         if disposition is Disposition.REQUEUE:
             self._lease.back_off()
+        elif disposition is Disposition.ACK:
+            self._listener.capacity.record_ack(has_run=self._run.is_executed)
         async with self._listener.early_acks:
             await self._leases.acknowledge(self._lease, disposition)
 

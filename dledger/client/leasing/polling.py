@@ -67,7 +67,7 @@ class Poller:
             long_poll.cancel()
         self._long_polls.clear()
         self._changed.set()
-        self._changed.clear()
+        self._changed = asyncio.Event()
 
     async def pop(
         self, count: int, lease_s: float, first: PopSource | None, deadline: float, wait_s: float
@@ -178,6 +178,21 @@ class Poller:
 
     async def wait(self, left_s: float) -> PopSource | None:
         """Long-poll every source; return one that has messages, or `None`."""
+        now = asyncio.get_running_loop().time
+        deadline = now() + left_s
+        while True:
+            changed = self._changed
+            ready = await self._wait_once(left_s)
+            if (
+                ready
+                or not changed.is_set()
+                or self._is_closed
+                or (left_s := deadline - now()) <= 0
+            ):
+                return ready
+
+    async def _wait_once(self, left_s: float) -> PopSource | None:
+        """Wait like `wait`, but only until the subscriptions change."""
         wait_s = min(left_s, self._config.poll_s)
         for source in await self._sources():
             if source not in self._long_polls:

@@ -209,8 +209,8 @@ async def filled_worker(cluster, queue):
             finish.set()
 
 
-@pytest.mark.parametrize("retry_max", [0, 1])
-async def test_tasks_with_a_single_attempt_are_fetched_singly(cluster, monkeypatch, retry_max):
+@pytest.mark.parametrize("retry_max", [0, 15, 16])
+async def test_tasks_with_few_attempts_are_fetched_singly(cluster, monkeypatch, retry_max):
     queue, counts, pop = f"attempts-{retry_max}", set(), Popper.pop
 
     def recorded(self, source, subscription, count, *arguments, **options):
@@ -225,7 +225,7 @@ async def test_tasks_with_a_single_attempt_are_fetched_singly(cluster, monkeypat
     await record.kiq(1)
     async with working(broker):
         await until(lambda: ran)
-    assert (counts == {1}) == (retry_max == 0)
+    assert (counts == {1}) == (retry_max < 16)
 
 
 async def has_no_lag_but(admin, queue, count):

@@ -118,11 +118,12 @@ def test_redelivered_tasks_are_fetched_one_at_a_time(monkeypatch):
     assert set(Worker(100, 0.02, max_async_tasks=24).fetches) == {1}
 
 
-def test_tasks_on_their_last_delivery_run_one_at_a_time(monkeypatch):
+def test_with_few_deliveries_tasks_are_fetched_singly_and_run_concurrently(monkeypatch):
     monkeypatch.setattr(Worker, "reconsume_times", 1)
     monkeypatch.setattr(Worker, "delivery_limit", 2)
-    monkeypatch.setitem(globals(), "COMMIT_S", 1)
-    assert len(Worker(0, max_async_tasks=8).starts) == 1
+    monkeypatch.setattr(WorkerCapacity, "begin_fetch", lambda _self: 8)
+    worker = Worker(0, max_async_tasks=8)
+    assert set(worker.fetches) == {1} and len(worker.starts) >= 8
 
 
 def test_tasks_that_are_acknowledged_before_they_run_are_fetched_one_at_a_time():
