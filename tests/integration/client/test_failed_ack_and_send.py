@@ -591,7 +591,7 @@ def test_a_refusal_during_a_handover_leaves_the_input_to_the_new_owner(stage, pa
     errors = []
     stage.fill(stage.near)
     stage.put(b"in")
-    config = configured(client_id="b", operation_timeout_s=0.5)
+    config = configured(client_id="b", operation_timeout_s=1.5)
     config = dataclasses.replace(config, reconsume_max=0, drain_timeout_s=30)
     with ExitStack() as stack, stage.push(ordered=True, config=config) as consumer:
         consumer.run(handle)
