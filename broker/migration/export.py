@@ -72,12 +72,10 @@ class Exporter:
             messages.append(bytes(self._context.log.read(unit.physical_offset, unit.size_bytes)))
         return messages
 
-    async def send(
-        self, target: str, messages: Collection[tuple[bytes, int, int]], *, is_awaited: bool = False
-    ) -> None:
+    async def send(self, target: str, messages: Collection[tuple[bytes, int, int]]) -> None:
         """Have `target` commit messages, given as in `ImportMessages`.
 
-        It must keep them as long as this broker group would, unless a consumer awaits them there.
+        It must keep them as long as this broker group would.
         """
         names = {
             real_topic(stored) if due_ms else stored_topic(stored) for stored, due_ms, _ in messages
@@ -87,22 +85,16 @@ class Exporter:
         body = ImportMessages(
             topics=[topic for topic in topics if topic.name.startswith(on_demand)],
             messages=list(messages),
-            attributes={topic.name: dict(topic.attributes) for topic in topics if not is_awaited},
+            attributes={topic.name: dict(topic.attributes) for topic in topics},
             source=self._context.config.broker_name,
             retention_hours=self._context.config.store.retention_hours,
         )
         await self._others.call(target, Code.IMPORT_MESSAGES, body)
 
-    async def send_stored(
-        self, target: str, batch: Iterable[bytes], *, is_awaited: bool = False
-    ) -> None:
+    async def send_stored(self, target: str, batch: Iterable[bytes]) -> None:
         """Have `target` commit messages that are not delayed."""
         age_ms = self._context.message_ages.age_ms
-        await self.send(
-            target,
-            [(_identified(stored), 0, age_ms(stored)) for stored in batch],
-            is_awaited=is_awaited,
-        )
+        await self.send(target, [(_identified(stored), 0, age_ms(stored)) for stored in batch])
 
     def follow_reset(self, group: str, topic: TopicConfig, queue_id: int) -> None:
         """End a pending reset of a consumer offset, which would undo the progress of a move."""

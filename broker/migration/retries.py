@@ -126,7 +126,7 @@ class RetryExportHandlers:
     async def _move_popped(self, queue: _RetryQueue, demand: _Demand, target: str) -> int:
         if not (found := await self._find_popped(queue, demand)):
             return 0
-        await self._exporter.send_stored(target, found.values(), is_awaited=True)
+        await self._exporter.send_stored(target, found.values())
         group, topic, queue_id = queue
         acks = [
             Ack(group, topic.name, queue_id, run, pop_table.pack_bits(1 << offset - run.start))
@@ -171,7 +171,7 @@ class RetryExportHandlers:
             return len(batch)
         try:
             if is_moved:
-                await self._exporter.send_stored(target, batch, is_awaited=True)
+                await self._exporter.send_stored(target, batch)
             else:
                 await self._imports.store_again(GroupQueue(group, topic.name, queue_id), batch)
         except (DiskFullError, RequestError):

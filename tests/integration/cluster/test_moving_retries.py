@@ -187,10 +187,13 @@ async def test_a_retired_broker_group_refuses_a_retry_that_it_has_asked_for():
         assert await retries.move(["t"]) == 1
 
 
-async def test_a_retry_moves_to_its_consumer_whatever_the_retention_there():
+async def test_a_kept_retry_moves_only_once_the_target_keeps_retries():
     async with two_groups() as retries:
         await retries.admin.create_topic(
             "%RETRY%g", queue_count=1, broker_names=["broker-b"], keep_until_consumed=False
         )
         await retries.store("t")
+        with pytest.raises(BrokerResponseError, match="give up the messages sooner"):
+            await retries.move(["t"])
+        await retries.admin.create_topic("%RETRY%g", keep_until_consumed=True)
         assert await retries.move(["t"]) == 1
