@@ -57,6 +57,8 @@ class Pipeline:
         """Wait until broker-b has a snapshot that includes its entries so far."""
         replicas = backup._by_group(backup._configs(self.directory, None, None, None))["broker-b"]
         index = int(backup.probe.broker_runtime(replicas[0].replica.address)["commitIndex"])
+        with Admin(**self.place) as admin:  # entries that only advance the clock cause no snapshot
+            admin.create_topic(f"after-{index}", queue_count=1, broker_names=["broker-b"])
 
         def newest():
             paths = self.directory.glob(f"broker-b-0/snapshots/0*/{MANIFEST}")
