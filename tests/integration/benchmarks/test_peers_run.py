@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -186,7 +187,8 @@ def test_saved_results_are_printed_and_written_to_the_docs(
     page = tmp_path / "page.md"
     page.write_text("text\n<!-- peers: begin -->\nold\n<!-- peers: end -->\n")
     manual = tmp_path / "performance.md"
-    manual.write_text(harness.MANUAL_PAGE.read_text())
+    original = harness.MANUAL_PAGE.read_text()
+    manual.write_text(original)
     content = {
         "machine": harness.machine.facts(),
         "rounds": 3,
@@ -205,7 +207,10 @@ def test_saved_results_are_printed_and_written_to_the_docs(
     assert "| publish, /s | 5 |" in capsys.readouterr().out
     assert page.read_text().startswith("text\n<!-- peers: begin -->\nMedians of 3 rounds on ")
     assert "| publish, /s | 5 |\n<!-- peers: end -->\n" in page.read_text()
-    assert "| a |" in manual.read_text() and "| dledger |" not in manual.read_text()
+    tables = re.compile(r"<!-- [\w ]+: begin -->.*?: end -->", re.DOTALL)
+    generated = "".join(tables.findall(manual.read_text()))
+    assert "| a |" in generated and "| dledger |" not in generated
+    assert tables.split(manual.read_text()) == tables.split(original)
 
 
 def test_a_work_queue_run_leaves_the_other_cases_and_tables_alone(
