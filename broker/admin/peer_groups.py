@@ -154,6 +154,7 @@ class PeerGroups:
         """
         context, source = self._context, decode_body(command.body, str)
         async with self._asking:
+            await context.raft.read_barrier()
             topics = filter(may_span, context.store.topics.values())  # any may become kept later
             wanted = {each.name for each in topics if not context.is_system_topic(each.name)}
             wanted |= self._kept_topics() | context.config.named_topics
@@ -412,9 +413,9 @@ class PeerGroups:
 
     async def _store_groups(self, source: str, config: TopicConfig, groups: set[str]) -> None:
         topic = config.name
-        known = self._groups_from(source, topic)
+        known = self._groups_from(topic, source)
         # A group that has used the topic here stays until a command removes it here.
-        own = self._groups_from(topic_groups.HERE, topic)
+        own = self._groups_from(topic, topic_groups.HERE)
         if not is_provisional(self._context, config):
             # A queue that is being bound gets its offsets from that request, at the end.
             own |= {each.queue for each in self.owners.recent_bindings(source, topic)}
@@ -424,7 +425,7 @@ class PeerGroups:
         """Add consumer groups. Those of missing topics get no offsets, so they share commands."""
         pairs: list[tuple[str, str]] = []
         async for topic, groups in paced(subscribers.items()):
-            known = self._groups_from(source, topic) | self._groups_from(topic_groups.HERE, topic)
+            known = self._groups_from(topic, source, topic_groups.HERE)
             if config := self._context.store.topic(topic):
                 await self._change_groups(source, config, set(groups) - known, set())
             else:
@@ -433,9 +434,9 @@ class PeerGroups:
             change = topic_groups.ChangeTopicGroups(pairs[at : at + PAIRS_PER_COMMAND], [], source)
             await self._context.raft.submit(encode_entry(change))
 
-    def _groups_from(self, source: str, topic: str) -> set[str]:
+    def _groups_from(self, topic: str, *sources: str) -> set[str]:
         listed = topic_groups.groups_of(self._context.store.rows, topic)
-        return {group for group, sources in listed.items() if source in sources}
+        return {group for group, found in listed.items() if not set(sources).isdisjoint(found)}
 
     async def _change_groups(
         self, source: str, topic: TopicConfig, new: set[str], gone: set[str]

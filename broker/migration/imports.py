@@ -109,6 +109,8 @@ class ImportHandlers:
         Durability: committed on a majority on return.
         """
         async with self._lock:
+            # A deposed leader may still have a timer that its successor has moved away.
+            await self._context.raft.read_barrier()
             if self._context.fence.is_fenced:
                 raise FencedError(self._context.config.broker_name)
             self._context.check_not_retired()
@@ -122,6 +124,7 @@ class ImportHandlers:
             for stored, due_ms, age_ms in request.messages:
                 message = decode_stored(stored, decompress=False)
                 topic = self._topic(message.topic, due_ms)
+                self._existing(real_topic(stored))  # a timer for a missing topic would be dropped
                 queue_id = queue_for(topic, message.queue_id)
                 if not (due_ms and self._is_waiting(message, stored, due_ms)):
                     copy = self._copy(message, stored, queue_id, due_ms, age_ms)
@@ -145,7 +148,7 @@ class ImportHandlers:
         context = self._context
         default_ms = context.config.store.retention_hours * HOUR_MS
         for name, attributes in request.attributes.items():
-            topic = self._existing(name)  # a timer for a missing topic would be dropped
+            topic = self._existing(name)
             theirs = replace(topic, attributes=attributes)
             lacking = attributes_to_adopt(topic, protections(theirs), default_ms)
             is_stated = (
@@ -202,8 +205,7 @@ class ImportHandlers:
         return any(
             timer.deliver_ms == due_ms
             and not self._timers.is_in_flight(timer)
-            and stored_properties(waiting) == stored_properties(stored)
-            and decode_stored(waiting, decompress=False).body == message.body
+            and _identity(waiting) == _identity(stored)
             for timer, waiting in self._context.timer_bodies.find(message.unique_key)
         )
 
@@ -256,3 +258,9 @@ class ImportHandlers:
                 f"topic {config.name} must not be reserved and must have 1 to {limit} queues"
             )
         await await_created(partial(self._catalog.ensure_topic, config), f"topic {config.name}")
+
+
+def _identity(stored: bytes) -> tuple[object, ...]:
+    """Return what the copies of one send share. Clients may use a message ID for several sends."""
+    message = decode_stored(stored, decompress=False)
+    return bytes(stored_properties(stored)), message.body, message.flag, message.born_timestamp_ms

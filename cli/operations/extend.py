@@ -62,13 +62,10 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
         await migration.remove_dedup_peer(target, target)
     with _optional("settings were not copied", report):
         await _copy_settings(admin, target, report)
-        own = await migration.metadata(target)
-        if own.is_retired:
+        if (await migration.metadata(target)).is_retired:
             # A nameserver may have lost this mark, by which a repeated run reopens the topics.
             await migration.set_routed(target, False)
-            await migration.set_retired(target, False)
-        for topic in own.named_topics:
-            await _reopen(admin, target, topic)  # also after an older version has run `add`
+        await _end_retirement(admin, target)  # also after an older version has run `add`
     created = await extend(admin, target, report=report) if topics else []
     if is_fenced or target in await migration.unrouted():
         await _reopen_topics(admin, target)
@@ -77,6 +74,10 @@ async def join(admin: AsyncAdmin, target: str, report: Report, *, topics: bool) 
             await migration.unfence(target, consumers_of(others))
         else:
             await migration.set_routed(target, True)
+        # A running `retire` undoes these steps until it sees the routes.
+        with _optional("", lambda _text: None):
+            await _end_retirement(admin, target)
+        await _reopen_topics(admin, target)
         report(f"{target}: accepts sends again")
     await _report_differences(admin, report)
     return created
@@ -288,6 +289,15 @@ async def _copy_settings(admin: AsyncAdmin, target: str, report: Report) -> None
     if missing := {name: text for name, text in missing.items() if name not in there.live_settings}:
         await migration.set_settings(target, missing)
         report(f"{target}: copied the settings {', '.join(sorted(missing))}")
+
+
+async def _end_retirement(admin: AsyncAdmin, target: str) -> None:
+    """Remove a broker group's mark, and make its built-in topics writable."""
+    own = await admin.migration().metadata(target)
+    if own.is_retired:
+        await admin.migration().set_retired(target, False)
+    for topic in own.named_topics:
+        await _reopen(admin, target, topic)
 
 
 async def _reopen_topics(admin: AsyncAdmin, target: str) -> None:

@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -43,6 +44,7 @@ from dledger.retention import default_policy, parse_policy
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
+    from dledger.client.admin.migration import Migration
     from dledger.client.admin.partial_cluster import PartialAdmin
 
 GRACE_S: Final = 35.0  # clients refresh their routes every 30 s
@@ -364,9 +366,11 @@ class Retirement:
             succession = await self._succession()
             await self._copy_sole_topics(succession)  # created since the last round
             for topic in (opened := succession.open_topics()):
+                await self._check_not_cancelled()
                 closed = replace(topic, permission=topic.permission & ~Permission.WRITE.value)
                 await self._admin.topology().change(self._name, closed, {})
             remaining = await self._migration.remaining(self._name, succession.consumers())
+            await self._check_not_cancelled()
             is_empty = remaining.is_empty and not opened
             if is_empty != succession.own.is_retired:
                 await self._migration.set_retired(self._name, is_empty)
@@ -386,18 +390,26 @@ class Retirement:
                 self._progress(f"waiting for {describe(remaining)}")
             await asyncio.sleep(POLL_S)
 
+    async def _check_not_cancelled(self) -> None:
+        if self._name not in await self._migration.unrouted():
+            raise CommandError(
+                "producers' routes include it again, because another command has added it or a "
+                "nameserver has lost its data"
+            )
+
     async def _move(self, request: MoveMessages, remaining: Remaining) -> bool:
-        """Move all that can be moved, and return whether there was anything."""
-        moved = self._moved
+        """Move what was counted, and return whether there was anything."""
+        moved, batches = self._moved, partial(_move_batches, self._migration, self._name)
         before = moved.delayed + moved.unread
-        while remaining.timers and (count := await self._migration.move(self._name, request)):
+        async for count in batches(request, remaining.timers):
             moved.delayed += count
             self._progress(f"moved {moved.delayed:,} delayed messages and retries so far")
-        for topic in remaining.unread:
-            of_topic = replace(request, topic=topic, unread=True)
-            while count := await self._migration.move(self._name, of_topic):
+            await self._check_not_cancelled()
+        for topic, total in remaining.unread.items():
+            async for count in batches(replace(request, topic=topic, unread=True), total):
                 moved.unread += count
                 self._progress(f"moved {moved.unread:,} dead letters and unread messages so far")
+                await self._check_not_cancelled()
         return moved.delayed + moved.unread > before
 
     def _remedy(self, remaining: Remaining) -> str:
@@ -444,7 +456,8 @@ async def move_delayed(
                     f"retention or time to live in {target}: make them equal, and repeat this"
                 )
                 continue
-            while count := await migration.move(source, request):
+            waiting = (await migration.remaining(source, {})).timers
+            async for count in _move_batches(migration, source, request, waiting):
                 total += count
             left = (await migration.remaining(source, {})).timers
         except BrokerResponseError as error:
@@ -455,6 +468,15 @@ async def move_delayed(
         if left:
             retire = command_line("broker-group retire", source)
             report(f"{source} has {left:,} more delayed messages and retries; `{retire}` moves all")
+
+
+async def _move_batches(
+    migration: Migration, source: str, request: MoveMessages, total: int
+) -> AsyncIterator[int]:
+    """Yield the size of each moved batch. Stop at `total`: another command may move them back."""
+    while total > 0 and (count := await migration.move(source, request)):
+        total -= count
+        yield count
 
 
 async def _differ_unchecked(

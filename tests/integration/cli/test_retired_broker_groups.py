@@ -8,10 +8,12 @@ from msgspec.structs import replace
 
 from broker.replicated.commands import encode_entry
 from broker.replicated.topic_groups import ChangeTopicGroups
+from cli.operations.extend import join
 from dledger import GroupConfig, Message, MessageQueue, Producer, SimpleConsumer
 from dledger.client.admin.migration import Migration
 from dledger.codes import RequestCode
 from dledger.message import Property, encode_properties
+from dledger.remoting.bodies.migration import MoveMessages
 from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2, to_ext
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator, queue_b
@@ -257,3 +259,30 @@ def test_a_retirement_is_unfinished_until_the_successor_has_adopted_the_retentio
     assert "cannot adopt the retention" in two.run("broker-group retire broker-b", *QUICKLY, code=3)
     two.run("topic update t --retention 30d")
     two.run("broker-group retire broker-b", *QUICKLY)
+
+
+def test_add_cancels_a_running_retirement(two, monkeypatch):
+    move = Migration.move
+
+    async def overtaken(self, source, request):
+        await asyncio.to_thread(two.call, lambda admin: join(admin, source, print, topics=True))
+        return await move(self, source, request)
+
+    send(two, "t")
+    monkeypatch.setattr(Migration, "move", overtaken)
+    assert "has added it" in two.run("broker-group retire broker-b", *QUICKLY, code=3)
+    assert not send(two, "t")
+
+
+def test_closing_a_topic_ends_although_its_delayed_messages_return(two, monkeypatch):
+    move, counts = Migration.move, []
+
+    async def there_and_back(self, source, request):
+        counts.append(await move(self, source, request))
+        assert counts == [1]
+        return await move(self, request.target, MoveMessages(target=source))
+
+    with Producer(**two.place) as producer:
+        producer.send(Message("t", b"x").with_delay(3600), queue=queue_b("t"))
+    monkeypatch.setattr(Migration, "move", there_and_back)
+    assert "1 more delayed" in two.run("topic update t --permission r --broker-group broker-b")

@@ -7,10 +7,13 @@ import pytest
 
 from dledger import Admin, AsyncAdmin, Message, MessageQueue, Producer, SimpleConsumer
 from dledger.client.admin.dead_letters import ReplayTarget
-from dledger.codes import TTL_PROPERTY
-from dledger.errors import BrokerResponseError
-from dledger.remoting.bodies.migration import MoveMessages
+from dledger.codes import TTL_PROPERTY, RequestCode
+from dledger.errors import BrokerResponseError, DLedgerError, NotLeaderError, RequestError
+from dledger.message import encode_properties
+from dledger.remoting.bodies.migration import ImportMessages, MoveMessages
+from dledger.remoting.headers import SendMessageHeaderV2, to_ext
 from dledger.testing import LocalCluster
+from tests.support.foreign_client import call_as
 from tests.support.waiting import until
 
 export = import_module("dledger.testing.server_loader.broker.migration.export")
@@ -53,7 +56,72 @@ def test_a_delayed_message_that_is_moved_back_during_its_move_stays(cluster, mon
     assert asyncio.run(timer_counts(cluster)) == [1, 0]
 
 
-def test_a_broker_group_without_the_topic_refuses_a_delayed_message(cluster):
+def test_a_deposed_leader_confirms_no_delayed_message(cluster, monkeypatch):
+    async def deposed():
+        raise NotLeaderError(None, 0)
+
+    async def send_and_lose_the_response(self, target, messages):
+        await send(self, target, messages)
+        monkeypatch.setattr(cluster._hosts[f"{B}-0"]._broker.raft, "read_barrier", deposed)
+        try:
+            await send(self, target, messages)
+        except DLedgerError as error:
+            raise RequestError("not confirmed") from error
+
+    send = export.Exporter.send
+    monkeypatch.setattr(export.Exporter, "send", send_and_lose_the_response)
+    cluster.create_topic("t")
+    send_to_a(cluster, Message("t", b"x").with_delay(3600))
+    with pytest.raises(BrokerResponseError, match="not confirmed"):
+        asyncio.run(move(cluster, A, B))
+
+
+def test_two_sends_with_one_message_id_are_both_moved(cluster):
+    cluster.create_topic("t")
+    due_ms = int(cluster.time() + 3600) * 1000
+    properties = encode_properties({"UNIQ_KEY": "AB" * 16, "TIMER_DELIVER_MS": str(due_ms)})
+    for born_ms in (1, 2):
+        header = SendMessageHeaderV2(
+            producer_group="p",
+            topic="t",
+            queue_id=0,
+            sys_flag=0,
+            born_timestamp_ms=born_ms,
+            flag=0,
+            properties=properties.decode(),
+        )
+        request = RequestCode.SEND_MESSAGE_V2, to_ext(header), b"x"
+        asyncio.run(call_as(cluster.address(f"{A}-0"), *request, language="JAVA"))
+        asyncio.run(move(cluster, A, B))
+    assert asyncio.run(timer_counts(cluster)) == [0, 2]
+
+
+def test_a_move_skips_nothing_of_a_topic_that_was_created_again(cluster, monkeypatch):
+    def create_again():
+        cluster.delete_topic("t")
+        cluster.create_topic("t")
+        send_to_a(cluster, Message("t", b"new"))
+
+    async def send_slowly(self, target, messages):
+        monkeypatch.undo()
+        await self.send(target, messages)
+        await asyncio.to_thread(create_again)
+
+    monkeypatch.setattr(export.Exporter, "send", send_slowly)
+    cluster.create_topic("t")
+    send_to_a(cluster, Message("t", b"old"))
+    assert [asyncio.run(move(cluster, A, B, topic="t", unread=True)) for _ in "123"] == [1, 1, 0]
+
+
+@pytest.mark.parametrize("is_source_older", [False, True])
+def test_a_broker_group_without_the_topic_refuses_a_delayed_message(
+    cluster, monkeypatch, is_source_older
+):
+    def without_attributes(*, topics, messages, **_):
+        return ImportMessages(topics=topics, messages=messages)
+
+    if is_source_older:
+        monkeypatch.setattr(export, "ImportMessages", without_attributes)
     cluster.create_topic("t", groups=[A])
     send_to_a(cluster, Message("t", b"x").with_delay(3600))
     with pytest.raises(BrokerResponseError, match="does not exist"):
