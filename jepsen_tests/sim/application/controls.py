@@ -22,6 +22,7 @@ from broker.delays.admission import Delays
 from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
 from broker.lite import sweeper
 from broker.messages.delays import Schedule
+from broker.migration.imports import ImportHandlers
 from broker.other_groups import OlderVersionError
 from broker.repair.scrubber import Scrubber
 from broker.replicated import id_ranges
@@ -33,6 +34,7 @@ from broker.topics.task_queues import TaskQueues
 from cli.diagnosis.reasons import Reasons
 from dledger.client.consumer.pulled_inputs import PulledInputs
 from dledger.client.consumer.unsent_inputs import UnsentInputs
+from dledger.message import ReceivedMessage
 from dledger.outbox import new_rows
 from jepsen_tests.sim.regression_controls import Regression, application_fault, patched
 from store.log.segment import Segment
@@ -154,6 +156,10 @@ def _lagging_even_if_broadcasting(self: Reasons) -> Iterator[tuple[str, Any]]:
         yield from ((name, queue) for queue in backlog.queues if queue.lag)
 
 
+def _waits_or_leaves(self: ImportHandlers, message: ReceivedMessage, *_: object) -> bool:
+    return bool(self._context.timer_bodies.find(message.unique_key))
+
+
 APPLICATION_FAULTS: dict[str, Regression] = {
     "kept-lost-while-member-is-down": application_fault(
         "a kept topic forgets a group whose online members read other topics",
@@ -210,6 +216,11 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "damage delay",
         (TimerBodies, "_from_log", _unverified_timer),
         (Scrubber, "run", _nothing),
+    ),
+    "opposite-moves-lose-timers": application_fault(
+        "an import skips a delayed message that is being moved away",
+        "retire-broker-group delay",
+        (ImportHandlers, "_is_waiting", _waits_or_leaves),
     ),
     "failed-input-committed": application_fault(
         "a push consumer acknowledges an input although its handler caught a failed ack-and-send",

@@ -315,7 +315,8 @@ def _retired_broker_group(draft: Draft) -> None:
     has_parent = any(topic.kind == "lite" for topic in draft.topics)  # it cannot be moved
     name = draft.random.choice(BROKER_NAMES[has_parent:])
     at_s = draft.random.uniform(SECONDS * 0.7, SECONDS)
-    draft.add(steps.RetireBrokerGroup, at_s=at_s, broker_name=name)
+    is_contested = draft.random.random() < 0.5
+    draft.add(steps.RetireBrokerGroup, at_s=at_s, broker_name=name, is_contested=is_contested)
 
 
 def _broker_name(draft: Draft) -> str:

@@ -22,6 +22,7 @@ from dledger.client.config import AdminConfig
 from dledger.errors import DLedgerError
 from dledger.message import Message
 from dledger.model import GroupConfig, MessageQueue
+from dledger.remoting.bodies.migration import MoveMessages
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application import tools
 from jepsen_tests.sim.application.backups import Backup
@@ -42,6 +43,7 @@ _GRACE_S: Final = 2.5  # the clients refresh their routes every 2 s
 _DRAIN_S: Final = 10.0
 _REBUILD_S: Final = 10.0
 _UPDATES: Final = 3  # of a backup that is restored to an earlier time
+_OPPOSITE_MOVES: Final = 12
 _MARKERS: Final = "markers"
 _LACK_OF_ROOM: Final = ("kept share", "must stay", "timers.pending_max")
 
@@ -296,6 +298,8 @@ class Operator:
             async with self._command(needs_all=False) as admin:
                 await admin.forget(name)
 
+        if step.is_contested:
+            await self._operate("retire", self._move_timers_both_ways, broker_name=name)
         await self._operate("retire", retire, broker_name=name)
         if is_cancelled:
             return
@@ -303,6 +307,14 @@ class Operator:
         cluster.censuses[name].record_retirement()
         cluster.stop_broker_group(name)
         await self._repeat(forget)
+
+    async def _move_timers_both_ways(self) -> None:
+        async def move(source: str, target: str) -> None:
+            with contextlib.suppress(DLedgerError):
+                for _ in range(_OPPOSITE_MOVES):
+                    await self.admin.migration().move(source, MoveMessages(target=target))
+
+        await asyncio.gather(*itertools.starmap(move, itertools.permutations(BROKER_NAMES)))
 
     async def _help_retirement(self, step: Step, error: CommandError) -> None:
         """Remove what may have stopped a retirement."""

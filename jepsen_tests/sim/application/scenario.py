@@ -212,9 +212,14 @@ class AddBrokerGroup(OperatorStep):
 
 @dataclass(frozen=True, kw_only=True)
 class RetireBrokerGroup(OperatorStep):
-    """Retire a broker group, stop it and forget it, unless it is the only one."""
+    """Retire a broker group, stop it and forget it, unless it is the only one.
+
+    Attributes:
+        is_contested: Whether two operators first move delayed messages in opposite directions.
+    """
 
     broker_name: str
+    is_contested: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
