@@ -23,7 +23,7 @@ import math
 from collections import deque
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from taskiq import (
     AckableMessage,
@@ -208,8 +208,8 @@ class DLedgerBroker(AsyncBroker):
         connection.listeners.add(listener)
         client.join(self.queue_name)
         try:
-            while (lease := await listener.next()) is not None:
-                yield _Delivery.of(self, listener, lease)
+            while (fetched := await listener.next()) is not None:
+                yield _Delivery.of(self, listener, fetched)
         finally:
             connection.listeners.discard(listener)
             await listener.close()
@@ -267,6 +267,17 @@ class _Connection:
         await self.client.close()
 
 
+class _Fetched(NamedTuple):
+    """A task's lease, and the lock to hold for an acknowledgement that may precede the task.
+
+    A label can make the tasks of a large fetch acknowledge before they run. They share a lock, so
+    that a crash does not lose them all.
+    """
+
+    lease: Lease
+    early_ack: asyncio.Lock
+
+
 class _Listener:
     """The prefetch buffer of one `listen` call. It is filled only while Taskiq asks for a task."""
 
@@ -276,10 +287,7 @@ class _Listener:
         self._unstarted_count = 0  # of the messages that Taskiq has taken
         self._running: set[asyncio.Task[Any]] = set()
         self._prefetch = prefetch
-        # A label can make the tasks of a large fetch acknowledge before they run. They take turns,
-        # so that a crash does not lose them all.
-        self.early_acks = contextlib.nullcontext() if prefetch else asyncio.Lock()
-        self._buffer: deque[Lease] = deque()
+        self._buffer: deque[_Fetched] = deque()
         self._is_asked = self._is_closed = False
         self._changed = asyncio.Event()
         self._scheduler = FetchScheduler(self._credit)
@@ -294,20 +302,21 @@ class _Listener:
     def _arrived(self, leases: list[Lease]) -> None:
         has_redelivery = any(each.message.reconsume_times for each in leases)
         self.capacity.end_fetch(len(leases), has_redelivery=has_redelivery)
-        self._buffer.extend(leases)
+        shared = None if self._prefetch else asyncio.Lock()
+        self._buffer.extend(_Fetched(lease, shared or asyncio.Lock()) for lease in leases)
         self._changed.set()
 
-    async def next(self) -> Lease | None:
+    async def next(self) -> _Fetched | None:
         """Wait for the next message; return `None` once the listener is closed."""
         self.capacity.record_asked()
         while not self._is_closed:
             if self._buffer:
-                lease = self._buffer.popleft()
-                if not lease.is_lost:
+                fetched = self._buffer.popleft()
+                if not fetched.lease.is_lost:
                     self.capacity.record_taken()
                     self._unstarted_count += 1
-                    return lease
-                self.leases.end(lease, Disposition.REQUEUE)
+                    return fetched
+                self.leases.end(fetched.lease, Disposition.REQUEUE)
                 continue
             self._is_asked = True
             self._changed.clear()
@@ -351,7 +360,7 @@ class _Listener:
         await self._fetcher.stop()
         self.capacity.end_probe()
         while self._buffer:
-            self.leases.end(self._buffer.popleft(), Disposition.REQUEUE)
+            self.leases.end(self._buffer.popleft().lease, Disposition.REQUEUE)
 
 
 class _Run:
@@ -392,11 +401,11 @@ class _Ack:
     the dead-letter queue, from which it can be replayed.
     """
 
-    def __init__(self, broker: AsyncBroker, listener: _Listener, lease: Lease) -> None:
+    def __init__(self, broker: AsyncBroker, listener: _Listener, fetched: _Fetched) -> None:
         self._broker = broker
         self._listener = listener
         self._leases = listener.leases
-        self._lease = lease
+        self._lease, self._early_ack = fetched
         self._loop = asyncio.get_running_loop()
         self._run = _Run()
 
@@ -410,7 +419,8 @@ class _Ack:
             self._lease.back_off()
         elif disposition is Disposition.ACK:
             self._listener.capacity.record_ack(has_run=self._run.is_executed)
-        async with self._listener.early_acks:
+        is_early = disposition is Disposition.ACK and not self._run.is_executed
+        async with self._early_ack if is_early else contextlib.nullcontext():
             await self._leases.acknowledge(self._lease, disposition)
 
     def _disposition(self) -> Disposition:
@@ -456,8 +466,8 @@ class _Delivery(AckableMessage):
     """
 
     @classmethod
-    def of(cls, broker: AsyncBroker, listener: _Listener, lease: Lease) -> _Delivery:
-        return cls(data=lease.message.body, ack=_Ack(broker, listener, lease))
+    def of(cls, broker: AsyncBroker, listener: _Listener, fetched: _Fetched) -> _Delivery:
+        return cls(data=fetched.lease.message.body, ack=_Ack(broker, listener, fetched))
 
     def __getattribute__(self, name: str) -> Any:
         if name == "data" and isinstance(ack := super().__getattribute__("ack"), _Ack):

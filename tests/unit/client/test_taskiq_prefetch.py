@@ -49,7 +49,8 @@ class Worker:
             finish = asyncio.Event()
             listening = asyncio.create_task(Receiver(broker, **settings).listen(finish))
             await asyncio.sleep(50)
-            self.unstarted_count = sum(self.fetches) - len(self.starts)
+            self.started_count = len(self.starts)
+            self.unstarted_count = sum(self.fetches) - self.started_count
             finish.set()
             await listening
             await connection.leases.close(1)
@@ -135,6 +136,15 @@ def test_the_early_acknowledgements_of_one_fetch_take_turns(monkeypatch):
     monkeypatch.setattr(WorkerCapacity, "begin_fetch", lambda _self: 8)
     worker = Worker(0, max_async_tasks=8, ack_type=AcknowledgeType.WHEN_RECEIVED)
     assert worker.starts[:8] == [1, 2, 3, 4, 5, 6, 7, 8]
+
+
+@pytest.mark.parametrize("ack_type", [AcknowledgeType.WHEN_RECEIVED, AcknowledgeType.WHEN_EXECUTED])
+def test_a_stalled_acknowledgement_does_not_hold_up_later_fetches(ack_type):
+    class Stalled(Worker):
+        async def ack(self, message):
+            await (super().ack(message) if message.physical_offset else asyncio.sleep(60))
+
+    assert Stalled(20, max_async_tasks=4, ack_type=ack_type).started_count > 20
 
 
 def test_an_early_acknowledgement_is_committed_before_its_task_starts():
