@@ -315,6 +315,16 @@ def make_services(
     imports = ImportHandlers(context, catalog, delays, timers, other_groups, store_host=store_host)
     exporter = Exporter(context, other_groups, resets.pending)
     times = SubscriptionTimeHandlers(context, other_groups)
+    lite_subscriptions = LiteSubscriptions(context, catalog, reader)
+    lite = LiteDelivery(
+        context,
+        catalog,
+        lite_subscriptions,
+        leases,
+        dead_letters,
+        batcher=lease_batcher,
+        redirect=redirect,
+    )
     pops = PopHandlers(
         context,
         catalog,
@@ -324,16 +334,7 @@ def make_services(
         dead_letters,
         times,
         batcher=lease_batcher,
-        redirect=redirect,
-    )
-    lite_subscriptions = LiteSubscriptions(context, catalog, reader)
-    lite = LiteDelivery(
-        context,
-        catalog,
-        lite_subscriptions,
-        leases,
-        dead_letters,
-        batcher=lease_batcher,
+        lite_polls=lite.polls,
         redirect=redirect,
     )
     offsets = OffsetHandlers(

@@ -322,7 +322,7 @@ EXT_OFFSET_EPOCH = "dlOffsetEpoch"
 EXT_WALL_MS = "dlWallMs"
 EXT_LINGER_MS = "dlPatienceMs"
 # In a pop: an ID. In POLLING_INFO: ends the connection's waiting pop with that ID. In the response
-# to a pop without messages: says that the broker supports this.
+# to that, or to a pop without messages: says that the broker supports this.
 EXT_POP_ID = "dlPopId"
 EXT_EXTEND_IF_BLOCKED = "dlExtendIfBlocked"
 EXT_OUTPUT = "dlOutput"

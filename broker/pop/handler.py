@@ -17,7 +17,7 @@ import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import BrokerContext
@@ -190,6 +190,7 @@ class PopHandlers(Service):
         times: SubscriptionTimeHandlers,
         *,
         batcher: LeaseBatcher,
+        lite_polls: LongPolls[Any],
         redirect: Callable[[Connection, Command], None],
     ) -> None:
         """`redirect` receives requests that had no effect because leadership was lost."""
@@ -199,6 +200,7 @@ class PopHandlers(Service):
         self._resets = resets
         self._times = times
         self._batcher = batcher
+        self._lite_polls = lite_polls
         self._leases = leases
         self._dead_letters = dead_letters
         self._expired = ExpiredMessages(context, catalog)
@@ -269,17 +271,19 @@ class PopHandlers(Service):
     def polling_info(self, connection: Connection, command: Command) -> None:
         """Respond with the number of a consumer group's long-polling pops on a queue.
 
-        With EXT_POP_ID, first end that pop of the same connection, if it is waiting.
+        With EXT_POP_ID, first end that pop or lite pop of the same connection, if it is waiting.
         """
         header = command.header(PollingInfoHeader)
         if pop_id := command.ext.get(EXT_POP_ID):
-            for request in self.polls.table.of_connection(connection.id):
-                if request.command.ext.get(EXT_POP_ID) == pop_id:
-                    self.polls.end(request)
+            for polls in (self.polls, self._lite_polls):
+                for request in polls.table.of_connection(connection.id):
+                    if request.command.ext.get(EXT_POP_ID) == pop_id:
+                        polls.end(request)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
         waiting = self.polls.table.waiting(topic.topic_id, header.queue_id)
         count = sum(request.group == header.consumer_group for request in waiting)
-        connection.reply(command, 0, {"pollingNum": str(count)})
+        confirmation = {EXT_POP_ID: pop_id} if pop_id else {}
+        connection.reply(command, 0, {"pollingNum": str(count), **confirmation})
 
     def _admit(
         self,

@@ -14,8 +14,8 @@ from dledger.client.config import SimpleConsumerConfig, one_of
 from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.leasing_consumer import LeasingConsumer, lease_ms, mark_given_back
 from dledger.client.hooks import HandleHook
-from dledger.client.leasing.pop_requests import PopSource, consumer_data
-from dledger.client.tasks import TaskSet
+from dledger.client.leasing.pop_requests import PopSource, Wait, consumer_data
+from dledger.client.leasing.waiting_pops import WaitingPops
 from dledger.clock import Clock
 from dledger.codes import RequestCode
 from dledger.errors import (
@@ -106,7 +106,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         self._changing = asyncio.Lock()  # a renewal must not overtake a change
         self._has_subscribed = False
         self._renewal: asyncio.Task[None] | None = None
-        self._returns = TaskSet()
+        self._waiting_pops = WaitingPops(self._popper)
 
     def __repr__(self) -> str:
         return f"<AsyncLiteConsumer {self.group} topic={self.topic} lite_topics={len(self._names)}>"
@@ -143,6 +143,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         """
         was_closed, self._closed = self._closed, True
         self._nacks.watch()
+        await self._waiting_pops.close(_CLOSE_TIMEOUT_S)
         if self._renewal is not None:
             self._renewal.cancel()
             await asyncio.wait([self._renewal])
@@ -151,7 +152,6 @@ class AsyncLiteConsumer(LeasingConsumer):
                 async with asyncio.timeout(_CLOSE_TIMEOUT_S):
                     await self._change("COMPLETE_REMOVE", ())
         await self._session.close()
-        await asyncio.gather(*self._returns.cancel(), return_exceptions=True)
 
     # --- subscriptions --------------------------------------------------------------------------
 
@@ -286,23 +286,19 @@ class AsyncLiteConsumer(LeasingConsumer):
     async def _pop(
         self, header: PopLiteHeader, wait_s: float, _deadline: float
     ) -> list[ReceivedMessage]:
-        """Pop once. If the caller is cancelled, whatever the broker still delivers is returned."""
-        header.poll_ms = int(min(wait_s, self.config.poll_s) * 1000)
+        """Pop once. If the caller is cancelled, the pop is withdrawn."""
         source, timeout_s = await self._source(), self.config.leader_wait_s
-        request = start_task(self._popper.pop_lite(source, header, timeout_s=timeout_s))
-        try:
-            found, evicted = await asyncio.shield(request)
-        except asyncio.CancelledError:
-            self._returns.spawn(self._return(request), "release messages")
-            raise
-        if not self._changing.locked():  # otherwise the notice may predate a new subscription
-            self._evicted(evicted)
-        return self._accept(found)
+        if self._closed:
+            return []
 
-    async def _return(self, request: asyncio.Task[tuple[list[ReceivedMessage], list[str]]]) -> None:
-        with suppress(DLedgerError):  # the leases also expire
-            for message in (await request)[0]:
-                await self._popper.release(message)
+        async def request(wait: Wait) -> list[ReceivedMessage]:
+            found, evicted = await self._popper.pop_lite(source, header, wait, timeout_s=timeout_s)
+            if not self._changing.locked():  # otherwise the notice may predate a new subscription
+                self._evicted(evicted)
+            return found
+
+        found = await self._waiting_pops.pop(source, request, min(wait_s, self.config.poll_s))
+        return self._accept(found or [])
 
     async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
         """Move a message to the group's dead-letter queue, so that its lite topic continues.

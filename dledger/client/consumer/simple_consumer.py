@@ -278,7 +278,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
 
         async def wait(left_s: float) -> None:
             nonlocal ready
-            ready = await self._poller.wait_for_pop(max_messages, invisible_s, left_s)
+            ready = await self._poller.wait_for_pop(left_s)
 
         return await self._receive(wait_s, pop, wait, has_topic=False)
 

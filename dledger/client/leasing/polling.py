@@ -13,14 +13,15 @@ import logging
 import math
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from dledger.client.config import SimpleConsumerConfig
-from dledger.client.consumer.filters import MATCH_ALL
+from dledger.client.consumer.filters import MATCH_ALL, Subscription
 from dledger.client.leasing.pop_requests import PopSource
 from dledger.client.leasing.receiver import Receiver
 from dledger.client.leasing.shared_pops import Demand, SharedPops
-from dledger.client.leasing.waiting_pops import PopArguments, WaitingPops
+from dledger.client.leasing.waiting_pops import WaitingPops
 from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.message import ReceivedMessage
 from dledger.runtime.lifecycle import start_task
@@ -46,12 +47,13 @@ class Poller:
         self._changed = asyncio.Event()
         self._round_robin = 0
         self._is_closed = False
-        self._waiting_pops = WaitingPops(receiver)
+        self._waiting_pops = WaitingPops(receiver.popper)
         self._shared_pops = SharedPops(receiver.popper, self._lease, config.receive_max)
 
     async def close(self) -> None:
         """End the long polls."""
         self._is_closed = True
+        self._changed.set()
         self._shared_pops.stop()
         await self._waiting_pops.close(_CLOSE_S)
         await self._shared_pops.close(_CLOSE_S)
@@ -126,26 +128,24 @@ class Poller:
         """Let a pop wait, if long polls on all other sources have found nothing so far."""
         now = asyncio.get_running_loop().time
         wait_s = min(demand.until_s - now(), self._config.poll_s)
-        arguments = self._waiting_arguments(sources, demand.count_max, demand.lease_s)
+        subscription = self._waiting_subscription(sources)
         others = [self._long_polls.get(source) for source in sources[1:]]
         watched = [each for each in others if each is not None and not each.done()]
-        if arguments is None or wait_s <= 0 or self._is_closed or len(watched) < len(others):
+        if subscription is None or wait_s <= 0 or self._is_closed or len(watched) < len(others):
             return []
         until_s, timeout_s = now() + wait_s, min(wait_s, self._config.leader_wait_s)
+        source, (count, lease_s, *_) = sources[0], demand
+        request = partial(self._receiver.lease, source, subscription, count, lease_s, timeout_s)
         try:
-            found = await self._waiting_pops.pop(
-                arguments, wait_s, timeout_s, [*watched, *interrupts]
-            )
+            found = await self._waiting_pops.pop(source, request, wait_s, [*watched, *interrupts])
         except DLedgerError:
             found = []  # the next pop reports a lasting error
         if found == [] and now() < until_s:
             await asyncio.sleep(min(until_s - now(), _PAUSE_S))
         return found or []
 
-    def _waiting_arguments(
-        self, sources: list[PopSource], count: int, lease_s: float
-    ) -> PopArguments | None:
-        """Return the arguments of a pop that may wait on the first source, if there is one."""
+    def _waiting_subscription(self, sources: list[PopSource]) -> Subscription | None:
+        """Return the subscription of the first source, if a pop may wait there."""
         receiver = self._receiver
         if not sources or any(source.topic != receiver.retry_topic for source in sources[1:]):
             return None
@@ -155,14 +155,14 @@ class Poller:
         name = source.broker_name
         if name in self._leaderless or name not in receiver.popper.can_withdraw:
             return None
-        return PopArguments(source, subscription, count, lease_s)
+        return subscription
 
-    async def wait_for_pop(self, count: int, lease_s: float, left_s: float) -> PopSource | None:
-        """Wait like `wait` after an empty pop, or leave the waiting to the next one."""
+    async def wait_for_pop(self, left_s: float) -> PopSource | None:
+        """Long-poll once after an empty pop, or leave the waiting to the next one."""
         sources = await self._sources()
         is_failing = any(self._has_failed(source) for source in sources[1:])
-        if is_failing or self._waiting_arguments(sources, count, lease_s) is None:
-            return await self.wait(left_s)
+        if is_failing or self._waiting_subscription(sources) is None:
+            return await self._wait_once(left_s)
         for source in sources[1:]:
             if source not in self._long_polls or self._long_polls[source].done():
                 self._start_long_poll(source, self._config.poll_s)
@@ -180,19 +180,17 @@ class Poller:
         """Long-poll every source; return one that has messages, or `None`."""
         now = asyncio.get_running_loop().time
         deadline = now() + left_s
-        while True:
-            changed = self._changed
-            ready = await self._wait_once(left_s)
-            if (
-                ready
-                or not changed.is_set()
-                or self._is_closed
-                or (left_s := deadline - now()) <= 0
-            ):
-                return ready
+        for source, poll in list(self._long_polls.items()):
+            if poll.done() and (self._has_failed(source) or not poll.result()):
+                del self._long_polls[source]  # an earlier call's result is outdated
+        while not (ready := await self._wait_once(left_s)):
+            if self._is_closed or (left_s := deadline - now() - _PAUSE_S) <= 0:
+                break
+            await asyncio.sleep(_PAUSE_S)
+        return ready
 
     async def _wait_once(self, left_s: float) -> PopSource | None:
-        """Wait like `wait`, but only until the subscriptions change."""
+        """Wait like `wait`, but only until a long poll ends or the subscriptions change."""
         wait_s = min(left_s, self._config.poll_s)
         for source in await self._sources():
             if source not in self._long_polls:

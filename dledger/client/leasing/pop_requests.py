@@ -173,21 +173,27 @@ class Popper:
             self.can_withdraw.discard(source.broker_name)
         return []
 
-    async def withdraw(self, source: PopSource, pop_id: str) -> None:
-        """Make a pop return without messages, if it is waiting now. Raises like `pop`."""
+    async def withdraw(self, source: PopSource, pop_id: str) -> bool:
+        """Make a pop return without messages, if it is waiting now. Raises like `pop`.
+
+        Returns:
+            False if the broker does not support this.
+        """
         header = PollingInfoHeader(
             consumer_group=self.group, topic=source.topic, queue_id=ANY_QUEUE
         )
         ext = {**to_ext(header), EXT_POP_ID: pop_id}
-        await self._request(source, RequestCode.POLLING_INFO, ext, wait_s=0, timeout_s=0)
+        response = await self._request(source, RequestCode.POLLING_INFO, ext, wait_s=0, timeout_s=0)
+        return EXT_POP_ID in response.ext
 
     async def pop_lite(
-        self, source: PopSource, header: PopLiteHeader, *, timeout_s: float
+        self, source: PopSource, header: PopLiteHeader, wait: Wait, *, timeout_s: float
     ) -> tuple[list[ReceivedMessage], list[str]]:
         """Pop from lite topics; also return the names of those taken over. Raises like `pop`."""
-        code, wait_s = RequestCode.POP_LITE_MESSAGE, header.poll_ms / 1000
+        header.poll_ms = int(wait.duration_s * 1000)
+        ext = {**to_ext(header), EXT_POP_ID: wait.pop_id}
         response = await self._request(
-            source, code, to_ext(header), wait_s=wait_s, timeout_s=timeout_s
+            source, RequestCode.POP_LITE_MESSAGE, ext, wait_s=wait.duration_s, timeout_s=timeout_s
         )
         evicted = [name for name in response.ext.get(EXT_EVICTED, "").split(",") if name]
         found = [] if response.code in _NOTHING else self._messages(source, response, is_lite=True)

@@ -8,12 +8,10 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Collection
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Coroutine
+from typing import Any
 
-from dledger.client.consumer.filters import Subscription
-from dledger.client.leasing.pop_requests import PopSource, Wait
-from dledger.client.leasing.receiver import Receiver
+from dledger.client.leasing.pop_requests import Popper, PopSource, Wait
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet
 from dledger.errors import DLedgerError
@@ -25,20 +23,11 @@ logger = logging.getLogger(__name__)
 _Pop = asyncio.Task[list[ReceivedMessage]]
 
 
-class PopArguments(NamedTuple):
-    """What a pop asks for."""
-
-    source: PopSource
-    subscription: Subscription
-    count_max: int
-    lease_s: float
-
-
 class WaitingPops:
     """The waiting pops of one consumer. Calls may overlap."""
 
-    def __init__(self, receiver: Receiver) -> None:
-        self._receiver = receiver
+    def __init__(self, popper: Popper) -> None:
+        self._popper = popper
         self._ids = itertools.count(1)
         self._awaited: dict[_Pop, tuple[PopSource, str]] = {}
         self._withdrawals = TaskSet()
@@ -56,24 +45,22 @@ class WaitingPops:
 
     async def pop(
         self,
-        arguments: PopArguments,
+        source: PopSource,
+        request: Callable[[Wait], Coroutine[Any, Any, list[ReceivedMessage]]],
         wait_s: float,
-        timeout_s: float,
-        interrupts: Collection[asyncio.Future[Any]],
+        interrupts: Collection[asyncio.Future[Any]] = (),
     ) -> list[ReceivedMessage] | None:
         """Wait up to `wait_s` for messages, or return None once one of `interrupts` is done.
 
         Raises:
-            DLedgerError: As for `Receiver.pop`.
+            DLedgerError: As for `request`.
         """
-        receiver, wait = self._receiver, Wait(wait_s, str(next(self._ids)))
-        source, subscription = arguments.source, arguments.subscription
-        pop = start_task(receiver.lease(*arguments, timeout_s, wait), f"pop {source}")
+        wait = Wait(wait_s, str(next(self._ids)))
+        pop = start_task(request(wait), f"pop {source}")
         self._awaited[pop] = source, wait.pop_id
         try:
             await asyncio.wait([pop, *interrupts], return_when=asyncio.FIRST_COMPLETED)
-            is_current = receiver.subscriptions.get(source.topic) == subscription
-            if pop.done() and is_current and pop in self._awaited:
+            if pop.done() and pop in self._awaited:
                 del self._awaited[pop]
                 return pop.result()
         except asyncio.CancelledError:
@@ -92,11 +79,12 @@ class WaitingPops:
         try:
             while not pop.done():
                 try:
-                    await self._receiver.popper.withdraw(source, pop_id)
+                    if not await self._popper.withdraw(source, pop_id):
+                        await asyncio.wait([pop])
                 except DLedgerError as error:
                     logger.debug("cannot withdraw a pop: source=%s error=%s", source, error)
                 await asyncio.wait([pop], timeout=backoff_s(attempts := attempts + 1))
         finally:
             pop.cancel()
         if not pop.cancelled() and pop.exception() is None:
-            await self._receiver.popper.release_unused(pop.result())
+            await self._popper.release_unused(pop.result())

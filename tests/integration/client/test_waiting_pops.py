@@ -6,7 +6,14 @@ from collections import Counter
 
 import pytest
 
-from dledger import AsyncAdmin, AsyncProducer, AsyncSimpleConsumer, Message
+from dledger import (
+    Admin,
+    AsyncAdmin,
+    AsyncLiteConsumer,
+    AsyncProducer,
+    AsyncSimpleConsumer,
+    Message,
+)
 from dledger.client.leasing.pop_requests import Popper
 from dledger.codes import RequestCode
 from dledger.testing import AsyncLocalCluster, LocalCluster
@@ -46,15 +53,15 @@ def requests(monkeypatch):
     seen, request = Requests(), Popper._request
 
     async def counted(self, source, code, ext, *, wait_s, timeout_s):
-        is_waiting = code == RequestCode.POP_MESSAGE and wait_s > 0
+        is_waiting = code in (RequestCode.POP_MESSAGE, RequestCode.POP_LITE_MESSAGE) and wait_s > 0
         seen.sent[code] += 1
         if is_waiting:
-            seen.waiting_counts.append(int(ext["maxMsgNums"]))
+            seen.waiting_counts.append(int(ext.get("maxMsgNums", 0)))
         try:
             return await request(self, source, code, ext, wait_s=wait_s, timeout_s=timeout_s)
         finally:
             if is_waiting:
-                seen.waiting_counts.remove(int(ext["maxMsgNums"]))
+                seen.waiting_counts.remove(int(ext.get("maxMsgNums", 0)))
 
     monkeypatch.setattr(Popper, "_request", counted)
     return seen
@@ -194,3 +201,57 @@ async def test_a_waiting_receive_follows_a_new_subscription(cluster, topic, requ
         await consumer.subscribe(topic)
         await send(cluster, topic, "b")
         assert [each.body for each in await asyncio.wait_for(receiving, 8)] == [b"b"]
+
+
+async def test_waiting_for_messages_ignores_the_long_poll_of_an_earlier_call(cluster, topic):
+    async with consumer_of(cluster, topic) as consumer:
+        assert not await consumer.wait_messages(0.05)
+        await asyncio.gather(*consumer._poller._long_polls.values())
+        await send(cluster, topic, "a")
+        assert await consumer.wait_messages(20)
+
+
+@pytest.fixture
+def parent(cluster):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic(name := f"chats-{next(NUMBERS)}", lite=True)
+    return name
+
+
+def lite_consumer_of(cluster, parent):
+    return AsyncLiteConsumer(parent, parent, lite_topics="*", nameserver=cluster.nameserver)
+
+
+async def test_a_cancelled_lite_receive_withdraws_its_pop(cluster, parent, requests):
+    async with lite_consumer_of(cluster, parent) as consumer:
+        await abandon(consumer, requests, wait_s=3600)
+        await until(lambda: not requests.waiting, "the pop ends", within_s=10)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_closing_releases_the_messages_of_a_lite_pop_in_flight(
+    cluster, parent, monkeypatch, is_cancelled
+):
+    async def slow_pop(*arguments, **options):
+        found = await pop_lite(*arguments, **options)
+        is_leased.set()
+        await until(lambda: first._closed)
+        return found
+
+    monkeypatch.setattr("dledger.client.consumer.lite_consumer._CLOSE_TIMEOUT_S", 60)
+    async with AsyncProducer(nameserver=cluster.nameserver) as producer:
+        for number in range(8):
+            await producer.send(Message(parent, b"%d" % number).with_lite_topic("u"))
+    async with lite_consumer_of(cluster, parent) as first:
+        is_leased, pop_lite = asyncio.Event(), first._popper.pop_lite
+        monkeypatch.setattr(first._popper, "pop_lite", slow_pop)
+        receiving = asyncio.create_task(first.receive(invisible_s=3600, per_topic=8))
+        await is_leased.wait()
+        if is_cancelled:
+            receiving.cancel()
+    await asyncio.wait([receiving])
+    async with lite_consumer_of(cluster, parent) as second:
+        for number in range(8):
+            [message] = await second.receive(1)
+            assert (int(message.body), message.reconsume_times) == (number, 0)
+            await second.ack(message)
