@@ -365,8 +365,6 @@ EXCHANGE_DOUBTED = "exchange.doubted"
 OWN_GROUP_DECIDED = "own.group.decided"
 # A message's own time to live. RocketMQ's property TTL is the timeout of a request.
 TTL_PROPERTY = "DL_TTL_MS"
-# What that property was, or "0", before a move between broker groups set it to the time left.
-ORIGINAL_TTL_PROPERTY = "DL_ORIGINAL_TTL"
 # A message's deduplication id. The broker removes the property before it stores the message.
 DEDUP_ID_PROPERTY = "DL_DEDUP_ID"
 # The user property that marks a message as a task, so that its topic is kept until consumed.

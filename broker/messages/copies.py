@@ -35,6 +35,7 @@ def copy_of(
     properties: dict[str, str],
     raw: bytes,
     store_host: bytes,
+    earlier_age_ms: int = 0,
 ) -> EncodedMessage:
     """Encode a copy of a stored message for another queue.
 
@@ -45,6 +46,7 @@ def copy_of(
         properties: The properties from which the tag and keys are indexed.
         raw: The encoded properties to store.
         store_host: The packed address for offset message IDs.
+        earlier_age_ms: See `stored_earlier_age_ms`. That of the original is not copied.
     """
     born_ip, _, born_port = message.born_host.rpartition(":")
     record = encode_stored(
@@ -59,7 +61,7 @@ def copy_of(
         store_timestamp_ms=0,
         store_host=store_host,
         reconsume_times=reconsume_times,
-        prepared_transaction_offset=message.prepared_transaction_offset,
+        prepared_transaction_offset=-earlier_age_ms or max(0, message.prepared_transaction_offset),
         body=message.body,
         properties=raw,
     )

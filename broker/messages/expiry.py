@@ -18,7 +18,7 @@ from typing import Final
 
 from broker.messages.retention_policy import policy_of
 from dledger.codes import GROUP_TOPIC_PREFIXES
-from dledger.message import get_property, stored_properties
+from dledger.message import get_property, stored_earlier_age_ms, stored_properties
 from dledger.message.send_rules import TTL_NAME as TTL_NAME
 from dledger.message.send_rules import has_ttl as has_ttl
 from dledger.message.send_rules import parse_ttl_ms
@@ -44,9 +44,10 @@ def is_checked(topic: TopicConfig) -> bool:
 
 
 def ttl_ms_of(stored: bytes | memoryview, default_ttl_ms: int | None) -> int | None:
-    """Return the TTL of a message in its topic, or None if it has none."""
+    """Return the TTL that a message had left when it was stored, or None if it has none."""
     own = get_property(stored_properties(stored), TTL_NAME)
-    return (own and parse_ttl_ms(own)) or default_ttl_ms
+    ttl_ms = (own and parse_ttl_ms(own)) or default_ttl_ms
+    return None if ttl_ms is None else max(0, ttl_ms - stored_earlier_age_ms(stored))
 
 
 class ExpiryFilter:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -16,7 +15,7 @@ from broker.delays.admission import Delays
 from broker.delays.delivery import TimerDelivery
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of, queue_for
-from broker.messages.expiry import has_ttl, may_expire, ttl_ms_of
+from broker.messages.expiry import has_ttl, may_expire
 from broker.messages.retention_policy import attributes_to_adopt, keeps_less, policy_of, protections
 from broker.migration.remaining import holds_user_messages
 from broker.other_groups import OtherGroups
@@ -30,11 +29,10 @@ from broker.topics.automatic_attributes import adopt_attributes
 from broker.topics.catalog import Catalog, await_created
 from broker.topics.consumption import Consumption, check_room_for_copy
 from dledger.attributes import KEEP_UNTIL_CONSUMED
-from dledger.codes import DEAD_LETTER_PREFIX, ORIGINAL_TTL_PROPERTY, TTL_PROPERTY
+from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     InvalidParameterError,
-    MessageRejectedError,
     RequestError,
     TopicNotFoundError,
 )
@@ -42,7 +40,7 @@ from dledger.message import (
     ReceivedMessage,
     decode_properties,
     decode_stored,
-    encode_properties,
+    stored_earlier_age_ms,
     stored_properties,
     validate_topic,
 )
@@ -124,7 +122,8 @@ class ImportHandlers:
             for stored, due_ms, age_ms in request.messages:
                 message = decode_stored(stored, decompress=False)
                 topic = self._topic(message.topic, due_ms)
-                self._existing(real_topic(stored))  # a timer for a missing topic would be dropped
+                if due_ms:  # a timer for a missing topic would be dropped
+                    self._existing(real_topic(stored))
                 queue_id = queue_for(topic, message.queue_id)
                 if not (due_ms and self._is_waiting(message, stored, due_ms)):
                     copy = self._copy(message, stored, queue_id, due_ms, age_ms)
@@ -212,7 +211,11 @@ class ImportHandlers:
     def _copy(
         self, message: ReceivedMessage, stored: bytes, queue_id: int, due_ms: int, age_ms: int
     ) -> EncodedMessage:
-        raw = self._properties(stored, due_ms, age_ms)
+        """Return the copy of a message. Mark its topic if it has its own TTL."""
+        raw, topic = bytes(stored_properties(stored)), self._existing(message.topic)
+        if has_ttl(raw) and (destination := self._context.store.topic(real_topic(stored))):
+            self._ttl_topics.mark(destination)
+        is_aging = may_expire(topic) and not due_ms and (has_ttl(raw) or policy_of(topic).ttl_ms)
         copy = copy_of(
             message,
             topic=message.topic,
@@ -221,26 +224,10 @@ class ImportHandlers:
             properties=decode_properties(raw),
             raw=raw,
             store_host=self._store_host,
+            earlier_age_ms=stored_earlier_age_ms(stored) + age_ms if is_aging else 0,
         )
         # A waiting message has its due time in place of the tag hash, and no indexed keys.
         return EncodedMessage(copy.stored, tag_hash=due_ms) if due_ms else copy
-
-    def _properties(self, stored: bytes, due_ms: int, age_ms: int) -> bytes:
-        """Return a copy's properties, with the TTL that is left. Mark its topic if it has one."""
-        raw = bytes(stored_properties(stored))
-        topic = self._context.store.topic(real_topic(stored))
-        if topic is None or not may_expire(topic):
-            return raw
-        if not due_ms and (ttl_ms := ttl_ms_of(stored, policy_of(topic).ttl_ms)):
-            left_ms = max(1, ttl_ms - age_ms)
-            changed = dict(decode_properties(raw))
-            changed.setdefault(ORIGINAL_TTL_PROPERTY, changed.get(TTL_PROPERTY, "0"))
-            changed[TTL_PROPERTY] = str(left_ms)
-            with suppress(MessageRejectedError):  # without room for it, the TTL starts again
-                raw = encode_properties(changed)
-        if has_ttl(raw):
-            self._ttl_topics.mark(topic)
-        return raw
 
     async def _append(self, topic: str, queue_id: int, messages: list[EncodedMessage]) -> None:
         config = self._existing(topic)

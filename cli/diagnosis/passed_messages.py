@@ -64,7 +64,8 @@ def explain_finished(
     own = message.properties.get(TTL_PROPERTY, "")
     if own.isascii() and own.isdigit() and len(own) <= _TTL_DIGITS_MAX:
         ttl_ms = int(own) or ttl_ms
-    expired_ms = message.store_timestamp_ms + ttl_ms
+    earlier_age_ms = max(0, -message.prepared_transaction_offset)
+    expired_ms = message.store_timestamp_ms - earlier_age_ms + ttl_ms
     if ttl_ms and expired_ms <= now_ms and not is_copy(message):
         text = "its time to live ended at {expiry}; it either expired or was acknowledged"
         return unknown(text, expiry=At(expired_ms))

@@ -246,6 +246,7 @@ class ReceivedMessage(msgspec.Struct, gc=False):
         store_host: The broker's address, as `ip:port`.
         reconsume_times: The number of redeliveries so far.
         prepared_transaction_offset: For a transactional message, the position of its half message.
+            If negative, the milliseconds of its time to live that passed in other broker groups.
         body_crc: The checksum of the stored body.
         broker_name: The broker group that stores the message.
         rejection: The instructions given to `nack`, or None if it was not called.
@@ -634,6 +635,16 @@ def stored_reconsume_times(buffer: _Buffer) -> int:
     """
     times: int = _I32.unpack_from(buffer, _reconsume_times_at(buffer))[0]
     return times
+
+
+def stored_earlier_age_ms(buffer: _Buffer) -> int:
+    """Return the part of a moved message's time to live that has passed in other broker groups.
+
+    It is stored as a negative prepared offset. Unlike a property, that field cannot be sent, so
+    neither a replay nor a forwarded message inherits it.
+    """
+    offset: int = _I64.unpack_from(buffer, _reconsume_times_at(buffer) + _I32.size)[0]
+    return max(0, -offset)
 
 
 def with_reconsume_times(stored: _Buffer, times: int) -> bytes:

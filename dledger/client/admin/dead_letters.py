@@ -19,14 +19,7 @@ from dledger.client.config import one_of
 from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.pull_requests import Puller
-from dledger.codes import (
-    DEAD_LETTER_PREFIX,
-    ORIGINAL_TTL_PROPERTY,
-    REPLAY_GROUP,
-    RETRY_PREFIX,
-    TTL_PROPERTY,
-    RequestCode,
-)
+from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX, RequestCode
 from dledger.errors import NotFoundError, RouteNotFoundError
 from dledger.message import (
     Property,
@@ -218,7 +211,6 @@ class DeadLetters:
             dropped |= _RETRY_PROPERTIES
         kept = {name: value for name, value in message.properties.items() if name not in dropped}
         drop_dead_letter_id(kept, message.topic)
-        _restore_ttl(kept)
         broker_name = message.broker_name
         if letter.original_topic and (message.lite_topic or target is ReplayTarget.TOPIC):
             broker_name = await self._broker_group_for(letter.original_topic, broker_name)
@@ -287,14 +279,6 @@ class DeadLetters:
         )
         ext = {**to_ext(header), **Operation.REPLAY.fields(message.offset_message_id)}
         await self._session.call_leader(broker_name, RequestCode.SEND_MESSAGE_V2, ext, message.body)
-
-
-def _restore_ttl(properties: dict[str, str]) -> None:
-    """Give a message that was moved between broker groups its whole time to live again."""
-    if (original := properties.pop(ORIGINAL_TTL_PROPERTY, None)) == "0":
-        properties.pop(TTL_PROPERTY, None)
-    elif original is not None:
-        properties[TTL_PROPERTY] = original
 
 
 def dead_letter(group: str, message: ReceivedMessage) -> DeadLetter:

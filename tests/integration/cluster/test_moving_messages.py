@@ -141,11 +141,30 @@ def test_the_replay_of_a_moved_message_has_its_topics_time_to_live(cluster):
         admin.create_topic("t", queue_count=1, ttl_s=3600)
         send_to_a(cluster, Message("t", b"x"))
         admin.move_offset("g", MessageQueue("t", A, 0), 1)
+    cluster.advance(seconds=3000)
     asyncio.run(move(cluster, A, B, topic="t", unread=True))
     with SimpleConsumer("g", subscriptions={"t": "*"}, nameserver=cluster.nameserver) as consumer:
         [moved] = consumer.receive()
-        assert TTL_PROPERTY in moved.properties
+        assert TTL_PROPERTY not in moved.properties and not moved.user_properties
         consumer.reject(moved)
         asyncio.run(replay())
+        cluster.advance(seconds=3000)
         [replayed] = consumer.receive()
         assert TTL_PROPERTY not in replayed.properties
+
+
+@pytest.mark.parametrize(
+    ("ttl_s", "expected"), [(3600, [b"new"]), (5000, [b"old", b"new"]), (0, [b"old", b"new"])]
+)
+def test_a_moved_message_keeps_its_age_and_follows_its_topics_ttl(cluster, ttl_s, expected):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("t", queue_count=1, ttl_s=3600)
+        send_to_a(cluster, Message("t", b"old"))
+        for source, target in ((A, B), (B, A)):
+            cluster.advance(seconds=2000)
+            asyncio.run(move(cluster, source, target, topic="t", unread=True))
+            admin.move_offset("g", MessageQueue("t", source, 0), 1)
+        admin.create_topic("t", ttl_s=ttl_s)
+    send_to_a(cluster, Message("t", b"new"))
+    with SimpleConsumer("g", subscriptions={"t": "*"}, nameserver=cluster.nameserver) as consumer:
+        assert [each.body for each in consumer.receive()] == expected
