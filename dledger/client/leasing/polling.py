@@ -65,6 +65,7 @@ class Poller:
     def subscriptions_changed(self) -> None:
         """End all waits, so that they begin again with the current topics and filters."""
         self._waiting_pops.withdraw_all()
+        self._shared_pops.subscriptions_changed()
         for long_poll in self._long_polls.values():
             long_poll.cancel()
         self._long_polls.clear()

@@ -2,7 +2,8 @@
 
 A request costs far more than one message in it, so the receives that begin in one event loop
 iteration share a pop, which asks only for what they want. If one of them is cancelled, a waiting
-pop is withdrawn. Messages that were already leased for it go to the others, or are released.
+pop is withdrawn. Messages that were already leased for it go to other receives, even to later
+ones, or are released. Otherwise, callers whose timeout is shorter than a pop would never get any.
 """
 
 from __future__ import annotations
@@ -51,8 +52,13 @@ class SharedPops:
         self._lease = lease
         self._count_max = count_max
         self._joining: dict[tuple[float, PopSource | None], list[_Receive]] = {}
+        self._unserved: dict[_Receive, None] = {}  # since the last change of subscriptions
         self._is_closed = False
         self._tasks = TaskSet()
+
+    def subscriptions_changed(self) -> None:
+        """Give later receives no messages of the pops in flight."""
+        self._unserved = {}
 
     def stop(self) -> None:
         """Start no more pops, and release the messages of those in flight."""
@@ -71,13 +77,17 @@ class SharedPops:
         if not joining:
             loop.call_soon(self._start, *key)
         result: asyncio.Future[list[ReceivedMessage]] = loop.create_future()
-        joining.append(_Receive(demand, result))
+        receive, unserved = _Receive(demand, result), self._unserved
+        joining.append(receive)
+        unserved[receive] = None
         try:
             return await result
         except asyncio.CancelledError:
             if not result.cancelled() and not result.exception() and (found := result.result()):
                 self._tasks.spawn(self._popper.release_unused(found), "release messages")
             raise
+        finally:
+            del unserved[receive]
 
     def _start(self, lease_s: float, first: PopSource | None) -> None:
         for batch in _batches(_pending(self._joining.pop((lease_s, first))), self._count_max):
@@ -87,12 +97,14 @@ class SharedPops:
         """Pop until all have messages or none is left: a short response does not prove that."""
         try:
             while (batch := _pending(batch)) and not self._is_closed:
-                results = [receive.result for receive in batch]
-                found = await self._lease(_total([receive.demand for receive in batch]), results)
-                if not found and not any(result.cancelled() for result in results):
+                results, unserved = [receive.result for receive in batch], self._unserved
+                demand = _total([receive.demand for receive in batch])
+                found = await self._lease(demand, results)
+                if not found and not any(result.done() for result in results):
                     break
                 if unused := self._distribute(found, batch):
-                    await self._popper.release_unused(unused)
+                    others = [each for each in unserved if each.demand.lease_s == demand.lease_s]
+                    await self._popper.release_unused(self._distribute(unused, others))
         except Exception as error:
             for receive in _pending(batch):
                 receive.result.set_exception(error)
