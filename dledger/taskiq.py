@@ -202,8 +202,11 @@ class DLedgerBroker(AsyncBroker):
         if not any(isinstance(each, _ExecutionObserver) for each in self.middlewares):
             self.add_middlewares(_ExecutionObserver())
         prefetch = self._prefetch
-        if prefetch is None and await client.fetch_delivery_limit(self.queue_name) < DELIVERY_LIMIT:
-            prefetch = 1  # crashes could dead-letter a whole fetch
+        if (limit := await client.fetch_delivery_limit(self.queue_name) or 0) < DELIVERY_LIMIT:
+            prefetch = prefetch or 1  # crashes could dead-letter a whole fetch
+            if limit and prefetch > 1:
+                text = "crashes can dead-letter tasks that have not run: prefetch=%d retry_max=%d"
+                logger.warning(text, prefetch, limit - 1)
         listener = _Listener(receiver, leases, prefetch)
         connection.listeners.add(listener)
         client.join(self.queue_name)

@@ -20,7 +20,7 @@ from dledger.celery.bindings import ExchangeBindings
 from dledger.celery.cluster_client import CLOSE_S
 from dledger.celery.delayed_tasks import revoke
 from dledger.celery.payload import REVOKED_HEADER, is_task, task_id_of, to_message
-from dledger.celery.prefetch import REQUEUES_MAX, PrefetchBuffer
+from dledger.celery.prefetch import PrefetchBuffer
 from dledger.celery.routing import Destination
 from dledger.celery.routing_channel import RoutingChannel, priority_max_of
 from dledger.celery.shared_queues import SharedQueue
@@ -250,8 +250,6 @@ class Channel(RoutingChannel):
         limit = int(arguments.get("x-delivery-limit") or connection.options.delivery_limit or 0)
         with self.cluster_client.failing_fast(name):
             self.cluster_client.run(self._declare(name, priority_max_of(arguments), limit))
-        if limit:
-            self._prefetch.reads_ahead &= limit > REQUEUES_MAX + 1
 
     async def _declare(self, name: str, priority_max: int, delivery_limit: int) -> None:
         client = self.cluster_client.queues
@@ -369,9 +367,8 @@ class Channel(RoutingChannel):
             reader = partial(self._deliver_from_mailbox, mailbox, deliver, no_ack)
             mailbox.consume(reader, self.connection.inbox)
         else:
-            limit = self.cluster_client.queues.delivery_limit(self._names.queue(queue))
             self._prefetch.runs_tasks_inline = worker.runs_tasks_inline()
-            self._shared(queue).consume(partial(self._deliver, deliver, no_ack), limit)
+            self._shared(queue).consume(partial(self._deliver, deliver, no_ack))
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Cancel a consumer."""

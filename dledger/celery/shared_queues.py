@@ -12,9 +12,9 @@ from dledger.celery import worker
 from dledger.celery.bindings import ExchangeBindings
 from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.payload import is_dropped, is_early, published, to_message, to_payload
-from dledger.celery.prefetch import BufferedMessage, PrefetchBuffer
+from dledger.celery.prefetch import REQUEUES_MAX, BufferedMessage, PrefetchBuffer
 from dledger.celery.routing import Binding, Destination, expression_of
-from dledger.client.leasing.fetcher import Fetcher
+from dledger.client.leasing.fetcher import DELIVERY_LIMIT, Fetcher
 from dledger.client.leasing.leases import Disposition, Lease
 from dledger.client.leasing.receiver import Receiver
 from dledger.errors import DLedgerError
@@ -61,7 +61,7 @@ class SharedQueue:
 
     # --- consuming ------------------------------------------------------------------------------
 
-    def consume(self, reader: Reader, delivery_limit: int) -> None:
+    def consume(self, reader: Reader) -> None:
         """Start delivering messages to `reader`.
 
         Raises:
@@ -69,15 +69,17 @@ class SharedQueue:
                 trying, since an error would make it reconnect and give back its other tasks.
         """
         self._reader = reader
-        self._cluster_client.run(self._start(delivery_limit, checks=not worker.is_worker()))
+        self._cluster_client.run(self._start(checks=not worker.is_worker()))
 
-    async def _start(self, delivery_limit: int, *, checks: bool) -> None:
+    async def _start(self, *, checks: bool) -> None:
         await self.stop()
         self._receiver = None
         receiver = await self._open_receiver()
         if checks:
             await receiver.check_access()
+        delivery_limit = await self._client.fetch_delivery_limit(self._name) or DELIVERY_LIMIT
         prefetch = self._prefetch
+        prefetch.reads_ahead &= delivery_limit > REQUEUES_MAX + 1
         fetcher = Fetcher(
             receiver,
             prefetch.scheduler,

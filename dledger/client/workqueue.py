@@ -58,6 +58,7 @@ PRIORITY_MAX: Final = 255  # as in RabbitMQ
 _HEARTBEAT_S: Final = 10.0
 _PURGE_LEASE_S: Final = 30.0
 _GROUP_LOOKUP_S: Final = 3.0
+_LOOKUP_PAUSE_S: Final = 30.0  # after a timeout, so that a worker does not wait for each queue
 
 
 def is_invalid(error: BaseException) -> bool:
@@ -113,6 +114,7 @@ class WorkQueueClient:
         self._topics: set[str] = set()  # known to exist
         self._priorities: dict[str, int] = {}  # the highest priority, by topic
         self._delivery_limits: dict[str, int] = {}
+        self._next_lookup_s = 0.0
         self._members: dict[str, Member] = {}
         self._consumers: Counter[str] = Counter()
 
@@ -221,10 +223,6 @@ class WorkQueueClient:
         await self.session.route(queue, refresh=True)
         self._priorities[queue] = priority_max
 
-    def delivery_limit(self, queue: str) -> int:
-        """Return the limit from `limit_deliveries`, or else the default. Thread-safe."""
-        return self._delivery_limits.get(queue, DELIVERY_LIMIT)
-
     async def limit_deliveries(self, queue: str, count: int) -> None:
         """Have brokers dead-letter a queue's messages after `count` deliveries."""
         if self._delivery_limits.get(queue) == count:
@@ -235,13 +233,19 @@ class WorkQueueClient:
             await self.admin.create_group(msgspec.structs.replace(config, retry_max=count - 1))
         self._delivery_limits[queue] = count
 
-    async def fetch_delivery_limit(self, queue: str) -> int:
-        """Return a queue's limit of deliveries, or the lowest one if no broker responds soon."""
+    async def fetch_delivery_limit(self, queue: str) -> int | None:
+        """Return a queue's limit of deliveries, or None if no broker responds soon."""
+        now_s = asyncio.get_running_loop().time
+        if queue in self._delivery_limits or now_s() < self._next_lookup_s:
+            return self._delivery_limits.get(queue)
         try:
             async with asyncio.timeout(_GROUP_LOOKUP_S):
                 group = await self.consumer_group(queue)
-        except (DLedgerError, TimeoutError):
-            return 1
+        except TimeoutError:
+            self._next_lookup_s = now_s() + _LOOKUP_PAUSE_S
+            return None
+        except DLedgerError:
+            return None
         return DELIVERY_LIMIT if group is None or group.retry_max < 0 else group.retry_max + 1
 
     async def consumer_group(self, queue: str) -> GroupConfig | None:

@@ -13,7 +13,7 @@ import pytest
 from kombu import Exchange, Queue, binding
 
 from broker.replicated.feature_levels import Level
-from dledger import Admin, Message, Producer
+from dledger import Admin, GroupConfig, Message, Producer
 from dledger.celery import cluster_client
 from dledger.errors import ConnectFailedError, SendFailedError
 from dledger.model import MessageQueue
@@ -198,6 +198,18 @@ def test_backlogs_starve_neither_other_queues_nor_their_own_oldest_messages(site
             receive(connection, got, 80)
     for queue in queues:
         assert {(queue.name, number) for number in range(4)} <= set(got[:80])
+
+
+def test_a_consumer_follows_the_delivery_limit_of_its_consumer_group(site, name):
+    with site.connection() as connection:
+        client = connection.default_channel.cluster_client
+        declare(connection, Queue(name))
+        group = GroupConfig(name=connection.default_channel._names.queue(name), retry_max=1)
+        client.run(client.queues.admin.create_group(group))
+        with connection.Consumer([Queue(name)], callbacks=[print]) as consumer:
+            fetcher, _ = consumer.channel._shared(name)._consuming
+            assert fetcher._delivery_limit == 2
+            assert not consumer.channel._prefetch.reads_ahead
 
 
 def test_many_queues_share_the_connections(replicated, name):

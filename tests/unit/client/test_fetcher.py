@@ -17,7 +17,7 @@ class Queue:
         self.group = name
         self.popper = self
         self.can_release = can_release
-        self.released = []
+        self.released, self.delays_ms = [], []
         self.messages = deque(
             ReceivedMessage(topic=name, body=b"", physical_offset=n, reconsume_times=failures)
             for n in range(count)
@@ -39,6 +39,7 @@ class Queue:
 
     async def release(self, message, delay_ms=0):
         if self.can_release:
+            self.delays_ms.append(delay_ms)
             self.released.append(message.physical_offset)
         return self.can_release
 
@@ -102,3 +103,13 @@ def test_last_deliveries_are_taken_one_at_a_time_if_the_others_can_be_released()
     assert run_virtual(held(failures=1)) == 3
     assert run_virtual(held(failures=2)) == 1
     assert run_virtual(held(failures=2, can_release=False)) == 3
+
+
+def test_deferred_last_deliveries_return_gradually():
+    async def main():
+        worker = Worker(4, [queue := Queue("a", 4, failures=2)])
+        await asyncio.sleep(0.1)
+        assert queue.delays_ms == [1000, 1050, 1100]
+        await worker.close()
+
+    run_virtual(main())
