@@ -143,7 +143,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         """
         was_closed, self._closed = self._closed, True
         self._nacks.watch()
-        await self._waiting_pops.close(_CLOSE_TIMEOUT_S)
+        self._waiting_pops.withdraw_all()
         if self._renewal is not None:
             self._renewal.cancel()
             await asyncio.wait([self._renewal])
@@ -151,6 +151,7 @@ class AsyncLiteConsumer(LeasingConsumer):
             with suppress(DLedgerError, TimeoutError):  # the subscriptions also expire
                 async with asyncio.timeout(_CLOSE_TIMEOUT_S):
                     await self._change("COMPLETE_REMOVE", ())
+        await self._waiting_pops.close(_CLOSE_TIMEOUT_S)
         await self._session.close()
 
     # --- subscriptions --------------------------------------------------------------------------

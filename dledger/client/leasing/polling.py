@@ -46,6 +46,9 @@ class Poller:
         self._long_polls: dict[PopSource, asyncio.Task[bool]] = {}
         self._changed = asyncio.Event()
         self._round_robin = 0
+        # False from a cancelled receive until a pop finds nothing. Later receives can take the
+        # messages of a pop that does not wait, but not those of a withdrawn one.
+        self._may_wait = True
         self._is_closed = False
         self._waiting_pops = WaitingPops(receiver.popper)
         self._shared_pops = SharedPops(receiver.popper, self._lease, config.receive_max)
@@ -89,12 +92,16 @@ class Poller:
     async def _lease(
         self, demand: Demand, interrupts: Sequence[asyncio.Future[Any]]
     ) -> list[ReceivedMessage]:
-        sources = await self._sources()
-        if found := await self._pop_waiting(sources, demand, interrupts):
+        self._round_robin += 1
+        sources = await self._sources(self._round_robin)
+        if self._may_wait and (found := await self._pop_waiting(sources, demand, interrupts)):
             return found
         if self._is_closed or any(each.done() for each in interrupts):
+            self._may_wait = False
             return []
-        return await self._pop_in_turn(sources, demand)
+        if not (found := await self._pop_in_turn(sources, demand)):
+            self._may_wait = True
+        return found
 
     async def _pop_in_turn(self, sources: list[PopSource], demand: Demand) -> list[ReceivedMessage]:
         count, lease_s, first, _, deadline = demand
@@ -220,11 +227,10 @@ class Poller:
             await asyncio.sleep(min(left_s, _PAUSE_S))  # the next pop finds the leader
         return ready
 
-    async def _sources(self) -> list[PopSource]:
-        """Return the sources, rotated round robin, and then those of the retry topic."""
+    async def _sources(self, rotation: int = 0) -> list[PopSource]:
+        """Return the rotated sources, and then those of the retry topic."""
         sources = await self._receiver.sources(self._receiver.subscriptions, must_exist=True)
-        self._round_robin += 1
-        at = self._round_robin % max(1, len(sources))
+        at = rotation % max(1, len(sources))
         return sources[at:] + sources[:at] + await self._retry_sources()
 
     async def _retry_sources(self) -> list[PopSource]:

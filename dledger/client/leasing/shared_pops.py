@@ -10,11 +10,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from dledger.client.leasing.pop_requests import Popper, PopSource
 from dledger.client.tasks import TaskSet
 from dledger.message import ReceivedMessage
+
+_USED_SHARE_MAX: Final = 0.1  # of a lease, for its message to go to a later receive
 
 
 class Demand(NamedTuple):
@@ -95,16 +97,20 @@ class SharedPops:
 
     async def _serve(self, batch: list[_Receive]) -> None:
         """Pop until all have messages or none is left: a short response does not prove that."""
+        now_s = asyncio.get_running_loop().time
         try:
             while (batch := _pending(batch)) and not self._is_closed:
                 results, unserved = [receive.result for receive in batch], self._unserved
                 demand = _total([receive.demand for receive in batch])
+                fresh_until_s = now_s() + demand.lease_s * _USED_SHARE_MAX
                 found = await self._lease(demand, results)
                 if not found and not any(result.done() for result in results):
                     break
-                if unused := self._distribute(found, batch):
+                if (unused := self._distribute(found, batch)) and now_s() < fresh_until_s:
                     others = [each for each in unserved if each.demand.lease_s == demand.lease_s]
-                    await self._popper.release_unused(self._distribute(unused, others))
+                    unused = self._distribute(unused, others)
+                if unused:
+                    await self._popper.release_unused(unused)
         except Exception as error:
             for receive in _pending(batch):
                 receive.result.set_exception(error)

@@ -31,10 +31,13 @@ class WaitingPops:
         self._ids = itertools.count(1)
         self._awaited: dict[_Pop, tuple[PopSource, str]] = {}
         self._withdrawals = TaskSet()
+        self._unsupported: set[_Pop] = set()  # abandoned in a broker that cannot withdraw them
 
     async def close(self, timeout_s: float) -> None:
         """Withdraw the pops, and release the messages that they get within `timeout_s`."""
         self.withdraw_all()
+        for pop in self._unsupported:
+            pop.cancel()
         await self._withdrawals.drain(timeout_s)
         await asyncio.gather(*self._withdrawals.cancel(), return_exceptions=True)
 
@@ -80,11 +83,13 @@ class WaitingPops:
             while not pop.done():
                 try:
                     if not await self._popper.withdraw(source, pop_id):
+                        self._unsupported.add(pop)
                         await asyncio.wait([pop])
                 except DLedgerError as error:
                     logger.debug("cannot withdraw a pop: source=%s error=%s", source, error)
                 await asyncio.wait([pop], timeout=backoff_s(attempts := attempts + 1))
         finally:
+            self._unsupported.discard(pop)
             pop.cancel()
         if not pop.cancelled() and pop.exception() is None:
             await self._popper.release_unused(pop.result())

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 from collections import Counter
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -134,6 +135,7 @@ async def test_a_message_that_beats_the_withdrawal_is_released(
         await send(cluster, topic, "a")
         await requests.until_waiting(0)
         is_beaten.set()
+        return True
 
     is_beaten = asyncio.Event()
     async with consumer_of(cluster, topic) as first, consumer_of(cluster, topic) as second:
@@ -211,6 +213,27 @@ async def test_waiting_for_messages_ignores_the_long_poll_of_an_earlier_call(clu
         assert await consumer.wait_messages(20)
 
 
+async def test_topics_take_turns_although_each_receive_follows_a_wait(cluster, topic):
+    cluster.create_topic(other := f"{topic}-b")
+    for name in (topic, other):
+        await send(cluster, name, "a", "b")
+    async with consumer_of(cluster, topic) as consumer:
+        await consumer.subscribe(other)
+        found = [await consumer.wait_messages() and await consumer.receive(1) for _ in range(2)]
+    assert {message.topic for [message] in found} == {topic, other}
+
+
+async def test_after_a_cancelled_receive_no_pop_waits_for_a_backlog(
+    cluster, topic, requests, monkeypatch
+):
+    async with consumer_of(cluster, topic) as consumer:
+        await abandon(consumer, requests)
+        await requests.until_waiting(0)
+        await send(cluster, topic, "a")
+        monkeypatch.setattr(consumer._poller._waiting_pops, "pop", None)
+        assert await consumer.receive(1)
+
+
 @pytest.fixture
 def parent(cluster):
     with Admin(nameserver=cluster.nameserver) as admin:
@@ -226,6 +249,18 @@ async def test_a_cancelled_lite_receive_withdraws_its_pop(cluster, parent, reque
     async with lite_consumer_of(cluster, parent) as consumer:
         await abandon(consumer, requests, wait_s=3600)
         await until(lambda: not requests.waiting, "the pop ends", within_s=10)
+
+
+async def test_closing_does_not_wait_for_a_pop_that_cannot_be_withdrawn(
+    cluster, parent, requests, monkeypatch
+):
+    monkeypatch.setattr("dledger.client.consumer.lite_consumer._CLOSE_TIMEOUT_S", 60)
+    monkeypatch.setattr(Popper, "withdraw", AsyncMock(return_value=False))
+    async with lite_consumer_of(cluster, parent) as consumer:
+        receiving = asyncio.create_task(consumer.receive(wait_s=3600))
+        await requests.until_waiting(1)
+        [pop] = consumer._waiting_pops._awaited
+    assert pop.cancelled() and await receiving == []
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])

@@ -25,12 +25,12 @@ async def test_closing_waits_for_the_release_by_a_receive_that_was_just_cancelle
     popper.release_unused.assert_awaited_once_with(["message"])
 
 
-@pytest.mark.parametrize("change", [None, "lease", "subscriptions"])
+@pytest.mark.parametrize("change", [None, "lease", "subscriptions", "slow"])
 def test_a_later_receive_takes_the_messages_of_a_cancelled_one(change):
     popper, messages = AsyncMock(), iter("ab")
 
     async def lease(*_arguments):
-        await asyncio.sleep(3)
+        await asyncio.sleep(30 if change == "slow" else 3)
         return [next(messages)]
 
     async def main():
