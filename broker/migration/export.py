@@ -139,7 +139,12 @@ class ExportHandlers:
         for target, chosen in by_target.items():
             # Timers may have become due while the earlier ones were moved.
             if waiting := [(timer, stored) for timer, stored in chosen if self._is_waiting(timer)]:
-                messages = [(stored, timer.deliver_ms, 0) for timer, stored in waiting]
+                # Version 0.1 left the timers of deleted topics behind. They are only removed.
+                messages = [
+                    (stored, timer.deliver_ms, 0)
+                    for timer, stored in waiting
+                    if self._context.store.topic(real_topic(stored))
+                ]
                 timers = [timer for timer, _ in waiting]
                 await self._timers.move(timers, partial(self._exporter.send, target, messages))
                 count += len(timers)

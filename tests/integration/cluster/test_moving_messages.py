@@ -5,7 +5,17 @@ from importlib import import_module
 
 import pytest
 
-from dledger import Admin, AsyncAdmin, Message, MessageQueue, Producer, SimpleConsumer
+from broker.replicated.transaction_table import GIVEN_UP_TOPIC
+from dledger import (
+    Admin,
+    AsyncAdmin,
+    Message,
+    MessageQueue,
+    Producer,
+    SimpleConsumer,
+    TransactionProducer,
+    TransactionState,
+)
 from dledger.client.admin.dead_letters import ReplayTarget
 from dledger.codes import TTL_PROPERTY, RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError, NotLeaderError, RequestError
@@ -14,7 +24,7 @@ from dledger.remoting.bodies.migration import ImportMessages, MoveMessages
 from dledger.remoting.headers import SendMessageHeaderV2, to_ext
 from dledger.testing import LocalCluster
 from tests.support.foreign_client import call_as
-from tests.support.waiting import until
+from tests.support.waiting import until, wait_until
 
 export = import_module("dledger.testing.server_loader.broker.migration.export")
 A, B = "broker-a", "broker-b"
@@ -168,3 +178,32 @@ def test_a_moved_message_keeps_its_age_and_follows_its_topics_ttl(cluster, ttl_s
     send_to_a(cluster, Message("t", b"new"))
     with SimpleConsumer("g", subscriptions={"t": "*"}, nameserver=cluster.nameserver) as consumer:
         assert [each.body for each in consumer.receive()] == expected
+
+
+def test_a_timer_that_has_outlived_its_topic_does_not_block_the_others(cluster, monkeypatch):
+    timer_table = import_module("dledger.testing.server_loader.store.state.timer_table")
+    monkeypatch.setattr(timer_table.TimerChanges, "drop_topic", lambda *_: None)  # as in 0.1
+    with Producer(nameserver=cluster.nameserver) as producer:
+        for topic in ("gone", "t"):
+            cluster.create_topic(topic)
+            producer.send(Message(topic, b"x").with_delay(3600), queue=MessageQueue(topic, A, 0))
+    cluster.delete_topic("gone")
+    assert asyncio.run(timer_counts(cluster)) == [2, 0]
+    asyncio.run(move(cluster, A, B))
+    assert asyncio.run(timer_counts(cluster)) == [0, 1]
+
+
+def test_an_abandoned_transaction_moves_to_a_broker_group_without_its_topic():
+    def unknown(*_arguments):
+        return TransactionState.UNKNOWN
+
+    def is_moved():
+        cluster.advance(minutes=2)
+        return asyncio.run(move(cluster, A, B, topic=GIVEN_UP_TOPIC, unread=True))
+
+    settings = {"transactions": {"check_max": 1, "check_interval_s": 1}}
+    with LocalCluster(1, 2, settings=settings) as cluster:
+        cluster.create_topic("t", groups=[A])
+        with TransactionProducer("p", checker=unknown, nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"x"), unknown)
+            wait_until(is_moved, "the transaction is abandoned and moved")
