@@ -377,7 +377,7 @@ FORGOTTEN_GROUPS_NAMESPACE = "DLEDGER_FORGOTTEN_BROKER_GROUPS"
 WRITE_WIPED_NAMESPACE = "DLEDGER_WRITE_WIPED"
 FENCED = "fenced"  # the value there of a broker group that was forgotten, and registered again
 RETIRED = "retired"  # the value there once `retire` has succeeded
-EXT_RETIRED = "dlRetired"  # makes WIPE_WRITE_PERM_OF_BROKER store that value
+EXT_RETIRED = "dlRetired"  # says so in WIPE_WRITE_PERM_OF_BROKER and REMOVE_DEDUP_PEER
 # RocketMQ's default table of delay levels 1 to 18.
 DELAY_LEVELS_MS = tuple(
     1000 * seconds for seconds in (1, 5, 10, 30, *range(60, 601, 60), 1200, 1800, 3600, 7200)

@@ -22,6 +22,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import DIGEST_BYTES, IdRow, PutIds, RemovePeer
 from broker.replicated.feature_levels import Level
 from broker.system_topics import SCHEDULE_TOPIC
+from dledger.codes import EXT_RETIRED
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError, TopicNotFoundError
 from dledger.remoting.bodies.dedup import CopiedIds, CopyIds, JoinTopic
@@ -86,7 +87,8 @@ class DedupHandlers:
             raise InvalidParameterError("the name of the broker group must not be empty")
         if self._context.store.level >= Level.TOPIC_POLICIES:
             is_own = name == self._context.config.broker_name
-            await self._context.raft.submit(encode_entry(RemovePeer("" if is_own else name)))
+            removal = RemovePeer("" if is_own else name, EXT_RETIRED in command.ext)
+            await self._context.raft.submit(encode_entry(removal))
         connection.reply(command)
 
     @handles(Code.COPY_DEDUP_IDS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])

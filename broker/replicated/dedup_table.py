@@ -149,9 +149,13 @@ class RemovePeer(msgspec.Struct, frozen=True, array_like=True):
     """Command that removes a broker group from the `Peers` of all topics. Result: None.
 
     An empty name stands for this broker group, and deletes all `Peers`.
+
+    Attributes:
+        is_retired: Whether it is being forgotten after a complete retirement. Only backups read it.
     """
 
     name: str
+    is_retired: bool = False
 
 
 _encode = msgspec.msgpack.Encoder().encode

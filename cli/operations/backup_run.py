@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from broker.backup.consistent_cut import take_cut, update_to_cut
 from broker.backup.create import amend_manifest, locked_for_run
 from broker.backup.manifest import Cut, Manifest, read_manifest
-from broker.backup.retirements import records_removal
+from broker.backup.retirements import was_retired
 from broker.backup.selection import common_time_ms
 from cli.errors import CommandError
 from cli.output import print_notice
@@ -94,17 +94,18 @@ async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
 
 
 def _mark_retired(target: Path, known: set[str], copies: dict[str, Manifest]) -> None:
-    """Mark the copies of the broker groups whose removal this run's `copies` record."""
+    """Mark the copies of the broker groups whose retirement this run's `copies` record."""
     for folder in sorted(target.iterdir()):
         if folder.name in known or folder.name in copies or not (folder / "log").is_dir():
             continue
         manifest = read_manifest(folder)
         if manifest is None or manifest.retired_ms is not None:
             continue
-        if any(
-            records_removal(target / name, copy, folder.name, manifest.taken_ms)
+        evidence = {
+            was_retired(target / name, copy, folder.name, manifest.taken_ms)
             for name, copy in copies.items()
-        ):
+        }
+        if evidence - {None} == {True}:
             amend_manifest(folder, manifest, retired_ms=common_time_ms(copies))
             print_notice(f"{folder.name} is retired: only `restore --until` still uses {folder}")
         else:

@@ -97,9 +97,15 @@ class Migration:
         """
         return await self._call(source, Code.COPY_DEDUP_IDS, request, CopiedIds)
 
-    async def remove_dedup_peer(self, broker_name: str, peer: str) -> None:
-        """Make a broker group stop looking up deduplication ids in `peer`, which may be itself."""
-        await self._call_if_supported(broker_name, Code.REMOVE_DEDUP_PEER, peer)
+    async def remove_dedup_peer(
+        self, broker_name: str, peer: str, *, is_retired: bool = False
+    ) -> None:
+        """Make a broker group stop looking up deduplication ids in `peer`, which may be itself.
+
+        `is_retired` tells backups that `peer` has left the cluster without any message.
+        """
+        ext = {EXT_RETIRED: "1"} if is_retired else None
+        await self._call_if_supported(broker_name, Code.REMOVE_DEDUP_PEER, peer, ext)
 
     async def copy_bindings(self, source: str, target: str, topic: str, queue: str) -> bool:
         """Make `target` route from an exchange's topic to a task queue, if `source` does.
@@ -193,9 +199,11 @@ class Migration:
         )
         return decode_body(response.body, result)
 
-    async def _call_if_supported(self, broker_name: str, code: Code, body: object) -> None:
+    async def _call_if_supported(
+        self, broker_name: str, code: Code, body: object, ext: dict[str, str] | None = None
+    ) -> None:
         try:
-            await self._session.call_leader(broker_name, code, None, encode_body(body))
+            await self._session.call_leader(broker_name, code, ext, encode_body(body))
         except BrokerResponseError as error:
             if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 raise

@@ -167,8 +167,9 @@ class PartialAdmin(AsyncAdmin):
                 f"replicas of {broker_name} are still running; stop them first"
             )
         running = list((await self.cluster()).brokers)
+        is_retired = broker_name in await self.migration().retired()
         for name in running:
-            await self.migration().remove_dedup_peer(name, broker_name)
+            await self.migration().remove_dedup_peer(name, broker_name, is_retired=is_retired)
         header = DeleteKvConfigHeader(namespace=BROKER_GROUPS_NAMESPACE, key=broker_name)
         await self._session.request_all_nameservers(RequestCode.DELETE_KV_CONFIG, header)
         missing = await self._session.missing_groups(running)

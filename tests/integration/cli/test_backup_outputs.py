@@ -1,5 +1,6 @@
 """Backups of a pipeline whose outputs are in another broker group than its inputs."""
 
+import asyncio
 import re
 import shutil
 import threading
@@ -17,7 +18,7 @@ from cli.cluster.layout import ClusterSpec
 from cli.commands import backup
 from cli.errors import CommandError
 from cli.main import run
-from dledger import Admin, Message, Producer, SimpleConsumer
+from dledger import Admin, AsyncAdmin, Message, Producer, SimpleConsumer
 from dledger.errors import DiskFullError
 from store.state.snapshots import MANIFEST
 from tests.support.ports import free_port_base
@@ -180,6 +181,27 @@ def test_a_retired_broker_group_is_not_restored(old, tmp_path, capsys, caplog):
     shutil.rmtree(tmp_path / "backup" / "broker-a")
     assert restore(tmp_path, "--until", before) == 0
     assert "are missing: broker=broker-a" in capsys.readouterr().err + caplog.text
+
+
+@pytest.mark.parametrize("had_returned", [False, True])
+def test_a_broker_group_that_was_lost_and_forgotten_is_restored(old, tmp_path, had_returned):
+    async def record_earlier_retirement():
+        async with AsyncAdmin(**old.place) as admin:
+            await admin.migration().remove_dedup_peer("broker-b", "broker-a", is_retired=True)
+
+    if had_returned:
+        asyncio.run(record_earlier_retirement())
+    with Producer(**old.place) as producer:
+        producer.send(Message("out", b"only here"))
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    old.cluster.stop_one("broker-a-0")
+    old.cluster.drop_group("broker-a")
+    place = ("--nameserver", old.cluster.nameserver)
+    wait_until(lambda: dledger("broker-group", "forget", "broker-a", *place) == 0)
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    assert restore(tmp_path) == 0
+    with LocalCluster(tmp_path / "new") as cluster:
+        assert bodies_in(cluster, "out") == [b"only here"]
 
 
 def test_a_point_in_time_includes_the_inputs_that_were_completed_before_it(old, tmp_path):

@@ -209,6 +209,6 @@ def test_a_run_without_a_cut_marks_a_group_that_was_retired_before_it(
     monkeypatch.setattr(backup_run, "run_admin", lambda *_, **__: next(responses))
     monkeypatch.setattr(backup_run, "read_manifest", lambda folder: manifests[folder.name])
     monkeypatch.setattr(backup_run, "amend_manifest", amend)
-    monkeypatch.setattr(backup_run, "records_removal", lambda *_: is_recorded)
+    monkeypatch.setattr(backup_run, "was_retired", lambda *_: is_recorded)
     backup_run.back_up_groups(tmp_path, ["a"], "", manifests.get)
     assert manifests["b"].retired_ms == retired_ms
