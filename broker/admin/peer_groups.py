@@ -31,6 +31,7 @@ from broker.admin.peer_reports import (
     fetch_report,
     may_span,
 )
+from broker.admin.reported_groups import ReportedGroups
 from broker.admin.topic_owners import TopicOwners
 from broker.context import BrokerContext
 from broker.disk.queue_walk import paced
@@ -117,6 +118,8 @@ class PeerGroups:
         self._catalog = catalog
         self._topics = topics
         self._others = others
+        self._process = f"{context.config.replica_id}@{context.clock.wall_ms()}"
+        self._reported = ReportedGroups(partial(topic_groups.sources_of, context.store.rows))
         self._answers: dict[str, Answer] = {}  # the last one of each other broker group
         self._terms: dict[str, int] = {}  # the term in which this replica led then, or 0
         self._asking = asyncio.Lock()  # an older answer must not replace a newer one
@@ -144,7 +147,7 @@ class PeerGroups:
             self.owners.record_announcement(query.source, name, now_s, is_lite=query.is_lite)
         await self._context.raft.read_barrier()
         report = await build_report(self._context, query, self.creations)
-        connection.reply(command, body=encode_body(report))
+        connection.reply(command, body=encode_body(replace(report, process=self._process)))
 
     @handles(Code.ADOPT_TOPIC_GROUPS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def adopt(self, connection: Connection, command: Command) -> None:
@@ -163,6 +166,7 @@ class PeerGroups:
                 context.config.broker_name, sorted(wanted), peers=peers, is_adopting=True
             )
             report = await fetch_report(self._others, source, query, TIMEOUT_S)
+            self._reported.record(source, report)
             await self._store(source, report, wanted, creates_now=True)
             self._check_adopted(report.topics)
         connection.reply(command)
@@ -341,6 +345,7 @@ class PeerGroups:
         self._answers = {name: self._answers[name] for name in names if name in self._answers}
         self._terms = {name: self._terms[name] for name in names if name in self._terms}
         self.owners.set_groups(names)
+        self._reported.keep_only(names)
         query = replace(query, peers=sorted(self.owners.responsive))
         answers = await asyncio.gather(*(self._ask_one(name, query) for name in names))
         return dict(zip(names, answers, strict=True))
@@ -359,6 +364,7 @@ class PeerGroups:
                 self.owners.responsive.discard(name)
             return error
         self.owners.record_report(name, report, requested_s)
+        self._reported.record(name, report)
         self._terms[name] = term
         return report
 
@@ -419,7 +425,8 @@ class PeerGroups:
         if not is_provisional(self._context, config):
             # A queue that is being bound gets its offsets from that request, at the end.
             own |= {each.queue for each in self.owners.recent_bindings(source, topic)}
-        await self._change_groups(source, config, groups - known - own, known - groups)
+        released = self._reported.released(source, topic, known - groups)
+        await self._change_groups(source, config, groups - known - own, released)
 
     async def _store_subscribers(self, source: str, subscribers: dict[str, list[str]]) -> None:
         """Add consumer groups. Those of missing topics get no offsets, so they share commands."""

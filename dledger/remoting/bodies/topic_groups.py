@@ -97,6 +97,7 @@ class TopicReport(Struct, frozen=True):
         deleted: The consumer groups of its deleted topics, by topic. Empty for a narrow query.
         subscribers: Like `waiting_groups`, for each wanted topic that it lacks. For an adoption,
             for every topic that it lacks.
+        process: Identifies the responding process.
     """
 
     topics: dict[str, TopicGroups]
@@ -105,3 +106,4 @@ class TopicReport(Struct, frozen=True):
     is_contended: bool = False
     deleted: dict[str, list[str]] = {}
     subscribers: dict[str, list[str]] = {}
+    process: str = ""

@@ -14,10 +14,12 @@ from dledger.client.admin.migration import Migration
 from dledger.codes import RequestCode
 from dledger.message import Property, encode_properties
 from dledger.remoting.bodies.migration import MoveMessages
+from dledger.remoting.bodies.topic_groups import ReleaseTopicHeader
 from dledger.remoting.headers import ConsumerSendBackHeader, SendMessageHeaderV2, to_ext
 from dledger.testing import LocalCluster
 from tests.integration.cli.test_broker_groups import QUICKLY, Operator, queue_b
 from tests.support.foreign_client import call_as
+from tests.support.waiting import wait_until
 
 peer_groups = import_module("dledger.testing.server_loader.broker.admin.peer_groups")
 
@@ -170,6 +172,22 @@ def test_a_topic_waits_for_a_subscriber_from_a_broker_group_that_lacks_it(two, t
     subscribe_only_in_broker_b(two, topic)
     assert "audit" in exchange(two, "broker-a").groups[topic]
     assert "audit" in two.call(lambda admin: admin.retention().waiting_for(topic))["broker-a"]
+
+
+@pytest.mark.parametrize("may_be_restored", [False, True])
+def test_an_omitted_reader_is_released_only_by_the_process_that_listed_it(two, may_be_restored):
+    two.run("topic update t --keep-until-consumed")
+    subscribe_only_in_broker_b(two, "t")
+    exchange(two, "broker-a")
+    assert not request(two, RequestCode.RELEASE_TOPIC, ReleaseTopicHeader(topic="t", group="audit"))
+    if may_be_restored:
+        two.cluster.stop("broker-b-0")
+        two.cluster.restart("broker-b-0")
+        two.cluster.wait_until_serving()
+    wait_until(lambda: not exchange(two, "broker-a").silent)
+    exchange(two, "broker-a")
+    found = two.call(lambda admin: admin.retention().waiting_for("t"))
+    assert ("audit" in found["broker-a"]) == may_be_restored
 
 
 def test_the_readers_of_a_topic_that_is_not_kept_are_taken_over(two):
