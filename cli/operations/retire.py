@@ -208,8 +208,7 @@ class Retirement:
             for name in succession.staying:
                 await self._migration.copy_topic_groups(self._name, name)
             await self._pass_on_ids(succession)
-            if not (await self._migration.metadata(self._name)).is_retired:
-                raise CommandError("another command has put it back into service")
+            await self._check_still_retired()
             await self._migration.record_retirement(self._name)
         except DLedgerError as error:
             again = command_line("broker-group retire", self._name)
@@ -340,7 +339,12 @@ class Retirement:
         await self._copy_ids(succession, marks_only=self._name in await self._migration.fenced())
         # Its own peers go first. While it has any, it rejoins the others after a leader change.
         for name in (self._name, *(await self._admin.cluster()).brokers.keys() - {self._name}):
+            await self._check_still_retired()
             await self._migration.remove_dedup_peer(name, self._name)
+
+    async def _check_still_retired(self) -> None:
+        if not (await self._migration.metadata(self._name)).is_retired:
+            raise CommandError("another command has put it back into service")
 
     async def _copy_ids(self, succession: Succession, *, marks_only: bool) -> None:
         moves, total = succession.move_request(), 0

@@ -279,16 +279,18 @@ def test_a_retirement_is_unfinished_until_the_successor_has_adopted_the_retentio
     two.run("broker-group retire broker-b", *QUICKLY)
 
 
-def test_add_cancels_a_running_retirement(two, monkeypatch):
-    move = Migration.move
+@pytest.mark.parametrize("step", ["move", "copy_topic_groups"])
+def test_add_cancels_a_running_retirement(two, monkeypatch, step):
+    original = getattr(Migration, step)
 
-    async def overtaken(self, source, request):
+    async def overtaken(self, source, argument):
         await asyncio.to_thread(two.call, lambda admin: join(admin, source, print, topics=True))
-        return await move(self, source, request)
+        return await original(self, source, argument)
 
     send(two, "t")
-    monkeypatch.setattr(Migration, "move", overtaken)
-    assert "has added it" in two.run("broker-group retire broker-b", *QUICKLY, code=3)
+    monkeypatch.setattr(Migration, step, overtaken)
+    monkeypatch.delattr(Migration, "remove_dedup_peer")  # it must stay a peer
+    assert "another command has" in two.run("broker-group retire broker-b", *QUICKLY, code=3)
     assert not send(two, "t")
 
 
