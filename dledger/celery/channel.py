@@ -11,6 +11,7 @@ from functools import partial
 from queue import Empty
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
+from weakref import WeakValueDictionary
 
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import virtual
@@ -114,6 +115,7 @@ class Channel(RoutingChannel):
         super().__init__(connection, connection.names, **kwargs)
         self.cluster_client = connection.cluster_client
         self._unacked: OrderedDict[str, Lease | PutBack] = OrderedDict()
+        self._task_leases = WeakValueDictionary[str, Lease]()  # by tag; outlasts `_unacked`
         self._requests: dict[str, Any] = {}  # Celery's records of unacknowledged tasks, by tag
         self._queues: dict[str, SharedQueue] = {}
         self._prefetch = PrefetchBuffer(
@@ -444,7 +446,9 @@ class Channel(RoutingChannel):
 
     def track_request(self, request: Any) -> None:
         """Remember Celery's `Request` for a delivered task, which knows whether it started."""
-        if request.message.delivery_tag in self._unacked:
+        if (lease := self._unacked.get(request.message.delivery_tag)) is not None:
+            if isinstance(lease, Lease):
+                self._task_leases[request.message.delivery_tag] = lease
             self._requests[request.message.delivery_tag] = request
             follow_ups.prepare(request)
 
@@ -457,8 +461,9 @@ class Channel(RoutingChannel):
         if self._prefetch.has_quick_tasks or not self.cluster_client.is_open:
             return
         self._end(delivery_tag, Disposition.ACK)  # Celery may have left this to its event loop
-        with contextlib.suppress(ClientClosedError, TimeoutError):
-            self.cluster_client.run(asyncio.wait_for(self._prefetch.settle(), CLOSE_S))
+        if (lease := self._task_leases.get(delivery_tag)) is not None:
+            with contextlib.suppress(ClientClosedError, TimeoutError):
+                self.cluster_client.run(asyncio.wait_for(self._prefetch.confirm(lease), CLOSE_S))
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Acknowledge a message and, with `multiple`, all earlier ones."""

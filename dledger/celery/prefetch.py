@@ -291,6 +291,11 @@ class PrefetchBuffer:
         self.leases.end_processed(processed)
         self.scheduler.changed()
 
+    async def confirm(self, lease: Lease) -> None:
+        """Wait until the broker knows how one lease ends. Other broker groups may be down."""
+        self.flush()
+        await lease.ended.wait()
+
     async def settle(self) -> None:
         """Wait until the brokers know of all acks, requeues and rejections so far."""
         self.flush()

@@ -254,6 +254,9 @@ class AsyncLiteConsumer(LeasingConsumer):
     ) -> list[ReceivedMessage]:
         """Wait for messages and lease them for `invisible_s` seconds.
 
+        Limit the wait with `wait_s`. A call that is cancelled releases its messages, so callers
+        whose own timeout is shorter than a request get none.
+
         Args:
             max_messages, invisible_s, wait_s: As for `AsyncSimpleConsumer.receive`.
             per_topic: The most messages from one lite topic. With 1, the messages of a call can be
@@ -288,6 +291,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         self, header: PopLiteHeader, wait_s: float, _deadline: float
     ) -> list[ReceivedMessage]:
         """Pop once. If the caller is cancelled, the pop is withdrawn."""
+        await self._waiting_pops.throttle()
         source, timeout_s = await self._source(), self.config.leader_wait_s
         if self._closed:
             return []

@@ -52,6 +52,7 @@ class Lease:
     """
 
     __slots__ = (
+        "__weakref__",
         "disposition",
         "due_s",
         "ended",
@@ -142,20 +143,20 @@ class LeaseManager:
             self._tasks.spawn(self._end(lease, disposition), f"message {disposition.value}")
 
     def end_processed(self, found: Iterable[Lease]) -> None:
-        """Acknowledge several messages in the background, with one call per consumer group.
+        """Acknowledge several messages in the background, with one call per queue and broker group.
 
         An asyncio task per message would dominate the cost of short Celery tasks. For a large batch
         the broker may wait briefly to commit it with other acknowledgements, since a fast worker
         does not wait for the result.
         """
-        together: dict[Popper, list[Lease]] = {}
+        together: dict[tuple[Popper, str], list[Lease]] = {}
         for lease in found:
             if lease.lock.locked():  # a renewal is in flight
                 self.end(lease, Disposition.ACK)
             elif lease.disposition is None:
                 lease.disposition = Disposition.ACK
-                together.setdefault(lease.popper, []).append(lease)
-        for popper, batch in together.items():
+                together.setdefault((lease.popper, lease.message.broker_name), []).append(lease)
+        for (popper, _), batch in together.items():
             self._tasks.spawn(self._end_together(popper, batch), "messages acknowledged")
 
     async def acknowledge(self, lease: Lease, disposition: Disposition = Disposition.ACK) -> None:

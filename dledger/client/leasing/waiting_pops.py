@@ -9,7 +9,7 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Callable, Collection, Coroutine
-from typing import Any
+from typing import Any, Final
 
 from dledger.client.leasing.pop_requests import Popper, PopSource, Wait
 from dledger.client.retry import backoff_s
@@ -19,6 +19,9 @@ from dledger.message import ReceivedMessage
 from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
+
+WITHDRAWALS_MAX: Final = 16
+_THROTTLE_S: Final = 1.0  # a withdrawal from a leader that is down takes longer
 
 _Pop = asyncio.Task[list[ReceivedMessage]]
 
@@ -45,6 +48,11 @@ class WaitingPops:
         """Withdraw the pops in the background. Their calls return None."""
         for pop in list(self._awaited):
             self._abandon(pop)
+
+    async def throttle(self) -> None:
+        """Let many pending withdrawals end, so that impatient callers do not flood the broker."""
+        if self._withdrawals.count - len(self._unsupported) >= WITHDRAWALS_MAX:
+            await self._withdrawals.drain(_THROTTLE_S)
 
     async def pop(
         self,

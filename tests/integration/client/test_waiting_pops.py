@@ -16,6 +16,7 @@ from dledger import (
     Message,
 )
 from dledger.client.leasing.pop_requests import Popper
+from dledger.client.leasing.waiting_pops import WITHDRAWALS_MAX
 from dledger.codes import RequestCode
 from dledger.testing import AsyncLocalCluster, LocalCluster
 from tests.support.waiting import until
@@ -249,6 +250,22 @@ async def test_a_cancelled_lite_receive_withdraws_its_pop(cluster, parent, reque
     async with lite_consumer_of(cluster, parent) as consumer:
         await abandon(consumer, requests, wait_s=3600)
         await until(lambda: not requests.waiting, "the pop ends", within_s=10)
+
+
+async def test_lite_receives_that_time_out_do_not_pile_up_pops(cluster, parent, monkeypatch):
+    async def slow_pop(*_arguments, **_options):
+        pops.append(None)
+        await is_over.wait()
+        return [], []
+
+    pops, is_over = [], asyncio.Event()
+    monkeypatch.setattr(Popper, "pop_lite", slow_pop)
+    async with lite_consumer_of(cluster, parent) as consumer:
+        for _ in range(2 * WITHDRAWALS_MAX):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(consumer.receive(), 0.005)
+        is_over.set()
+    assert 0 < len(pops) <= WITHDRAWALS_MAX
 
 
 async def test_closing_does_not_wait_for_a_pop_that_cannot_be_withdrawn(

@@ -219,3 +219,21 @@ def test_disabling_read_ahead_limits_fetching_to_the_prefetch_count():
         await worker.supply.close(1)
 
     run_virtual(main())
+
+
+def test_an_early_ack_does_not_wait_for_another_broker_group():
+    class HalfDown(Receiver):
+        async def ack_all(self, messages, patience_s):
+            await asyncio.sleep(5 if any(each.broker_name == "down" for each in messages) else 0)
+            return await super().ack_all(messages, patience_s)
+
+    async def main():
+        supply, receiver = Worker(2).supply, HalfDown()
+        for number, name in enumerate(["down", "up"]):
+            message = ReceivedMessage(topic="t", body=b"", queue_offset=number, broker_name=name)
+            supply.end(lease := supply.leases.add(receiver, message), Disposition.ACK)
+        await supply.confirm(lease)
+        assert receiver.done == [1]
+        await supply.close(10)
+
+    run_virtual(main())
