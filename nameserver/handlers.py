@@ -290,7 +290,7 @@ class NameserverHandlers:
                 "`dledger broker-group add`: broker_name=%s",
                 name,
             )
-        key_values.remember_group(name, header.cluster_name, tombstone)
+        key_values.remember_group(name, header.cluster_name, tombstone, header.is_retired)
         return tombstone
 
     def _unregister(self, connection: Connection, command: Command) -> Reply:

@@ -165,7 +165,9 @@ class KeyValueHandlers:
         """Return whether a broker group is stored as read-only because it was forgotten."""
         return self._table.find(WRITE_WIPED_NAMESPACE, broker_name) == FENCED
 
-    def remember_group(self, broker_name: str, cluster: str, tombstone: str | None) -> None:
+    def remember_group(
+        self, broker_name: str, cluster: str, tombstone: str | None, is_retired: bool | None
+    ) -> None:
         """Persist a broker group's name, so that tools can find it while the group is down.
 
         With a tombstone, it is stored as fenced. A failure is only logged, because it must not fail
@@ -175,6 +177,8 @@ class KeyValueHandlers:
         wanted = {BROKER_GROUPS_NAMESPACE: cluster, FORGOTTEN_GROUPS_NAMESPACE: tombstone}
         if tombstone is not None or self.is_fenced(broker_name):
             wanted[WRITE_WIPED_NAMESPACE] = None if tombstone is None else FENCED
+        elif is_retired is False and table.find(WRITE_WIPED_NAMESPACE, broker_name) == RETIRED:
+            wanted[WRITE_WIPED_NAMESPACE] = "true"  # it was restored from an earlier backup
         if all(table.find(namespace, broker_name) == value for namespace, value in wanted.items()):
             return
         try:

@@ -425,8 +425,11 @@ class PeerGroups:
         if not is_provisional(self._context, config):
             # A queue that is being bound gets its offsets from that request, at the end.
             own |= {each.queue for each in self.owners.recent_bindings(source, topic)}
-        released = self._reported.released(source, topic, known - groups)
-        await self._change_groups(source, config, groups - known - own, released)
+        omitted = known - groups
+        # The source may have been restored. It learns of these groups again as this one's own.
+        unreleased = omitted - self._reported.released(source, topic, omitted)
+        await self._change_groups(topic_groups.HERE, config, unreleased, set())
+        await self._change_groups(source, config, groups - known - own, omitted)
 
     async def _store_subscribers(self, source: str, subscribers: dict[str, list[str]]) -> None:
         """Add consumer groups. Those of missing topics get no offsets, so they share commands."""

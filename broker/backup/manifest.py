@@ -78,7 +78,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         snapshots: The snapshots, by applied index. Released versions did not list them.
         cut: From the latest complete run, if that has copied all broker groups of the cluster.
         earlier_cuts: The index of each earlier cut within this log, by its time.
-        retired_ms: The time of the first backup of the cluster without this broker group.
+        forgotten_ms: The time of the first backup of the cluster without this broker group.
+        retired_ms: The time of the first such backup that records its retirement.
         retentions: The cluster's recent retentions, each with the latest time it may have applied.
     """
 
@@ -96,6 +97,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     snapshots: dict[int, SnapshotFacts] = {}
     cut: Cut | None = None
     earlier_cuts: dict[int, int] = {}
+    forgotten_ms: int | None = None
     retired_ms: int | None = None
     retentions: dict[int, int] = {}
 

@@ -34,6 +34,9 @@ from broker.backup.point_in_time import (
 from broker.backup.replay import replaying
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, STAGING, Joining, write_joining
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from broker.replicated.fence import SetFenced
 from dledger.errors import CorruptRecordError
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember
 from dledger.runtime.private_files import chown_to_parent
@@ -84,7 +87,10 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
     is_new = not directory.exists()
     try:
         manifest = _stage(found, config, until_ms)
-        _publish(found[-1].manifest, config, is_new=is_new)
+        newest = found[-1].manifest
+        if newest.forgotten_ms and (until_ms is None or until_ms > newest.taken_ms):
+            _fence(config, newest.forgotten_ms)
+        _publish(newest, config, is_new=is_new)
     except BaseException as error:
         discard_restored(config)
         if isinstance(error, CorruptRecordError):
@@ -179,6 +185,20 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
     if may_lack_messages:
         complete(staging, config)
     return has_later
+
+
+def _fence(config: BrokerConfig, fence_id: int) -> None:
+    """Keep a staged broker group from accepting sends, because it has missed later changes."""
+    with replaying(config.data_directory / STAGING, config) as replay:
+        for entries in replay.unapplied():
+            if replay.store.level >= Level.DATA_IN_LOG:
+                break
+            replay.apply(entries)
+        remedy = "check its topics with `dledger doctor` before producers start"
+        if replay.store.level >= Level.DATA_IN_LOG:
+            replay.append(encode_entry(SetFenced(True, fence_id)))
+            remedy = "it refuses sends until `dledger broker-group add`; `retire` empties it"
+    logger.warning("%s was forgotten after its last backup: %s", config.broker_name, remedy)
 
 
 def _after_retirements(root: Path, log: CommitLog, low: int, until_ms: int | None) -> int:

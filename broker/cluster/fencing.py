@@ -34,6 +34,11 @@ def reported_fence(context: BrokerContext) -> bool | None:
     return context.fence.stored.is_fenced
 
 
+def reported_retirement(context: BrokerContext) -> bool | None:
+    """Return whether the broker group is retired, or None if this replica may be outdated."""
+    return context.fence.stored.is_retired if context.raft.is_serving else None
+
+
 def _can_replicate(context: BrokerContext) -> bool:
     return context.raft.is_serving and context.store.level >= Level.DATA_IN_LOG
 

@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 
 from broker.access.users import read_rules, read_users
-from broker.cluster.fencing import replicate_fence, reported_fence
+from broker.cluster.fencing import replicate_fence, reported_fence, reported_retirement
 from broker.cluster.leader_address import SharedAddress
 from broker.context import BrokerContext
 from broker.replicated.applied_effects import AppliedEffects
@@ -280,6 +280,7 @@ class Registrar(Service):
             incarnation=self._context.boot_ms,
             number=next(self._numbers),
             is_fenced=reported_fence(self._context),
+            is_retired=reported_retirement(self._context),
             fence_id=fence.stored.fence_id or None,
         )
         target.known = None

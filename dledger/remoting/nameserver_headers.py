@@ -19,6 +19,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
             that arrives after a newer one is refused.
         is_fenced: Whether the broker group has stored that it was forgotten. Only a leader that can
             store this reports it.
+        is_retired: Whether it has stored that it is retired. Only a leader reports this.
         fence_id: The ID of its current or latest fence, if any.
     """
 
@@ -37,6 +38,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
     incarnation: Int64 = field(name="dlLife", default=0)
     number: Int64 = field(name="dlNumber", default=0)
     is_fenced: bool | None = field(name="dlFenced", default=None)
+    is_retired: bool | None = field(name="dlRetired", default=None)
     fence_id: Int64 | None = field(name="dlFenceId", default=None)
 
 

@@ -203,6 +203,13 @@ def test_a_broker_group_that_was_lost_and_forgotten_is_restored(old, tmp_path, h
     with LocalCluster(tmp_path / "new") as cluster:
         assert bodies_in(cluster, "out") == [b"only here"]
 
+        async def fences():
+            async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+                names = "broker-a", "broker-b"
+                return [(await admin.migration().metadata(name)).is_fenced for name in names]
+
+        assert asyncio.run(fences()) == [True, False]
+
 
 def test_a_point_in_time_includes_the_inputs_that_were_completed_before_it(old, tmp_path):
     old.process(b"1")

@@ -188,6 +188,15 @@ def test_an_omitted_reader_is_released_only_by_the_process_that_listed_it(two, m
     exchange(two, "broker-a")
     found = two.call(lambda admin: admin.retention().waiting_for("t"))
     assert ("audit" in found["broker-a"]) == may_be_restored
+    assert ("audit" in exchange(two, "broker-b").groups["t"]) == may_be_restored
+
+
+def test_a_nameserver_drops_the_retirement_of_a_broker_group_without_the_mark(two):
+    two.run("broker-group retire broker-b", *QUICKLY)
+    assert two.call(lambda admin: admin.migration().retired()) == {"broker-b"}
+    two.call(lambda admin: admin.migration().set_retired("broker-b", False))  # as by a restore
+    wait_until(lambda: not two.call(lambda admin: admin.migration().retired()))
+    assert two.call(lambda admin: admin.migration().unrouted()) == {"broker-b"}
 
 
 def test_the_readers_of_a_topic_that_is_not_kept_are_taken_over(two):

@@ -199,7 +199,10 @@ def test_a_run_without_a_cut_marks_a_group_that_was_retired_before_it(
     monkeypatch, tmp_path, known_before, is_recorded, retired_ms
 ):
     (tmp_path / "b" / "log").mkdir(parents=True)
-    manifests = {name: SimpleNamespace(taken_ms=7, cut=None, retired_ms=None) for name in "ab"}
+    manifests = {
+        name: SimpleNamespace(taken_ms=7, cut=None, forgotten_ms=None, retired_ms=None)
+        for name in "ab"
+    }
     responses = iter([known_before, {"a"}, {}])
 
     def amend(_, manifest, **changes):
