@@ -15,6 +15,7 @@ import itertools
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from dledger.celery.cluster_client import ClusterClient
@@ -65,6 +66,7 @@ ACK_INTERVAL_S: Final = 0.02
 # `REQUEUES_MAX` redeliveries stays, since brokers of earlier releases count each one.
 STALL_TIMEOUT_S: Final = 1.0
 REQUEUES_MAX: Final = 3
+RELEASE_WAIT_S: Final = 3.0  # the longest pause of all fetches; a broker group may be down
 
 
 class Recipient(Protocol):
@@ -186,8 +188,10 @@ class PrefetchBuffer:
             self._schedule_delivery()
             for arrived in reversed(returned):
                 self.leases.end(arrived.lease, Disposition.REQUEUE)
-            for arrived in returned:
-                await arrived.lease.ended.wait()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RELEASE_WAIT_S):
+                    for arrived in returned:
+                        await arrived.lease.ended.wait()
         finally:
             self._is_releasing = False
         self.scheduler.changed()

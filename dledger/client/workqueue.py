@@ -50,6 +50,7 @@ from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
 from dledger.remoting.bodies.pop import BindingChange
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import GetConsumeStatsHeader, GetTopicConfigHeader
+from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
 
@@ -250,10 +251,19 @@ class WorkQueueClient:
 
     async def consumer_group(self, queue: str) -> GroupConfig | None:
         """Return the settings of a queue's consumer group, or None if it does not exist."""
-        for name in await self.session.require_broker_names():
-            if (config := await group_config(self.session, name, queue)) is not None:
-                return config
-        return None
+        names = await self.session.require_broker_names()
+        lookups = [start_task(group_config(self.session, name, queue)) for name in names]
+        try:
+            for lookup in asyncio.as_completed(lookups):  # a broker group may be down
+                with contextlib.suppress(DLedgerError):
+                    if (config := await lookup) is not None:
+                        return config
+            await asyncio.gather(*lookups)  # raises the first error
+            return None
+        finally:
+            for task in lookups:
+                task.cancel()
+            await asyncio.gather(*lookups, return_exceptions=True)
 
     async def delete(self, queue: str) -> None:
         """Delete a queue with its messages and bindings. Only empty one that is an exchange."""

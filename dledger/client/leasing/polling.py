@@ -191,11 +191,22 @@ class Poller:
         for source, poll in list(self._long_polls.items()):
             if poll.done() and (self._has_failed(source) or not poll.result()):
                 del self._long_polls[source]  # an earlier call's result is outdated
+        if left_s <= 0:
+            await self._poll_now()
         while not (ready := await self._wait_once(left_s)):
             if self._is_closed or (left_s := deadline - now() - _PAUSE_S) <= 0:
                 break
             await asyncio.sleep(_PAUSE_S)
         return ready
+
+    async def _poll_now(self) -> None:
+        """Poll each source that has no long poll in flight, and await the responses."""
+        polls = self._long_polls
+        idle = [each for each in await self._sources() if each not in polls or polls[each].done()]
+        for source in idle:
+            self._start_long_poll(source, 0)
+        if idle:
+            await asyncio.wait([polls[each] for each in idle], timeout=self._config.leader_wait_s)
 
     async def _wait_once(self, left_s: float) -> PopSource | None:
         """Wait like `wait`, but only until a long poll ends or the subscriptions change."""

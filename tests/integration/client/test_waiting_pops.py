@@ -214,6 +214,14 @@ async def test_waiting_for_messages_ignores_the_long_poll_of_an_earlier_call(clu
         assert await consumer.wait_messages(20)
 
 
+async def test_waiting_for_no_time_reports_the_current_state(cluster, topic):
+    await send(cluster, topic, "a")
+    async with consumer_of(cluster, topic) as consumer:
+        assert await consumer.wait_messages(0)
+        await consumer.receive()
+        assert not await consumer.wait_messages(0)
+
+
 async def test_topics_take_turns_although_each_receive_follows_a_wait(cluster, topic):
     cluster.create_topic(other := f"{topic}-b")
     for name in (topic, other):
