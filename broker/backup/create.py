@@ -160,6 +160,8 @@ def take_backup(
             segments=log.segments,
             snapshots={index: kept[index] for index in kept if index >= log.first_index},
             retentions=retentions,
+            known_groups=newest.known_groups if newest else [],
+            known_ms=newest.known_ms if newest else 0,
         )
         cut = newest.cut if newest and newest.cut and newest.cut.groups else None
         loses_cut = (

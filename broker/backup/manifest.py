@@ -78,8 +78,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         snapshots: The snapshots, by applied index. Released versions did not list them.
         cut: From the latest complete run, if that has copied all broker groups of the cluster.
         earlier_cuts: The index of each earlier cut within this log, by its time.
-        forgotten_ms: The time of the first backup of the cluster without this broker group.
-        retired_ms: The time of the first such backup that records its retirement.
+        known_groups, known_ms: The cluster's broker groups at the latest complete run; its time.
+        retired_ms: The time of the first backup of the cluster that records this one's retirement.
         retentions: The cluster's recent retentions, each with the latest time it may have applied.
     """
 
@@ -97,7 +97,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     snapshots: dict[int, SnapshotFacts] = {}
     cut: Cut | None = None
     earlier_cuts: dict[int, int] = {}
-    forgotten_ms: int | None = None
+    known_groups: list[str] = []
+    known_ms: int = 0
     retired_ms: int | None = None
     retentions: dict[int, int] = {}
 

@@ -52,7 +52,9 @@ from store.state.snapshots import SnapshotInfo, Snapshots
 logger = logging.getLogger(__name__)
 
 
-def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None = None) -> Manifest:
+def restore_replica(
+    backup: Path, config: BrokerConfig, *, until_ms: int | None = None, is_forgotten: bool = False
+) -> Manifest:
     """Restore a backup into an empty data directory, and return the backup's manifest.
 
     All replicas of the new broker group must be restored from the same backup with the same
@@ -62,6 +64,7 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
         backup: The broker group's backup directory.
         config: The new replica's configuration.
         until_ms: Omit entries stored after this time. If None, restore the whole backup.
+        is_forgotten: Whether to fence the broker group, because the others continued without it.
 
     Raises:
         BackupError: There is no backup, the data directory is in use, or `until_ms` is too
@@ -87,10 +90,9 @@ def restore_replica(backup: Path, config: BrokerConfig, *, until_ms: int | None 
     is_new = not directory.exists()
     try:
         manifest = _stage(found, config, until_ms)
-        newest = found[-1].manifest
-        if newest.forgotten_ms and (until_ms is None or until_ms > newest.taken_ms):
-            _fence(config, newest.forgotten_ms)
-        _publish(newest, config, is_new=is_new)
+        if is_forgotten:
+            _fence(config, manifest.taken_ms)
+        _publish(found[-1].manifest, config, is_new=is_new)
     except BaseException as error:
         discard_restored(config)
         if isinstance(error, CorruptRecordError):

@@ -36,6 +36,17 @@ def existing_groups(manifests: Mapping[str, Manifest], until_ms: int | None) -> 
     return found
 
 
+def forgotten_groups(manifests: Mapping[str, Manifest], until_ms: int | None) -> set[str]:
+    """Return the broker groups that left the cluster after copies older than the restored time."""
+    return {
+        name
+        for name, own in manifests.items()
+        if until_ms is None or until_ms > own.taken_ms
+        for other in manifests.values()
+        if other.known_ms > own.taken_ms and name not in other.known_groups
+    }
+
+
 def missing_groups(manifests: Mapping[str, Manifest]) -> list[str]:
     """Return the broker groups that were backed up with these, but whose copies are absent."""
     cuts = (each.cut for each in manifests.values() if each.retired_ms is None)

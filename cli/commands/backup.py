@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -210,7 +210,9 @@ def restore(
         n: manifests[n] for n in selection.existing_groups(manifests, until_ms)
     } or manifests
     _check_one_source(data, config, cluster)
-    common = command_line("restore", until=moment_text(selection.common_time_ms(existing)))
+    forgotten = selection.forgotten_groups(manifests, until_ms)
+    current = {name: each for name, each in existing.items() if name not in forgotten} or existing
+    common = command_line("restore", until=moment_text(selection.common_time_ms(current)))
     with ExitStack() as stack:
         if data is None:
             configs = list(_configs(data, config, cluster, replica))
@@ -227,7 +229,9 @@ def restore(
                 )
             _check_not_running(settings)
         try:
-            _restore_all(source, manifests, configs, until_ms, is_quiet=json_output)
+            _restore_all(
+                source, manifests, configs, until_ms, is_quiet=json_output, forgotten=forgotten
+            )
         except UnknownCopyTimeError as error:
             raise CommandError(f"{error}: give all the same time, as in `{common}`") from error
     if cluster is not None:
@@ -237,9 +241,9 @@ def restore(
             print_notice(f"not restored, because the plan lacks them: {', '.join(left_out)}")
     if missing := selection.missing_groups(manifests):
         print_notice(f"not restored, because {source} lacks their folders: {', '.join(missing)}")
-    if not selection.end_together(existing, until_ms):
+    if not selection.end_together(current, until_ms):
         print_notice(
-            f"the copies of {', '.join(existing)} end at different times, so a message that was "
+            f"the copies of {', '.join(current)} end at different times, so a message that was "
             f"passing between them may be in none; `{common}` ends them together"
         )
     for name in (name for name, each in manifests.items() if each.retired_ms is not None):
@@ -264,6 +268,7 @@ def _restore_all(
     until_ms: int | None,
     *,
     is_quiet: bool,
+    forgotten: Collection[str] = (),
 ) -> None:
     """Restore the replicas. If one fails, none remains: all need the same backup and time."""
     from broker.backup.files import BackupError
@@ -276,7 +281,9 @@ def _restore_all(
         for settings in configs:
             name = settings.broker_name
             try:
-                restore_replica(source / name, settings, until_ms=until_ms)
+                restore_replica(
+                    source / name, settings, until_ms=until_ms, is_forgotten=name in forgotten
+                )
             except OutOfReachError as error:
                 raise OutOfReachError(f"{name}: {error}") from error
             restored.append(settings)

@@ -53,8 +53,14 @@ def _run(
     else:
         cuts = _end_at_cut(manifests, nameserver, copy)
     for name, manifest in manifests.items():
-        manifests[name] = amend_manifest(target / name, manifest, cut=cuts.get(name))
-    _mark_absent(target, known, manifests)
+        manifests[name] = amend_manifest(
+            target / name,
+            manifest,
+            cut=cuts.get(name),
+            known_groups=sorted(known.union(names)),
+            known_ms=manifest.taken_ms,
+        )
+    _mark_retired(target, known, manifests)
     return manifests
 
 
@@ -93,16 +99,14 @@ async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
         return {}
 
 
-def _mark_absent(target: Path, known: set[str], copies: dict[str, Manifest]) -> None:
-    """Mark the copies of unknown broker groups as forgotten, and as retired if `copies` say so."""
+def _mark_retired(target: Path, known: set[str], copies: dict[str, Manifest]) -> None:
+    """Mark the copies of the broker groups whose retirement this run's `copies` record."""
     for folder in sorted(target.iterdir()):
         if folder.name in known or folder.name in copies or not (folder / "log").is_dir():
             continue
         manifest = read_manifest(folder)
         if manifest is None or manifest.retired_ms is not None:
             continue
-        if manifest.forgotten_ms is None:
-            manifest = amend_manifest(folder, manifest, forgotten_ms=common_time_ms(copies))
         evidence = {
             was_retired(target / name, copy, folder.name, manifest.taken_ms)
             for name, copy in copies.items()

@@ -18,7 +18,7 @@ from broker.backup.forwarded_outputs import (
 from broker.backup.manifest import Cut, Manifest, SnapshotFacts
 from broker.backup.point_in_time import OutOfReachError
 from broker.backup.replay import replaying
-from broker.backup.selection import existing_groups, missing_groups
+from broker.backup.selection import existing_groups, forgotten_groups, missing_groups
 from broker.replicated import pending_outputs
 from broker.replicated.commands import encode_entry, encode_raise_level
 from broker.replicated.feature_levels import NEWEST
@@ -94,6 +94,13 @@ def test_runs_for_the_same_broker_group_do_not_overlap(tmp_path):
         pass
     with locked_for_run(tmp_path, "abc"):
         pass
+
+
+def test_a_broker_group_that_a_later_copy_does_not_know_was_forgotten():
+    latest = copy(900, known_ms=500, known_groups=["a", "down"])
+    copies = {"a": latest, "lost": copy(100), "down": copy(100), "added": copy(600)}
+    assert forgotten_groups(copies, None) == forgotten_groups(copies, 101) == {"lost"}
+    assert not forgotten_groups(copies, 100)
 
 
 def test_a_time_around_a_retirement_is_refused():

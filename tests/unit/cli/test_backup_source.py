@@ -117,7 +117,7 @@ def back_up(monkeypatch, tmp_path):
         monkeypatch.setattr(create, "take_backup", take_backup)
         monkeypatch.setattr(backup, "_with_live_retention", lambda settings: settings)
         monkeypatch.setattr(backup_run, "run_admin", lambda *_, **__: {"other"})
-        monkeypatch.setattr(backup_run, "amend_manifest", lambda _, manifest, cut: manifest)
+        monkeypatch.setattr(backup_run, "amend_manifest", lambda _, manifest, **__: manifest)
         monkeypatch.setattr(backup, "_configs", lambda *_: [settings("b")])
         backup.backup(tmp_path)
         return taken
@@ -160,7 +160,8 @@ def test_restore_does_not_omit_a_group_whose_backup_is_unfinished(monkeypatch, t
 def test_restore_names_the_broker_groups_that_the_plan_lacks(monkeypatch, tmp_path, capsys):
     for name in ("g", "other"):
         (tmp_path / name / "log").mkdir(parents=True)
-    manifest = SimpleNamespace(retired_ms=None, cut=SimpleNamespace(taken_ms=1, groups=[]))
+    cut = SimpleNamespace(taken_ms=1, groups=[])
+    manifest = SimpleNamespace(retired_ms=None, taken_ms=1, known_ms=0, cut=cut)
     planned = SimpleNamespace(replicas=lambda: "a", config=settings)
     monkeypatch.setattr(generations, "newest_manifest", lambda _: manifest)
     monkeypatch.setattr(backup, "_configs", lambda *_: [])
@@ -199,10 +200,7 @@ def test_a_run_without_a_cut_marks_a_group_that_was_retired_before_it(
     monkeypatch, tmp_path, known_before, is_recorded, retired_ms
 ):
     (tmp_path / "b" / "log").mkdir(parents=True)
-    manifests = {
-        name: SimpleNamespace(taken_ms=7, cut=None, forgotten_ms=None, retired_ms=None)
-        for name in "ab"
-    }
+    manifests = {name: SimpleNamespace(taken_ms=7, cut=None, retired_ms=None) for name in "ab"}
     responses = iter([known_before, {"a"}, {}])
 
     def amend(_, manifest, **changes):
