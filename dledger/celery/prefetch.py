@@ -66,6 +66,7 @@ ACK_INTERVAL_S: Final = 0.02
 # `REQUEUES_MAX` redeliveries stays, since brokers of earlier releases count each one.
 STALL_TIMEOUT_S: Final = 1.0
 REQUEUES_MAX: Final = 3
+_EXCESS_PERIODS: Final = 2  # they are also requeued if they would last for more such periods
 RELEASE_WAIT_S: Final = 3.0  # the longest pause of all fetches; a broker group may be down
 
 
@@ -159,13 +160,13 @@ class PrefetchBuffer:
             )
 
     async def _watch(self) -> None:
-        """Requeue the messages fetched beyond the prefetch count if the worker stalls."""
-        delivered = -1
+        """Requeue the messages fetched beyond the prefetch count if the worker slows down."""
         while self._buffer:
-            if delivered == self._delivered:
-                await self._requeue_excess()
-            delivered = self._delivered
+            before = self._delivered
             await asyncio.sleep(STALL_TIMEOUT_S)
+            taken, excess = self._delivered - before, len(self._buffer) - (self._allowed() or 0)
+            if self._buffer and (not taken or excess > taken * _EXCESS_PERIODS):
+                await self._requeue_excess()
         self._watching = None
 
     async def _requeue_excess(self) -> None:

@@ -177,6 +177,19 @@ def test_read_ahead_messages_are_released_when_a_task_is_slow():
     run_virtual(main())
 
 
+def test_read_ahead_messages_are_released_when_tasks_slow_down():
+    async def main():
+        worker = Worker(prefetch=1)
+        worker.arrive(range(20))
+        for _ in range(3):
+            await asyncio.sleep(STALL_TIMEOUT_S * 0.4)
+            worker.end(1)
+        assert worker.receiver.returned == list(range(3, 20))
+        await worker.supply.close(1)
+
+    run_virtual(main())
+
+
 def test_a_release_that_hangs_pauses_fetching_only_briefly():
     async def main():
         worker = Worker(prefetch=2)
