@@ -49,6 +49,7 @@ logger = logging.getLogger(__name__)
 DEFAULT_PRIORITY_MAX: Final = 9
 PREFETCH_MAX: Final = 32
 _CLOSE_S: Final = 10.0
+_ACK_WAIT_S: Final = 5.0  # then a finished task gives up its place, and its ack continues alone
 _current_run: Final[ContextVar[_Run | None]] = ContextVar("dledger_taskiq_run", default=None)
 
 
@@ -353,7 +354,9 @@ class _Listener:
         if may_overlap and (self._buffer or self._unstarted_count):
             self.leases.end(lease, Disposition.ACK)
         else:
-            await self.leases.acknowledge(lease, Disposition.ACK)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_ACK_WAIT_S):
+                    await self.leases.acknowledge(lease, Disposition.ACK)
         await self.capacity.wait_for_probe()
 
     async def close(self) -> None:

@@ -15,7 +15,6 @@ import itertools
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final, NamedTuple, Protocol
 
 from dledger.celery.cluster_client import ClusterClient
@@ -67,7 +66,6 @@ ACK_INTERVAL_S: Final = 0.02
 STALL_TIMEOUT_S: Final = 1.0
 REQUEUES_MAX: Final = 3
 _EXCESS_PERIODS: Final = 2  # they are also requeued if they would last for more such periods
-RELEASE_WAIT_S: Final = 3.0  # the longest pause of all fetches; a broker group may be down
 
 
 class Recipient(Protocol):
@@ -117,7 +115,6 @@ class PrefetchBuffer:
         self._read_ahead = ReadAhead()
         self.reads_ahead = True  # off if a few requeues would dead-letter a task
         self.runs_tasks_inline = False
-        self._is_releasing = False
         self._done = 0
         self._dispositions: deque[tuple[Lease, Disposition]] = deque()
         self._is_flush_scheduled = False  # a flush is scheduled on the event loop
@@ -140,8 +137,6 @@ class PrefetchBuffer:
 
         To avoid small fetches, return 0 until more than half of the read-ahead size is free.
         """
-        if self._is_releasing:
-            return 0  # keeps later messages from being fetched first
         ahead = self._read_ahead.update(self._now(), self._done)
         allowed = self._allowed()
         if allowed is None:
@@ -166,35 +161,27 @@ class PrefetchBuffer:
             await asyncio.sleep(STALL_TIMEOUT_S)
             taken, excess = self._delivered - before, len(self._buffer) - (self._allowed() or 0)
             if self._buffer and (not taken or excess > taken * _EXCESS_PERIODS):
-                await self._requeue_excess()
+                self._requeue_excess()
         self._watching = None
 
-    async def _requeue_excess(self) -> None:
+    def _requeue_excess(self) -> None:
         allowed = self._allowed()
         if allowed is None:
             return
-        self._is_releasing = True
-        try:
-            self._read_ahead.restart(self._now(), self._done)
-            kept: list[BufferedMessage] = []
-            returned: list[BufferedMessage] = []
-            for _ in range(len(self._buffer) - allowed):
-                try:
-                    arrived = self._buffer.pop()
-                except IndexError:
-                    break
-                is_old = arrived.lease.message.reconsume_times >= REQUEUES_MAX
-                (kept if is_old else returned).append(arrived)
-            self._buffer.extend(reversed(kept))
-            self._schedule_delivery()
-            for arrived in reversed(returned):
-                self.leases.end(arrived.lease, Disposition.REQUEUE)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(RELEASE_WAIT_S):
-                    for arrived in returned:
-                        await arrived.lease.ended.wait()
-        finally:
-            self._is_releasing = False
+        self._read_ahead.restart(self._now(), self._done)
+        kept: list[BufferedMessage] = []
+        returned: list[BufferedMessage] = []
+        for _ in range(len(self._buffer) - allowed):
+            try:
+                arrived = self._buffer.pop()
+            except IndexError:
+                break
+            is_old = arrived.lease.message.reconsume_times >= REQUEUES_MAX
+            (kept if is_old else returned).append(arrived)
+        self._buffer.extend(reversed(kept))
+        self._schedule_delivery()
+        for arrived in reversed(returned):
+            self.leases.end(arrived.lease, Disposition.REQUEUE)
         self.scheduler.changed()
 
     # --- delivering -----------------------------------------------------------------------------

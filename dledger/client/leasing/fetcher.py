@@ -186,8 +186,13 @@ class Fetcher:
         return False
 
     async def _fetch(self, source: PopSource) -> bool:
-        """Fetch this source's share of messages; return whether there were any."""
+        """Fetch this source's share of messages; return whether there may be more."""
         share = await self._scheduler.reserve()
+        if releases := self._leases.pending_releases(self._popper.group, source.broker_name):
+            self._scheduler.settle(share)
+            for lease in releases:  # a pop would overtake them
+                await lease.ended.wait()
+            return True
         outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._pops.spawn(self._pop(source, share, outcome), f"pop {source}")
         return await outcome

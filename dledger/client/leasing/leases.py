@@ -110,6 +110,7 @@ class LeaseManager:
         self.lease_s = lease_s
         self._leases: dict[MessageKey, Lease] = {}
         self._late_acks: dict[MessageKey, None] = {}  # processed, but the ack came too late
+        self._releasing: set[Lease] = set()  # being requeued before their tasks have started
         self._tasks = TaskSet()
         self._renewing: asyncio.Task[None] | None = None
 
@@ -140,6 +141,8 @@ class LeaseManager:
         """End a lease and notify the broker in the background. Only the first call counts."""
         if lease.disposition is None:
             lease.disposition = disposition
+            if disposition is Disposition.REQUEUE and not lease.is_started:
+                self._releasing.add(lease)
             self._tasks.spawn(self._end(lease, disposition), f"message {disposition.value}")
 
     def end_processed(self, found: Iterable[Lease]) -> None:
@@ -173,7 +176,12 @@ class LeaseManager:
     def _drop(self, lease: Lease) -> None:
         if self._leases.get(lease.key) is lease:
             del self._leases[lease.key]
+        self._releasing.discard(lease)
         lease.ended.set()
+
+    def pending_releases(self, group: str, broker_name: str) -> list[Lease]:
+        """Return the unstarted messages that are being returned to a queue in one broker group."""
+        return [lease for lease in self._releasing if lease.key[:2] == (group, broker_name)]
 
     async def flush(self) -> None:
         """Wait until the broker has been notified of every lease ended so far."""

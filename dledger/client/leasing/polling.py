@@ -22,6 +22,7 @@ from dledger.client.leasing.pop_requests import PopSource
 from dledger.client.leasing.receiver import Receiver
 from dledger.client.leasing.shared_pops import Demand, SharedPops
 from dledger.client.leasing.waiting_pops import WaitingPops
+from dledger.client.tasks import run_concurrently
 from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.message import ReceivedMessage
 from dledger.runtime.lifecycle import start_task
@@ -186,27 +187,24 @@ class Poller:
 
     async def wait(self, left_s: float) -> PopSource | None:
         """Long-poll every source; return one that has messages, or `None`."""
+        if left_s <= 0:
+            return await self._poll_now()
         now = asyncio.get_running_loop().time
         deadline = now() + left_s
         for source, poll in list(self._long_polls.items()):
             if poll.done() and (self._has_failed(source) or not poll.result()):
                 del self._long_polls[source]  # an earlier call's result is outdated
-        if left_s <= 0:
-            await self._poll_now()
         while not (ready := await self._wait_once(left_s)):
             if self._is_closed or (left_s := deadline - now() - _PAUSE_S) <= 0:
                 break
             await asyncio.sleep(_PAUSE_S)
         return ready
 
-    async def _poll_now(self) -> None:
-        """Poll each source that has no long poll in flight, and await the responses."""
-        polls = self._long_polls
-        idle = [each for each in await self._sources() if each not in polls or polls[each].done()]
-        for source in idle:
-            self._start_long_poll(source, 0)
-        if idle:
-            await asyncio.wait([polls[each] for each in idle], timeout=self._config.leader_wait_s)
+    async def _poll_now(self) -> PopSource | None:
+        """Return a source that has messages now, apart from the shared long polls."""
+        sources = self._available(await self._sources())
+        found = await run_concurrently([partial(self._receiver.wait, each, 0) for each in sources])
+        return sources[found.index(True)] if True in found else None
 
     async def _wait_once(self, left_s: float) -> PopSource | None:
         """Wait like `wait`, but only until a long poll ends or the subscriptions change."""

@@ -217,7 +217,7 @@ async def test_waiting_for_messages_ignores_the_long_poll_of_an_earlier_call(clu
 async def test_waiting_for_no_time_reports_the_current_state(cluster, topic):
     await send(cluster, topic, "a")
     async with consumer_of(cluster, topic) as consumer:
-        assert await consumer.wait_messages(0)
+        assert all(await asyncio.gather(*(consumer.wait_messages(0) for _ in range(4))))
         await consumer.receive()
         assert not await consumer.wait_messages(0)
 

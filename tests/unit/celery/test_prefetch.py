@@ -6,7 +6,6 @@ from dledger.celery.inbox import Inbox
 from dledger.celery.prefetch import (
     ACK_INTERVAL_S,
     AHEAD_MAX,
-    RELEASE_WAIT_S,
     REQUEUES_MAX,
     STALL_TIMEOUT_S,
     BufferedMessage,
@@ -186,21 +185,6 @@ def test_read_ahead_messages_are_released_when_tasks_slow_down():
             worker.end(1)
         assert worker.receiver.returned == list(range(3, 20))
         await worker.supply.close(1)
-
-    run_virtual(main())
-
-
-def test_a_release_that_hangs_pauses_fetching_only_briefly():
-    async def main():
-        worker = Worker(prefetch=2)
-        worker.receiver.release = lambda *_: asyncio.sleep(60)
-        worker.arrive(range(6))
-        await asyncio.sleep(STALL_TIMEOUT_S * 1.5)
-        worker.end(1)
-        assert not worker.supply.left()
-        await asyncio.sleep(RELEASE_WAIT_S)
-        assert worker.supply.left()
-        await worker.supply.close(100)
 
     run_virtual(main())
 

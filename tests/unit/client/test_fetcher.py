@@ -19,7 +19,9 @@ class Queue:
         self.can_release = can_release
         self.released, self.delays_ms = [], []
         self.messages = deque(
-            ReceivedMessage(topic=name, body=b"", physical_offset=n, reconsume_times=failures)
+            ReceivedMessage(
+                topic=name, body=b"", broker_name="a", physical_offset=n, reconsume_times=failures
+            )
             for n in range(count)
         )
 
@@ -110,6 +112,20 @@ def test_deferred_last_deliveries_return_gradually():
         worker = Worker(4, [queue := Queue("a", 4, failures=2)])
         await asyncio.sleep(0.1)
         assert queue.delays_ms == [1000, 1050, 1100]
+        await worker.close()
+
+    run_virtual(main())
+
+
+def test_a_pending_release_holds_back_only_its_own_source():
+    async def main():
+        worker = Worker(1, [slow := Queue("slow", 100), Queue("other", 100)])
+        slow.release = lambda *_: asyncio.sleep(30, True)
+        await asyncio.sleep(0.1)
+        worker.leases.end(worker.held.popleft(), Disposition.REQUEUE)
+        worker.scheduler.changed()
+        ran = [await asyncio.sleep(4) or worker.finish_one() for _ in range(11)]
+        assert set(ran[:7]) == {"other"} and "slow" in ran[7:]
         await worker.close()
 
     run_virtual(main())

@@ -147,6 +147,11 @@ def test_a_stalled_acknowledgement_does_not_hold_up_later_fetches(ack_type):
     assert Stalled(20, max_async_tasks=4, ack_type=ack_type).started_count > 20
 
 
+def test_a_finished_task_gives_up_its_place_if_its_acknowledgement_stalls(monkeypatch):
+    monkeypatch.setattr(Worker, "ack", lambda *_: asyncio.sleep(60))
+    assert Worker(3, max_async_tasks=1).started_count == 4
+
+
 def test_an_early_acknowledgement_is_committed_before_its_task_starts():
     worker = Worker(7, prefetch=8, max_async_tasks=1, ack_type=AcknowledgeType.WHEN_RECEIVED)
     assert worker.starts[:4] == [1, 2, 3, 4]
