@@ -59,6 +59,7 @@ PRIORITY_MAX: Final = 255  # as in RabbitMQ
 _HEARTBEAT_S: Final = 10.0
 _PURGE_LEASE_S: Final = 30.0
 _GROUP_LOOKUP_S: Final = 3.0
+_SLOW_LOOKUP_S: Final = 0.5
 _LOOKUP_PAUSE_S: Final = 30.0  # after a timeout, so that a worker does not wait for each queue
 
 
@@ -228,9 +229,9 @@ class WorkQueueClient:
         """Have brokers dead-letter a queue's messages after `count` deliveries."""
         if self._delivery_limits.get(queue) == count:
             return
-        known = await self.consumer_group(queue)
-        if known is None or known.retry_max != count - 1:
-            config = known or GroupConfig(name=queue)
+        known = await self.group_configs(queue)
+        if {each.retry_max for each in known} != {count - 1}:
+            config = known[0] if known else GroupConfig(name=queue)
             await self.admin.create_group(msgspec.structs.replace(config, retry_max=count - 1))
         self._delivery_limits[queue] = count
 
@@ -241,25 +242,33 @@ class WorkQueueClient:
             return self._delivery_limits.get(queue)
         try:
             async with asyncio.timeout(_GROUP_LOOKUP_S):
-                group = await self.consumer_group(queue)
+                known = await self.group_configs(queue)
         except TimeoutError:
             self._next_lookup_s = now_s() + _LOOKUP_PAUSE_S
             return None
         except DLedgerError:
             return None
-        return DELIVERY_LIMIT if group is None or group.retry_max < 0 else group.retry_max + 1
+        limits = (each.retry_max + 1 for each in known if each.retry_max >= 0)
+        return min(limits, default=DELIVERY_LIMIT)
 
-    async def consumer_group(self, queue: str) -> GroupConfig | None:
-        """Return the settings of a queue's consumer group, or None if it does not exist."""
-        names = await self.session.require_broker_names()
-        lookups = [start_task(group_config(self.session, name, queue)) for name in names]
+    async def group_configs(self, queue: str) -> list[GroupConfig]:
+        """Return the settings of a queue's consumer group in each broker group that has it.
+
+        Once one has it, those that fail or respond much later are left out.
+        """
+        found: dict[str, GroupConfig] = {}
+
+        async def look_up(name: str) -> None:
+            if (config := await group_config(self.session, name, queue)) is not None:
+                found[name] = config
+
+        lookups = [start_task(look_up(name)) for name in await self.session.require_broker_names()]
         try:
-            for lookup in asyncio.as_completed(lookups):  # a broker group may be down
-                with contextlib.suppress(DLedgerError):
-                    if (config := await lookup) is not None:
-                        return config
-            await asyncio.gather(*lookups)  # raises the first error
-            return None
+            while not found and not all(task.done() for task in lookups):
+                await asyncio.wait(lookups, timeout=_SLOW_LOOKUP_S)
+            if not found:
+                await asyncio.gather(*lookups)  # raises the first error
+            return [found[name] for name in sorted(found)]
         finally:
             for task in lookups:
                 task.cancel()
