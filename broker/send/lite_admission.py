@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from broker.context import BrokerContext
 from broker.messages.lite_rules import TooManyLiteTopicsError, lite_names
-from broker.replicated.lite_table import LiteTable
+from broker.replicated.lite_table import QUEUE_ID, LiteTable
+from broker.replicated.pop_table import queue_key, queue_row
+from broker.replicated.topic_generations import generation_of
 from broker.system_topics import group_of_retry_topic
+from dledger.codes import RETRY_PREFIX
 from dledger.errors import InvalidParameterError
 from dledger.message import Property, decode_properties
 from dledger.model import TopicConfig
@@ -31,7 +34,12 @@ def admit_lite(
     """
     if Property.LITE_TOPIC in properties and (group := group_of_retry_topic(topic.name)):
         named = decode_properties(properties.encode(errors="replace"))
-        check_retry(context, named.get(Property.RETRY_TOPIC, ""), group)
+        check_retry(context, origin := named.get(Property.RETRY_TOPIC, ""), group)
+        if Property.LITE_TOPIC in named and _may_be_lite_group(context, origin, group):
+            raise InvalidParameterError(
+                f"consumer group {group} has not read {origin} since that topic was deleted: start "
+                "its consumers first, or use `dledger dlq replay --to topic` for lite consumers"
+            )
     names = lite_names(topic, properties, batch)
     if not names or not is_limited:
         return
@@ -42,6 +50,23 @@ def admit_lite(
             f"limits.lite_topics_max = {limit.lite_topics_max} is reached in {topic.name}: "
             "raise it, or let lite topics expire sooner"
         )
+
+
+def _may_be_lite_group(context: BrokerContext, origin: str, group: str) -> bool:
+    """Return whether nothing shows that a consumer group reads a parent as an ordinary topic.
+
+    The record of a group of lite consumers ends with the parent, but its dead letters remain.
+    """
+    store, parent, retry_topic = context.store, context.store.topic(origin), RETRY_PREFIX + group
+    if group in context.clients.groups_of_topic(retry_topic):
+        return False
+    if store.consumer_offset(group, retry_topic, 0) is not None:
+        return False
+    if parent is None or not parent.is_lite:
+        return parent is None
+    start = max(generation_of(store.rows, origin).starts, default=0)
+    has_read = (store.consumer_offset(group, origin, QUEUE_ID) or 0) > start
+    return not has_read and not queue_row(store.rows, queue_key(group, parent.topic_id, QUEUE_ID))
 
 
 def check_retry(context: BrokerContext, origin: str, group: str) -> None:

@@ -172,6 +172,15 @@ def test_a_dead_letter_returns_to_its_lite_topic_and_never_to_an_unread_retry_to
     assert shell.consume("--lite-topic * --count 1 --timeout 15") == "a\tbad\n"
 
 
+def test_a_dead_letter_of_a_former_parent_enters_no_unread_retry_topic(shell):
+    dead_letter(shell)
+    shell("topic delete {parent} --yes")
+    assert "--to topic" in shell("dlq replay {parent}", code=1)
+    shell("topic create {parent} --lite")
+    assert "--to topic" in shell("dlq replay {parent}", code=1)
+    assert "replayed 1 " in shell("dlq replay {parent} --to topic")
+
+
 def test_a_group_that_reads_the_whole_parent_gets_its_replayed_dead_letters(shell):
     shell.produce("{parent} --lite-topic a", "bad\n")
     with SimpleConsumer(shell.parent, subscriptions={shell.parent: "*"}, **shell.place) as whole:

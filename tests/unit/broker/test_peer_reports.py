@@ -1,0 +1,14 @@
+"""The report that is derived from the metadata of a broker group with an older version."""
+
+from broker.admin.peer_reports import _answer_from
+from dledger.model import GroupConfig, TopicConfig
+from dledger.remoting.bodies.migration import Metadata
+
+
+def test_it_omits_a_deleted_consumer_group_but_no_bound_queue():
+    metadata = Metadata(
+        topics={name: TopicConfig(name=name) for name in ("t", "queue")},
+        groups={"audit": GroupConfig(name="audit")},
+        consumers={"t": ["audit", "deleted", "queue"]},
+    )
+    assert _answer_from(metadata, ["t"])["t"].groups == ["audit", "queue"]
