@@ -22,7 +22,6 @@ from dledger.client.leasing.pop_requests import PopSource
 from dledger.client.leasing.receiver import Receiver
 from dledger.client.leasing.shared_pops import Demand, SharedPops
 from dledger.client.leasing.waiting_pops import WaitingPops
-from dledger.client.tasks import run_concurrently
 from dledger.errors import DLedgerError, PermissionDeniedError
 from dledger.message import ReceivedMessage
 from dledger.runtime.lifecycle import start_task
@@ -203,8 +202,21 @@ class Poller:
     async def _poll_now(self) -> PopSource | None:
         """Return a source that has messages now, apart from the shared long polls."""
         sources = self._available(await self._sources())
-        found = await run_concurrently([partial(self._receiver.wait, each, 0) for each in sources])
-        return sources[found.index(True)] if True in found else None
+
+        async def poll(source: PopSource) -> PopSource | None:
+            with suppress(DLedgerError):
+                return source if await self._receiver.wait(source, 0) else None
+            return None
+
+        polls = [start_task(poll(source), f"poll {source}") for source in sources]
+        try:
+            for response in asyncio.as_completed(polls):  # a broker group may be silent
+                if ready := await response:
+                    return ready
+            return None
+        finally:
+            for task in polls:
+                task.cancel()
 
     async def _wait_once(self, left_s: float) -> PopSource | None:
         """Wait like `wait`, but only until a long poll ends or the subscriptions change."""

@@ -222,6 +222,19 @@ async def test_waiting_for_no_time_reports_the_current_state(cluster, topic):
         assert not await consumer.wait_messages(0)
 
 
+async def test_waiting_for_no_time_ends_at_the_first_source_with_messages(
+    cluster, topic, monkeypatch
+):
+    async def wait(_self, source, *_arguments):
+        return source.topic != topic or await asyncio.Event().wait()
+
+    cluster.create_topic(other := f"{topic}-b")
+    monkeypatch.setattr(Popper, "wait", wait)
+    async with consumer_of(cluster, topic) as consumer:
+        await consumer.subscribe(other)
+        assert await asyncio.wait_for(consumer.wait_messages(0), 20)
+
+
 async def test_topics_take_turns_although_each_receive_follows_a_wait(cluster, topic):
     cluster.create_topic(other := f"{topic}-b")
     for name in (topic, other):
