@@ -60,10 +60,11 @@ def _may_be_lite_group(context: BrokerContext, origin: str, group: str) -> bool:
     store, parent, retry_topic = context.store, context.store.topic(origin), RETRY_PREFIX + group
     if group in context.clients.groups_of_topic(retry_topic):
         return False
-    if store.consumer_offset(group, retry_topic, 0) is not None:
-        return False
     if parent is None or not parent.is_lite:
         return parent is None
+    has_read_retries = store.consumer_offset(group, retry_topic, 0) is not None
+    if has_read_retries and group in context.clients.groups_of_topic(origin):
+        return False
     start = max(generation_of(store.rows, origin).starts, default=0)
     has_read = (store.consumer_offset(group, origin, QUEUE_ID) or 0) > start
     return not has_read and not queue_row(store.rows, queue_key(group, parent.topic_id, QUEUE_ID))

@@ -174,6 +174,8 @@ def test_a_dead_letter_returns_to_its_lite_topic_and_never_to_an_unread_retry_to
 
 def test_a_dead_letter_of_a_former_parent_enters_no_unread_retry_topic(shell):
     dead_letter(shell)
+    with Admin(**shell.place) as admin:  # it once had push consumers
+        admin.move_offset(shell.parent, admin.queues(f"%RETRY%{shell.parent}")[0], 0)
     shell("topic delete {parent} --yes")
     assert "--to topic" in shell("dlq replay {parent}", code=1)
     shell("topic create {parent} --lite")
@@ -181,11 +183,18 @@ def test_a_dead_letter_of_a_former_parent_enters_no_unread_retry_topic(shell):
     assert "replayed 1 " in shell("dlq replay {parent} --to topic")
 
 
-def test_a_group_that_reads_the_whole_parent_gets_its_replayed_dead_letters(shell):
+@pytest.mark.parametrize("is_created_again", [False, True])
+def test_a_group_that_reads_the_whole_parent_gets_its_replayed_dead_letters(
+    shell, is_created_again
+):
     shell.produce("{parent} --lite-topic a", "bad\n")
     with SimpleConsumer(shell.parent, subscriptions={shell.parent: "*"}, **shell.place) as whole:
         whole.reject(whole.receive()[0])
         wait_until(lambda: shell.parent in shell("dlq list"))
+        if is_created_again:
+            shell("topic delete {parent} --yes")
+            shell("topic create {parent} --lite")
+            whole.receive(wait_s=0)
         shell("dlq replay {parent}")
         assert [(each.lite_topic, each.body) for each in whole.receive()] == [("a", b"bad")]
 
