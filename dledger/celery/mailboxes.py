@@ -61,10 +61,17 @@ class TopicCursor:
 
 async def cursor_at_end(cluster_client: ClusterClient, topic: str) -> TopicCursor:
     """Return a cursor at the current end of a topic, creating the topic if necessary."""
-    await cluster_client.queues.ensure_topic(topic, is_ordered=True)
-    return TopicCursor(
-        {found.queue: found.offset_max for found in await cluster_client.queues.admin.bounds(topic)}
-    )
+    client = cluster_client.queues
+    await client.ensure_topic(topic, is_ordered=True)
+    try:
+        bounds = await client.admin.bounds(topic)
+    except DLedgerError:
+        if await client.is_listed(topic):
+            raise
+        # Its broker group has left the routes. A new process would create the topic elsewhere too.
+        await client.create_ordered_topic(topic, force=True)
+        bounds = await client.admin.bounds(topic)
+    return TopicCursor({found.queue: found.offset_max for found in bounds})
 
 
 class TopicTailer:

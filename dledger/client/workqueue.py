@@ -140,6 +140,14 @@ class WorkQueueClient:
             return False
         return True
 
+    async def is_listed(self, topic: str) -> bool:
+        """Return whether a nameserver lists a topic now. For `has_topic`, a cached route counts."""
+        try:
+            await self.session.route(topic, refresh=True)
+        except RouteNotFoundError:
+            return False
+        return not self.session.routes.is_unlisted(topic)
+
     async def is_gone(self, topic: str) -> bool:
         """Return whether no nameserver lists a topic, although every broker group has a leader."""
         if await self.has_topic(topic) and not self.session.routes.is_unlisted(topic):

@@ -499,3 +499,23 @@ def test_an_unbind_fails_while_the_only_broker_group_of_its_exchange_is_down():
             refunds.exchange(connection).declare()
             with pytest.raises(Exception, match=r"stays bound|cannot change while broker group"):
                 refunds(connection).unbind_from(refunds.exchange, "refund")
+
+
+def test_a_mailbox_binds_in_another_broker_group_once_its_own_has_left_the_routes():
+    def bind(name):
+        exchange = Exchange("control", type="fanout")
+        queue = Queue(name, exchange, exclusive=True)(connection.default_channel)
+        queue.declare()
+        return queue
+
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        Connection(f"dledger://{cluster.nameserver}") as connection,
+    ):
+        bind("before")
+        cluster.stop("broker-a-0")
+        wait_until(lambda: "broker-a" not in admin.cluster().brokers, "it has unregistered")
+        queue = bind("during")
+        connection.Producer().publish("ping", exchange=queue.exchange)
+        assert wait_until(queue.get).payload == "ping"
