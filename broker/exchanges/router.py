@@ -27,8 +27,10 @@ from broker.pop.selection import Choice, PopCriteria, QueueView, SelectedMessage
 from broker.replicated import bindings
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
+from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ack
 from broker.replicated.pop_table import RunKey, pack_bits
+from broker.runtime.timer_bodies import until_deadline
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
@@ -58,6 +60,7 @@ class ExchangeRouter(Service):
         self._queues: dict[int, list[str]] = {}  # bound queues by the exchange's topic ID
         self._running: dict[tuple[int, str], tuple[asyncio.Task[None], asyncio.Event]] = {}
         self._paused_s: dict[tuple[int, str], float] = {}  # until when, in monotonic time
+        self._rewriting = asyncio.Lock()  # one slow step per loop iteration, for all queues
         # Every queue of an exchange examines the same messages.
         self._routing = functools.lru_cache(_ROUTINGS_CACHED)(self._read_routing)
 
@@ -235,9 +238,10 @@ class ExchangeRouter(Service):
     def _notice_tasks(self, source: TopicConfig, messages: Sequence[SelectedMessage]) -> None:
         """Report tasks without `TASK_PROPERTY`, which the queue of the exchange's name may need."""
         context = self._context
+        sample = until_deadline(messages, context.clock)  # retention inspects the others
         if may_lack_workers(context.store, source) and any(
             has_task_body(decode_stored(bytes(stored), decompress=False))
-            for stored in (context.log.read(m.physical_offset, m.size_bytes) for m in messages)
+            for stored in (context.log.read(m.physical_offset, m.size_bytes) for m in sample)
         ):
             context.appender.task_arrivals.topic_ids.add(source.topic_id)
 
@@ -272,21 +276,31 @@ class ExchangeRouter(Service):
         queue_id: int,
         name: str,
     ) -> None:
-        copies = []
-        for selected in messages:
-            stored = bytes(self._context.log.read(selected.physical_offset, selected.size_bytes))
-            message = addressed_copy(stored, name)
-            copy = copy_of(
-                message,
-                topic=target.name,
-                queue_id=queue_id,
-                reconsume_times=message.reconsume_times,
-                properties=message.properties,
-                raw=bytes(stored_properties(stored)),
-                store_host=self._store_host,
-            )
-            copies.append(copy)
-        bits = pack_bits(sum(1 << message.offset - run.key.start for message in messages))
-        ack = attached_ack(msgspec.structs.replace(run, bits=bits))
-        if error := await self._context.appender.append_and_wait(target, queue_id, copies, ack):
-            raise error
+        """Copy in steps of bounded time, because a small message can be slow to inflate."""
+        context = self._context
+        while messages:
+            async with self._rewriting:
+                step = until_deadline(messages, context.clock)
+                copies = [self._addressed(each, target, queue_id, name) for each in step]
+                copied, messages = messages[: len(copies)], messages[len(copies) :]
+                if messages:
+                    await asyncio.sleep(0)
+            bits = pack_bits(sum(1 << message.offset - run.key.start for message in copied))
+            ack = attached_ack(msgspec.structs.replace(run, bits=bits))
+            if error := await context.appender.append_and_wait(target, queue_id, copies, ack):
+                raise error
+
+    def _addressed(
+        self, selected: SelectedMessage, target: TopicConfig, queue_id: int, name: str
+    ) -> EncodedMessage:
+        stored = bytes(self._context.log.read(selected.physical_offset, selected.size_bytes))
+        message = addressed_copy(stored, name)
+        return copy_of(
+            message,
+            topic=target.name,
+            queue_id=queue_id,
+            reconsume_times=message.reconsume_times,
+            properties=message.properties,
+            raw=bytes(stored_properties(stored)),
+            store_host=self._store_host,
+        )

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,6 +21,7 @@ from dledger.message.binding_rules import BindingRule, address_to_queue
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
 
+_HEAD_BYTES: Final = 32 * 1024
 _KEY_MAX: Final = 255  # the limit of AMQP, which also bounds the cost of matching
 
 
@@ -47,11 +49,8 @@ class _Envelope(msgspec.Struct, frozen=True):
 
 def routing_of(stored: bytes) -> Routing | None:
     """Return the routing fields of a stored message, or None if its envelope is malformed."""
-    message = decode_stored(stored, decompress=False)
-    if not inflate(message):
-        return None
     try:  # `json` also reads NaN and lone surrogates, which kombu writes and msgspec refuses
-        envelope = json.loads(message.body.partition(b"\n")[0])
+        envelope = json.loads(_first_line(decode_stored(stored, decompress=False)))
         properties = msgspec.convert(envelope, _Envelope).properties
     except (ValueError, msgspec.ValidationError, RecursionError):
         return None
@@ -61,6 +60,18 @@ def routing_of(stored: bytes) -> Routing | None:
         (info.routing_key or "")[: _KEY_MAX + 1],
         max(0, priority) if isinstance(priority, int) else 0,
     )
+
+
+def _first_line(message: ReceivedMessage) -> bytes:
+    """Return the envelope, if possible without inflating the rest, which may be far larger."""
+    if message.sys_flag & MessageFlag.COMPRESSED:
+        with suppress(zlib.error):  # another codec
+            head, newline, _ = (
+                zlib.decompressobj().decompress(message.body, _HEAD_BYTES).partition(b"\n")
+            )
+            if newline:
+                return head
+    return message.body.partition(b"\n")[0] if inflate(message) else b""
 
 
 def is_selected(routing: Routing | None, rules: Sequence[BindingRule]) -> bool:
