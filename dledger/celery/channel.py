@@ -124,6 +124,7 @@ class Channel(RoutingChannel):
             lease_s=connection.options.lease_s,
             allowed=self._allowed,
         )
+        self._prefetch.reads_ahead = connection.options.reads_ahead
 
     def _allowed(self) -> int | None:
         estimate: int | None = self.qos.can_consume_max_estimate()

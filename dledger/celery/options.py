@@ -53,6 +53,7 @@ class Options:
         is_confirmed: The option `confirm_publish`: whether publishing waits until a majority of
             replicas has the message.
         send_timeout_s: The option `send_timeout`: how long a send may wait for a broker.
+        reads_ahead: The option `read_ahead`: whether a worker may exceed its prefetch count.
     """
 
     queue_name_prefix: str = ""
@@ -60,6 +61,7 @@ class Options:
     delivery_limit: int | None = None
     is_confirmed: bool = True
     send_timeout_s: float | None = None
+    reads_ahead: bool = True
 
 
 def read_options(given: Mapping[str, Any]) -> Options:
@@ -83,6 +85,8 @@ def read_options(given: Mapping[str, Any]) -> Options:
     if timeout_s is not None and not 0 < timeout_s <= SEND_TIMEOUT_MAX_S:
         rule = f"must be above 0 and at most {SEND_TIMEOUT_MAX_S:g} seconds"
         raise ConfigError("send_timeout", timeout_s, rule)
+    if not isinstance(reads_ahead := given.get("read_ahead", True), bool):
+        raise ConfigError("read_ahead", reads_ahead, "must be True or False")
     confirm = given.get("confirm_publish")
     return Options(
         queue_name_prefix=prefix,
@@ -90,6 +94,7 @@ def read_options(given: Mapping[str, Any]) -> Options:
         delivery_limit=limit,
         is_confirmed=confirm is None or bool(confirm),
         send_timeout_s=timeout_s,
+        reads_ahead=reads_ahead,
     )
 
 

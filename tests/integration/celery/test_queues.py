@@ -212,6 +212,15 @@ def test_a_consumer_follows_the_delivery_limit_of_its_consumer_group(site, name)
             assert not consumer.channel._prefetch.reads_ahead
 
 
+@pytest.mark.parametrize("reads_ahead", [False, True])
+def test_reading_ahead_follows_its_option(site, name, reads_ahead):
+    with (
+        site.connection(read_ahead=reads_ahead) as connection,
+        connection.Consumer([Queue(name)], callbacks=[print]) as consumer,
+    ):
+        assert consumer.channel._prefetch.reads_ahead == reads_ahead
+
+
 def test_many_queues_share_the_connections(replicated, name):
     with replicated.connection() as connection:
         queues = [Queue(f"{name}-{number}") for number in range(20)]

@@ -119,7 +119,12 @@ def test_options_of_other_transports_are_accepted():
 
 @pytest.mark.parametrize(
     "given",
-    [{"visibility_timeout": "long"}, {"visibility_timeout": 0.5}, {"delivery_limit": 0}],
+    [
+        {"visibility_timeout": "long"},
+        {"visibility_timeout": 0.5},
+        {"delivery_limit": 0},
+        {"read_ahead": "no"},
+    ],
 )
 def test_an_invalid_option_is_rejected_by_name(given):
     with pytest.raises(ConfigError, match=next(iter(given))):
