@@ -20,6 +20,8 @@ _DELAYS: Final = (
 )
 _AFTER: Final = frozenset((Property.TIMER_DELAY_SECONDS, Property.TIMER_DELAY_MS))
 _HIDDEN: Final = RESERVED_PROPERTIES | {Property.SHARDING_KEY, TRACE_CONTEXT}
+# A response ends once its bodies exceed this. Pops and pulls bound only their compressed size.
+INFLATED_BYTES_MAX: Final = 4 * 1024 * 1024
 _INT32_MAX: Final = 2**31 - 1
 _TIME_MAX_MS: Final = 253_402_300_799_999  # end of the year 9999, the limit of protobuf's Timestamp
 _DIGITS_MAX: Final = 19

@@ -7,7 +7,7 @@ from typing import Final
 
 from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
-from broker.grpc.message_conversion import encode_message, milliseconds
+from broker.grpc.message_conversion import INFLATED_BYTES_MAX, encode_message, milliseconds
 from broker.grpc.receive import filter_language, poll_time_s
 from broker.grpc.service import ServiceCall, rpc
 from broker.grpc.statuses import CallRefusedError
@@ -64,9 +64,13 @@ class GrpcOffsetHandlers:
         next_offset = int(response.ext.get("nextBeginOffset", request.offset))
         if response.code == ResponseCode.SUCCESS:
             call.write(pb.PullMessageResponse(status=pb.Status(code=Code.OK)))
-            for piece in response.pieces:
-                for message in iter_stored(piece, decompress=False):
-                    call.write(pb.PullMessageResponse(message=encode_message(message, queue.topic)))
+            size_bytes = 0
+            for message in iter_stored(b"".join(response.pieces), decompress=False):
+                if size_bytes > INFLATED_BYTES_MAX:
+                    next_offset = message.queue_offset
+                    break
+                call.write(pb.PullMessageResponse(message=encode_message(message, queue.topic)))
+                size_bytes += len(message.body)
         elif response.code in _NOTHING:
             status = pb.Status(code=Code.MESSAGE_NOT_FOUND, message=response.remark)
             call.write(pb.PullMessageResponse(status=status))

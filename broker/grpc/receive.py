@@ -23,7 +23,12 @@ from broker.filters.tags import SQL, TAG
 from broker.grpc.authorization import MEMBERSHIP, as_request
 from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.lite import notify_evicted
-from broker.grpc.message_conversion import encode_message, milliseconds, set_time
+from broker.grpc.message_conversion import (
+    INFLATED_BYTES_MAX,
+    encode_message,
+    milliseconds,
+    set_time,
+)
 from broker.grpc.remote_retries import RemoteRetries
 from broker.grpc.remoting_requests import RemotingResponse, Request
 from broker.grpc.routes import GrpcRouteHandlers
@@ -165,14 +170,7 @@ class GrpcReceiveHandlers:
                 own.append((message, handle))
                 continue
             # A lease of its own is not renewed with those of the delivered messages.
-            change = ChangeInvisibleTimeHeader(
-                consumer_group=header.consumer_group,
-                topic=header.topic,
-                queue_id=handle.queue_id,
-                handle=handle.encode(),
-                queue_offset=handle.offset,
-                invisible_ms=min(header.invisible_ms, FIRST_INVISIBLE_MS),
-            )
+            change = _lease_change(header, handle, min(header.invisible_ms, FIRST_INVISIBLE_MS))
             call.submit(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, change, done=lambda _: None)
         return own
 
@@ -347,7 +345,7 @@ class _ReceiveCall:
         topic: pb.Resource,
         header: _Header,
     ) -> None:
-        """Send the popped messages to the client."""
+        """Send the popped messages to the client, and release those that do not fit."""
         runs = _runs_of(popped, header)
         if self.is_closed:
             self._renewal.record_undelivered(runs)
@@ -355,8 +353,14 @@ class _ReceiveCall:
         call = self._call
         self._delivered = runs
         call.write(pb.ReceiveMessageResponse(status=pb.Status(code=Code.OK)))
+        size_bytes = 0
         for message, handle in messages:
-            call.write(_response_of(message, handle, topic))
+            if size_bytes > INFLATED_BYTES_MAX:
+                release = _lease_change(header, handle, 0)
+                call.submit(RequestCode.RELEASE_POPPED, release, done=lambda _: None)
+            else:
+                call.write(_response_of(message, handle, topic))
+                size_bytes += len(message.body)
         last = pb.ReceiveMessageResponse()
         set_time(last.delivery_timestamp, self._context.clock.wall_ms())
         call.write(last)
@@ -426,6 +430,19 @@ def _runs_of(popped: RemotingResponse, header: _Header) -> list[LeasedRun]:
         LeasedRun(header.consumer_group, header.topic, queue_id, RunKey(start, pop_ms))
         for (_, queue_id), start in starts.items()
     ]
+
+
+def _lease_change(
+    header: _Header, handle: ReceiptHandle, invisible_ms: int
+) -> ChangeInvisibleTimeHeader:
+    return ChangeInvisibleTimeHeader(
+        consumer_group=header.consumer_group,
+        topic=header.topic,
+        queue_id=handle.queue_id,
+        handle=handle.encode(),
+        queue_offset=handle.offset,
+        invisible_ms=invisible_ms,
+    )
 
 
 def _topics_of(call: ServiceCall, requested: str) -> set[str]:

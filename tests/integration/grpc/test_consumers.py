@@ -3,6 +3,7 @@
 import asyncio
 import json
 import math
+import zlib
 
 import pytest
 
@@ -128,6 +129,31 @@ def test_message_is_dead_lettered_after_the_last_attempt(tmp_path):
         assert letter.system_properties.dead_letter_queue.topic == "t"
 
     with_consumer(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("is_ordered", [False, True])
+@pytest.mark.parametrize("auto_renew", [False, True])
+def test_a_response_is_bounded_by_its_inflated_size(tmp_path, is_ordered, auto_renew):
+    async def scenario(_broker, client, consumer):
+        await set_group(client, retryMaxTimes=0, consumeMessageOrderly=is_ordered)
+        for number in range(5):
+            await client.send("t", zlib.compress(bytes([number]) * 2_200_000), sys_flag=1)
+        for expected in ([0, 1], [2, 3], [4]):
+            found = await consumer.receive(poll_s=20, auto_renew=auto_renew)
+            assert [message.body[0] for message in found] == expected
+            assert {message.system_properties.delivery_attempt for message in found} == {1}
+            await consumer.ack(*found)
+        request = consumer.receive_request()
+        pull = pb.PullMessageRequest(
+            group=request.group,
+            message_queue=request.message_queue,
+            filter_expression=request.filter_expression,
+            batch_size=32,
+        )
+        _, *pulled, last = await consumer.call(pull)
+        assert len(pulled) == last.next_offset == 2
+
+    with_consumer(tmp_path, scenario, queues=1)
 
 
 def test_consumer_forwards_a_message_to_the_dead_letter_queue(tmp_path):
