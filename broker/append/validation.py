@@ -33,10 +33,10 @@ from dledger.message import (
     add_to_batch,
     decode_properties,
     decode_uniform_batch,
-    encode_properties,
     get_property,
     iter_batch,
     java_hash,
+    reencode_properties,
     split_keys,
     trim,
 )
@@ -559,4 +559,4 @@ def _without_broker_names(raw: bytes) -> bytes:
     properties = decode_properties(raw)
     for name in ("CLUSTER", "MSG_REGION", "TRACE_ON", "POP_CK"):
         properties.pop(name, None)
-    return encode_properties(properties)
+    return reencode_properties(properties)

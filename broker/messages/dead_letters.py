@@ -32,7 +32,7 @@ from dledger.message import (
     Property,
     ReceivedMessage,
     decode_properties,
-    encode_properties,
+    reencode_properties,
 )
 from dledger.message.dead_letter_ids import (
     drop_dead_letter_id,
@@ -153,7 +153,7 @@ def diverted_properties(properties: str) -> str:
     if topic and not system_topics.is_dead_letter_topic(topic):
         named.pop(Property.DEAD_LETTER_ORIGIN_TOPIC, None)
         named.pop(Property.DEAD_LETTER_ORIGIN_MESSAGE_ID, None)
-    return encode_properties(named).decode()
+    return reencode_properties(named).decode()
 
 
 def clean_reason(reason: str) -> str:

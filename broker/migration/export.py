@@ -29,7 +29,7 @@ from broker.runtime.timer_bodies import until_deadline
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import MessageRejectedError, RequestError
-from dledger.message import decode_stored, encode_properties, pack_host, stored_topic
+from dledger.message import decode_stored, pack_host, reencode_properties, stored_topic
 from dledger.message.dead_letter_ids import with_dead_letter_id
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.migration import (
@@ -199,7 +199,7 @@ def _identified(stored: bytes) -> bytes:
     message = decode_stored(stored, decompress=False)
     properties = with_dead_letter_id(message)
     try:
-        raw = encode_properties(properties)
+        raw = reencode_properties(properties)
     except MessageRejectedError:
         return stored
     copy = copy_of(

@@ -27,7 +27,7 @@ from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.consumption import check_room_for_copy
 from dledger.errors import DLedgerError
-from dledger.message import decode_stored, encode_properties
+from dledger.message import decode_stored, reencode_properties
 from dledger.model import GroupConfig, TopicConfig
 
 logger = logging.getLogger(__name__)
@@ -217,7 +217,7 @@ class PopDeadLetters:
             queue_id=0,
             reconsume_times=back.reconsume_times,
             properties=back.properties,
-            raw=encode_properties(back.properties),
+            raw=reencode_properties(back.properties),
             store_host=self._store_host,
         )
         self._context.appender.append(

@@ -21,7 +21,7 @@ from broker.runtime.consumer_activity import GroupQueue
 from broker.topics.catalog import Catalog, await_created, definite_failure
 from broker.topics.consumption import admit_failed_copies
 from dledger.errors import DLedgerError
-from dledger.message import decode_stored, encode_properties, pack_host
+from dledger.message import decode_stored, pack_host, reencode_properties
 from dledger.model import GroupConfig, MessageModel, TopicConfig
 
 TASK: Final = "expired-dead-letters"
@@ -75,10 +75,10 @@ class ExpiredMessages:
         """
         self._context.gate.check()
         ensure = partial(self._catalog.ensure_topic, system_topics.dead_letter_topic_config(group))
-        letters = await await_created(ensure, "the dead-letter topic")
-        copies = [self._copy(group, *place) for place in expired]
         health, instance = self._context.tasks.health, f"consumer group {group}"
         try:
+            letters = await await_created(ensure, "the dead-letter topic")
+            copies = [self._copy(group, *place) for place in expired]
             await self._store(letters, copies, self._queues_of(group, expired))
         except DLedgerError as error:
             health.record_failure(TASK, error, instance)
@@ -120,6 +120,6 @@ class ExpiredMessages:
             queue_id=0,
             reconsume_times=message.reconsume_times,
             properties=back.properties,
-            raw=encode_properties(back.properties),
+            raw=reencode_properties(back.properties),
             store_host=pack_host(store_ip.strip("[]"), int(store_port)),
         )

@@ -33,7 +33,7 @@ from dledger.errors import (
 from dledger.message import (
     Property,
     decode_stored,
-    encode_properties,
+    reencode_properties,
 )
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.commands import Command
@@ -151,7 +151,7 @@ class SendBackHandlers:
         schedule = self._schedule_of(back, header, queue_id)
         properties = back.properties
         target, target_queue = topic, queue_id
-        raw = encode_properties(properties)
+        raw = reencode_properties(properties)
         if schedule is not None:
             target, target_queue = self._delays.topic_of(schedule), schedule.queue_id
             raw = schedule.properties.encode()
@@ -190,7 +190,7 @@ class SendBackHandlers:
                 delay_ms=header.delay_ms,
                 now_ms=now_ms,
             )
-        properties = encode_properties(back.properties).decode()
+        properties = reencode_properties(back.properties).decode()
         return rules.plan(properties, topic=back.topic, queue_id=queue_id, now_ms=now_ms)
 
     def _append(

@@ -37,6 +37,7 @@ from dledger.message.properties import (
     decode_properties,
     encode_properties,
     get_property,
+    reencode_properties,
     split_keys,
 )
 from dledger.message.recall_handle import RecallHandle, decode_handle
@@ -130,6 +131,7 @@ __all__ = [
     "offset_message_ids",
     "pack_host",
     "parse_offset_message_id",
+    "reencode_properties",
     "retry_mark",
     "split_keys",
     "stored_earlier_age_ms",

@@ -139,6 +139,18 @@ def encode_properties(properties: Mapping[str, str]) -> bytes:
     return raw
 
 
+def reencode_properties(properties: Mapping[str, str]) -> bytes:
+    """Encode the properties for a copy of a stored message. Raises like `encode_properties`.
+
+    A value may contain 0x01, because other clients send that and it decodes unambiguously.
+    """
+    try:
+        return encode_properties(properties)
+    except MessageRejectedError:  # apply the other rules
+        encode_properties({name: value.replace("\x01", " ") for name, value in properties.items()})
+    return "".join(f"{name}\x01{value}\x02" for name, value in properties.items()).encode()
+
+
 def decode_properties(raw: bytes) -> dict[str, str]:
     """Decode a properties string. If a name is repeated, the last value wins.
 

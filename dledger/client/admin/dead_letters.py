@@ -25,7 +25,7 @@ from dledger.message import (
     Property,
     ReceivedMessage,
     decompress_body,
-    encode_properties,
+    reencode_properties,
     validate_group,
 )
 from dledger.message.dead_letter_ids import drop_dead_letter_id, with_dead_letter_id
@@ -274,7 +274,7 @@ class DeadLetters:
             sys_flag=message.sys_flag,
             born_timestamp_ms=message.born_timestamp_ms,
             flag=message.flag,
-            properties=encode_properties(properties).decode(),
+            properties=reencode_properties(properties).decode(),
             reconsume_times=reconsume_times,
         )
         ext = {**to_ext(header), **Operation.REPLAY.fields(message.offset_message_id)}

@@ -25,7 +25,7 @@ from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet
 from dledger.codes import DELAY_LEVELS_MS, RETRY_PREFIX, Refusal, RequestCode
 from dledger.errors import DLedgerError
-from dledger.message import Property, ReceivedMessage, Rejection, encode_properties
+from dledger.message import Property, ReceivedMessage, Rejection, reencode_properties
 from dledger.message.dead_letter_ids import retry_properties
 from dledger.message.records import before_hooks
 from dledger.model import GroupConfig
@@ -200,7 +200,7 @@ class BrokerRedelivery:
             queue_id=0,
             born_timestamp_ms=message.born_timestamp_ms,
             flag=message.flag,
-            properties=encode_properties(properties).decode(),
+            properties=reencode_properties(properties).decode(),
             reconsume_times=message.reconsume_times + 1,
             max_reconsume_times=0 if rejection.dead_letter else self._reconsume_max,
         )
