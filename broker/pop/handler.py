@@ -409,7 +409,9 @@ class PopHandlers(Service):
                 break
             # Only a pop can pass expired messages, so they must trigger a notification.
             expiry = (
-                None if request.is_notification else self._expired.filter_for(criteria.group, topic)
+                None
+                if request.is_notification
+                else self._expired.filter_for(criteria.group, topic, is_pop=True)
             )
             choice = self._view(request, queue_id, pending).choose(
                 now_ms,

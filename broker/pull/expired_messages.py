@@ -37,7 +37,9 @@ class ExpiredMessages:
         self._context = context
         self._catalog = catalog
 
-    def filter_for(self, group: str, topic: TopicConfig | None) -> ExpiryFilter | None:
+    def filter_for(
+        self, group: str, topic: TopicConfig | None, *, is_pop: bool = False
+    ) -> ExpiryFilter | None:
         """Return a filter for one scan, or None if nothing in the topic expires for the group.
 
         The tools' built-in groups see all messages. Broadcasting groups have no dead letters.
@@ -47,7 +49,7 @@ class ExpiredMessages:
         if system_topics.is_system_group(group):
             return None
         context, policy = self._context, policy_of(topic)
-        online = context.clients.consumer_group(group)
+        online = None if is_pop else context.clients.consumer_group(group)
         broadcasts = online is not None and online.message_model == MessageModel.BROADCASTING.value
         return ExpiryFilter(
             context.log.read,

@@ -545,11 +545,9 @@ class PullHandlers(Service):
         if group is None:
             raise SubscriptionNotFoundError("the consumer's group info not exist")
         config = self._context.store.group(header.consumer_group)
-        if (
-            config is not None
-            and not config.consume_broadcast_enable
-            and group.message_model == "BROADCASTING"
-        ):
+        member = group.members.get(connection_id)
+        model = group.message_model if member is None else member.kind[1]
+        if config is not None and not config.consume_broadcast_enable and model == "BROADCASTING":
             raise PermissionDeniedError(
                 f"the consumer group[{header.consumer_group}] can not consume by broadcast way"
             )

@@ -117,6 +117,13 @@ class ConsumerGroup:
     since_ms: dict[str, int] = field(default_factory=dict)
     differs: bool = False
 
+    def set_kind(self, kind: tuple[str, str, str]) -> None:
+        """Adopt a member's kind. The group broadcasts, and is owed nothing, only if all do."""
+        if kind[1] == "BROADCASTING":
+            kinds = (member.kind for member in self.members.values())
+            kind = next((each for each in kinds if each[1] != "BROADCASTING"), kind)
+        self.consume_type, self.message_model, self.consume_from = kind
+
     def subscription_of(self, connection_id: int, topic: str) -> Subscription | None:
         """Return the subscription of the member on a connection, or else the group's."""
         member = self.members.get(connection_id)
@@ -223,13 +230,13 @@ class ClientRegistry:
             self._admit(new_group=entry is None)
         if entry is None:
             entry = self._consumers[group] = ConsumerGroup(group, *kind)
-        entry.consume_type, entry.message_model, entry.consume_from = kind
         changed = member is None or member.identity.client_id != identity.client_id
         if member is None:
             member = entry.members[identity.connection_id] = Member(identity, now_ms)
             self._consumer_groups_of.setdefault(identity.connection_id, set()).add(group)
             self._member_count += 1
         member.identity, member.last_seen_ms, member.kind = identity, now_ms, kind
+        entry.set_kind(kind)
         if subscriptions is None:
             return changed
         newest = _newest([*member.subscriptions.values(), *subscriptions])
@@ -489,7 +496,7 @@ class ClientRegistry:
             del self._consumers[group]
         else:
             last = max(entry.members.values(), key=lambda member: member.last_seen_ms)
-            entry.consume_type, entry.message_model, entry.consume_from = last.kind
+            entry.set_kind(last.kind)
             _derive_subscriptions(entry, last.last_seen_ms)
             if entry.differs:
                 self._compare(entry)

@@ -62,6 +62,18 @@ def test_a_group_has_the_topics_of_all_its_members():
     assert clients.shared_subscriptions() == [("g", "u")]
 
 
+def test_a_group_broadcasts_only_if_all_its_members_do():
+    clients, kind = registry(), (KIND[0], "BROADCASTING", KIND[2])
+    join(clients, identity(1, "c1"))
+    clients.register_consumer(
+        identity(2, "c2"), "g", kind=kind, subscriptions=[Subscribed("t")], now_ms=1
+    )
+    assert clients.consumer_group("g").message_model == "CLUSTERING"
+    assert clients.shared_subscriptions() == [("g", "t")]
+    clients.connection_lost(1)
+    assert clients.consumer_group("g").message_model == "BROADCASTING"
+
+
 def test_a_member_that_has_left_leaves_no_trace():
     clients = registry()
     join(clients, identity(1, "c1"))
