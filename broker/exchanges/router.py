@@ -283,8 +283,7 @@ class ExchangeRouter(Service):
                 step = until_deadline(messages, context.clock)
                 copies = [self._addressed(each, target, queue_id, name) for each in step]
                 copied, messages = messages[: len(copies)], messages[len(copies) :]
-                if messages:
-                    await asyncio.sleep(0)
+                await asyncio.sleep(0)
             bits = pack_bits(sum(1 << message.offset - run.key.start for message in copied))
             ack = attached_ack(msgspec.structs.replace(run, bits=bits))
             if error := await context.appender.append_and_wait(target, queue_id, copies, ack):
