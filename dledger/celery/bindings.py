@@ -165,7 +165,7 @@ class ExchangeBindings:
     async def _start_at_end(self) -> None:
         """Have the queue's workers read the topic from its present end, unless they have begun."""
         admin = self._client.admin
-        if not await self._client.group_configs(self._queue):
+        if not any(await self._client.group_configs(self._queue)):
             await admin.create_group(GroupConfig(name=self._queue))
         for queue in await admin.queues(self._topic):
             if await admin.committed(self._queue, queue) is None:

@@ -19,6 +19,7 @@ import msgspec
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.binding_requests import change_bindings
+from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
 from dledger.client.consumer.filters import subscribe
@@ -238,9 +239,16 @@ class WorkQueueClient:
         if self._delivery_limits.get(queue) == count:
             return
         known = await self.group_configs(queue)
-        if {each.retry_max for each in known} != {count - 1}:
-            config = known[0] if known else GroupConfig(name=queue)
-            await self.admin.create_group(msgspec.structs.replace(config, retry_max=count - 1))
+
+        async def update(name: str) -> None:
+            """Keep the broker group's other settings, which may be newer than another one's."""
+            own = await group_config(self.session, name, queue)
+            config = next(filter(None, [own, *known]), GroupConfig(name=queue))
+            changed = msgspec.structs.replace(config, retry_max=count - 1)
+            await self.admin.topology().extend_groups(name, [changed])
+
+        if any(each is None or each.retry_max != count - 1 for each in known):
+            await fan_out(await self.session.require_broker_names(), update)
         self._delivery_limits[queue] = count
 
     async def fetch_delivery_limit(self, queue: str) -> int | None:
@@ -256,25 +264,24 @@ class WorkQueueClient:
             return None
         except DLedgerError:
             return None
-        limits = (each.retry_max + 1 for each in known if each.retry_max >= 0)
+        limits = (each.retry_max + 1 for each in known if each and each.retry_max >= 0)
         return min(limits, default=DELIVERY_LIMIT)
 
-    async def group_configs(self, queue: str) -> list[GroupConfig]:
-        """Return the settings of a queue's consumer group in each broker group that has it.
+    async def group_configs(self, queue: str) -> list[GroupConfig | None]:
+        """Return the settings of a queue's consumer group in each broker group; None if absent.
 
         Once one has it, those that fail or respond much later are left out.
         """
-        found: dict[str, GroupConfig] = {}
+        found: dict[str, GroupConfig | None] = {}
 
         async def look_up(name: str) -> None:
-            if (config := await group_config(self.session, name, queue)) is not None:
-                found[name] = config
+            found[name] = await group_config(self.session, name, queue)
 
         lookups = [start_task(look_up(name)) for name in await self.session.require_broker_names()]
         try:
-            while not found and not all(task.done() for task in lookups):
+            while not any(found.values()) and not all(task.done() for task in lookups):
                 await asyncio.wait(lookups, timeout=_SLOW_LOOKUP_S)
-            if not found:
+            if not any(found.values()):
                 await asyncio.gather(*lookups)  # raises the first error
             return [found[name] for name in sorted(found)]
         finally:

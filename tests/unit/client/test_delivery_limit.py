@@ -27,11 +27,17 @@ def test_any_broker_group_with_the_consumer_group_gives_the_limit(monkeypatch, c
     run_virtual(main())
 
 
-async def test_a_broker_group_that_has_missed_a_new_limit_gets_it(monkeypatch):
-    configs = [GroupConfig(name="q", retry_max=count) for count in (9, 0)]
-    monkeypatch.setattr(workqueue, "group_config", AsyncMock(side_effect=configs))
+@pytest.mark.parametrize("outdated", [None, GroupConfig(name="q", consume_enable=False)])
+async def test_a_broker_group_that_has_missed_a_limit_gets_only_that(monkeypatch, outdated):
+    async def extend_groups(name, changed):
+        [configs[name]] = changed
+
+    configs = {"a": outdated, "b": GroupConfig(name="q", retry_max=9)}
+    lookup = AsyncMock(side_effect=lambda _session, name, _queue: configs[name])
+    monkeypatch.setattr(workqueue, "group_config", lookup)
     client = workqueue.WorkQueueClient({"nameserver": "127.0.0.1:1"}, "q")
     client.session.require_broker_names = AsyncMock(return_value=["a", "b"])
-    client.admin.create_group = AsyncMock()
+    client.admin.topology = lambda: AsyncMock(extend_groups=extend_groups)
     await client.limit_deliveries("q", 10)
-    client.admin.create_group.assert_awaited_once_with(configs[0])
+    found = [(each.retry_max, each.consume_enable) for each in configs.values()]
+    assert found == [(9, outdated is None), (9, True)]
