@@ -197,6 +197,9 @@ class _Pass:
             row = queue_row(self.table.rows, self.table.queue_key(group))
             cursor = self._cursors[group]
             correction = self._high - self._undelivered[group] - state.settled
+            if correction > 0 and (current := self.table.group(group)) is not None:
+                # Deliveries during the pass have counted themselves, but a visit may see them too.
+                correction = max(0, correction - max(0, current.settled - state.settled))
             low, _ = self._context.store.queue_bounds(self.table.topic_id, QUEUE_ID)
             if row is None:
                 continue
@@ -387,7 +390,7 @@ class LiteSweeper(Service):
         topic_id = sweep.table.topic_id
         self._delivery.make_ready(topic_id, [name for name, _ in removals])
         while removals:
-            done = await self._submit(SweepLite(topic_id, removals))
+            done = await self._submit(SweepLite(topic_id, removals, readers=[*sweep.groups]))
             removals = sweep.still_due(removals[done:])
 
     async def _submit(self, command: SweepLite) -> int:

@@ -149,11 +149,14 @@ class SweepLite(msgspec.Struct, frozen=True, array_like=True):
         removals: (lite topic, offset) pairs. The messages below the offset are removed from the
             lite topic, and the lite topic itself if it has no others.
         groups: The progress of consumer groups.
+        readers: A lite topic does not expire if one of these consumer groups has rewound it since
+            the proposal. Ignored below `Level.DATA_IN_LOG`.
     """
 
     topic_id: int
     removals: list[tuple[_Name, U62]] = []
     groups: list[GroupProgress] = []
+    readers: list[_Name] = []
 
 
 def is_parent(batch: WriteBatch, topic_id: int) -> bool:
@@ -293,6 +296,13 @@ class _Group:
     def end_run(self, key: RunKey) -> None:
         pop_table.clear(self._batch.rows, self.queue, key, 1)
         self.row = replace(self.row, run_count=self.row.run_count - 1)
+
+    def end_deliveries(self, name: str, stop: int) -> None:
+        """Forget a lite topic's messages in flight below an offset, and save the state."""
+        for each in self.progress(name).in_flight:
+            if each.key.start < stop:
+                self.end_run(each.key)
+        self.save()
 
     def seek(self, name: str, offset: int) -> None:
         """Continue a lite topic at an offset, and forget its messages in flight."""
@@ -445,6 +455,11 @@ def apply_sweep(batch: WriteBatch, command: SweepLite, effects: AppliedEffects) 
         if table.group(found.group) is not None:
             _advance(_Group(batch, topic, found.group, effects), found)
     for done, (name, stop) in enumerate(command.removals):
+        unfinished = _unfinished_groups(batch, table, name, stop)
+        if not set(unfinished).isdisjoint(command.readers):
+            continue
+        for group in unfinished:  # the parent no longer waits for them
+            _Group(batch, topic, group, effects).end_deliveries(name, stop)
         left -= _remove_messages(batch, table, name, stop, left)
         if left <= 0:
             return done
@@ -455,6 +470,22 @@ def apply_sweep(batch: WriteBatch, command: SweepLite, effects: AppliedEffects) 
                 rows.delete(LITE, table.position_key(name, group))
             _count(batch, table, topics=-1)
     return len(command.removals)
+
+
+def _unfinished_groups(batch: WriteBatch, table: LiteTable, name: str, stop: int) -> list[str]:
+    """Return the groups whose position in a lite topic needs a retained message below `stop`."""
+    low, _ = batch.queue_bounds(table.topic_id, QUEUE_ID)
+    if batch.level < Level.DATA_IN_LOG or stop <= low:
+        return []
+    found = []
+    for group in table.positions(name):
+        offset = batch.consumer_offset(group, table.topic_id, QUEUE_ID)
+        if (state := table.current_group(group, offset)) is not None:
+            progress = table.progress(name, group, state, low)
+            in_flight = [each.key.start for each in progress.in_flight]
+            if min(in_flight + table.offsets(name, progress.cursor, 1), default=stop) < stop:
+                found.append(group)
+    return found
 
 
 def _remove_messages(batch: WriteBatch, table: LiteTable, name: str, stop: int, limit: int) -> int:

@@ -338,3 +338,38 @@ def test_a_pass_proposes_what_a_full_pass_would(leader, monkeypatch, seed):
     run_virtual(main())
     leader.sweeper.on_stopped_serving()
     assert leader.sweeper._usage.entries == 0
+
+
+def test_an_expiry_ends_the_deliveries_of_a_group_that_is_no_longer_awaited(leader):
+    settle(leader, "a")
+    leader.pop("g", "a")
+    leader.apply(SweepLite(leader.topic_id, [("a", 1)]))
+    run_virtual(leader.sweep())
+    assert leader.table.topic("a") is None
+    assert leader.offset_and_lag("g") == (1, 0)
+
+
+def test_a_rewind_calls_off_an_expiry_that_was_already_proposed(leader):
+    async def rewind_first(body):
+        if commands.decode_entry(body).removals:
+            leader.subscribe("g", seeks=[("a", 0)])
+        return await leader._submit(body)
+
+    leader.configure({EXPIRATION: "1"})
+    settle(leader, "a", "b")
+    leader.pop("g", "a", "b")
+    leader.ack("g")
+    leader.now_ms += HOUR_MS
+    leader.context.raft.submit = rewind_first
+    run_virtual(leader.sweep())
+    assert [leader.table.offsets(name, 0, 9) for name in "ab"] == [[0], []]
+
+
+def test_a_delivery_during_a_pass_counts_once(leader):
+    settle(leader, "a", "a", "a")
+    unknown = findings.Findings(findings.Usage())
+    sweep = sweeper._Pass(leader.context, leader.store.topic("parent"), unknown)
+    leader.pop("g", "a")
+    sweep.visit_page(leader.table.topics(limit=9))
+    leader.apply(SweepLite(leader.topic_id, groups=sweep.progress()))
+    assert leader.offset_and_lag("g") == (0, 2)
