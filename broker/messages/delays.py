@@ -30,8 +30,8 @@ from dledger.message import (
     ReceivedMessage,
     decode_properties,
     decode_stored,
+    encode_properties,
     pack_host,
-    reencode_properties,
     stored_properties,
 )
 from dledger.message.send_rules import delay_number
@@ -158,7 +158,7 @@ def _schedule(
     properties[Property.REAL_TOPIC] = target[0]
     properties[Property.REAL_QUEUE_ID] = str(target[1])
     properties[Property.TIMER_OUT_MS] = str(deliver_ms)
-    return Schedule(*delay_queue, deliver_ms, reencode_properties(properties).decode())
+    return Schedule(*delay_queue, deliver_ms, encode_properties(properties).decode())
 
 
 # --- delivery -----------------------------------------------------------------------------------
@@ -185,7 +185,7 @@ class Delivery(NamedTuple):
             queue_id=queue_id,
             reconsume_times=self.message.reconsume_times,
             properties=self.properties,
-            raw=reencode_properties(self.properties),
+            raw=encode_properties(self.properties),
             store_host=pack_host(store_ip.strip("[]"), int(store_port)),
         )
 
