@@ -355,7 +355,7 @@ class _ReceiveCall:
         call.write(pb.ReceiveMessageResponse(status=pb.Status(code=Code.OK)))
         size_bytes = 0
         for message, handle in messages:
-            if size_bytes > INFLATED_BYTES_MAX:
+            if size_bytes > INFLATED_BYTES_MAX or call.call.is_congested():
                 release = _lease_change(header, handle, 0)
                 call.submit(RequestCode.RELEASE_POPPED, release, done=lambda _: None)
             else:

@@ -80,6 +80,10 @@ class Call(Protocol):
         """Bytes written to this call that are still buffered."""
         ...
 
+    def is_congested(self) -> bool:
+        """Return whether a further large message could get a call of the connection reset."""
+        ...
+
     def write(self, message: bytes) -> None:
         """Send one response message. It is buffered until flow control allows sending."""
         ...

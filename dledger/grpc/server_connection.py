@@ -207,6 +207,10 @@ class ServerCall(Stream):
         """Write the connection's output now instead of at the end of the loop iteration."""
         self.connection.flush()
 
+    def is_congested(self) -> bool:
+        """Return whether a further large message could get a call of the connection reset."""
+        return self.connection.is_congested()
+
     def write(self, message: bytes) -> None:
         """Send one response message. It is buffered until flow control allows sending."""
         if self.is_over:
@@ -280,6 +284,10 @@ class ServerConnection(Connection[ServerCall]):
         if not out:
             self._loop.call_soon(self.flush)
         out += (head, message, end)
+
+    def is_congested(self) -> bool:
+        """Return whether the unread responses have reached a third of their limit."""
+        return self.waiting_bytes > self._limits.unread_bytes_max // 3
 
     def check_unread(self, call: ServerCall) -> None:
         """Reset a call if its connection buffers more than `unread_bytes_max` of responses."""

@@ -14,6 +14,7 @@ from broker.replicated.pop_leases import all_leases
 from dledger.codes import RequestCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, QueryOffsetPolicy
+from dledger.grpc.server_connection import ServerConnection
 from dledger.message import iter_stored
 from tests.support.brokers import single_broker
 from tests.support.grpc_consumer import grpc_consumer
@@ -154,6 +155,18 @@ def test_a_response_is_bounded_by_its_inflated_size(tmp_path, is_ordered, auto_r
         assert len(pulled) == last.next_offset == 2
 
     with_consumer(tmp_path, scenario, queues=1)
+
+
+def test_a_congested_connection_uses_up_no_delivery(tmp_path, monkeypatch):
+    async def scenario(_broker, client, consumer):
+        await client.send("t", b"x")
+        with monkeypatch.context() as patched:
+            patched.setattr(ServerConnection, "is_congested", lambda _: True)
+            assert await consumer.receive() == []
+        (message,) = await consumer.receive(poll_s=20)
+        assert message.system_properties.delivery_attempt == 1
+
+    with_consumer(tmp_path, scenario)
 
 
 def test_consumer_forwards_a_message_to_the_dead_letter_queue(tmp_path):
