@@ -112,6 +112,7 @@ def send_back(
     if cleaned := clean_reason(reason):
         properties[RETRY_REASON] = cleaned
     origin = properties[Property.RETRY_TOPIC], properties[Property.ORIGIN_MESSAGE_ID]
+    is_dead |= any("\x01" in value for value in properties.values())  # it cannot be scheduled
     if not is_dead and free_property_space(properties, SCHEDULE_BYTES + len(retry_topic)):
         level = delay_level or FIRST_RETRY_LEVEL + message.reconsume_times
         properties[Property.DELAY] = str(level)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from dledger import AsyncAdmin, AsyncSimpleConsumer, GroupConfig
+from broker.messages.dead_letters import send_back
+from dledger import AsyncAdmin, AsyncSimpleConsumer, GroupConfig, ReceivedMessage
 from dledger.codes import RequestCode
 from dledger.remoting.headers import SendMessageHeaderV2, to_ext
 from dledger.testing import AsyncLocalCluster
@@ -45,3 +46,14 @@ async def test_a_value_with_the_separator_is_dead_lettered_and_replayed(cause):
             await dead.replay(letter, "topic")
             [replayed] = await consumer.receive()
     assert replayed.properties["row"] == "a\x01b"
+
+
+@pytest.mark.parametrize(("value", "topic"), [("a,b", "%RETRY%g"), ("a\x01b", "%DLQ%g")])
+def test_a_retry_that_cannot_be_scheduled_becomes_a_dead_letter(value, topic):
+    message = ReceivedMessage(
+        topic="t", body=b"", properties={"row": value}, store_host="127.0.0.1:1"
+    )
+    back = send_back(
+        message, GroupConfig(name="g"), delay_level=0, reconsume_max=None, reason="", now_ms=1
+    )
+    assert back.topic == topic
