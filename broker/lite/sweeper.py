@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Iterator, Sequence
 from typing import Final, cast
 
@@ -79,7 +79,8 @@ class _Pass:
         self.expired_unread = 0
         self._trimmed_offset = 0  # earlier passes have removed the index rows below it
         self._cursors = dict.fromkeys(self.groups, self._high)
-        self._undelivered = dict.fromkeys(self.groups, 0)
+        self._undelivered = dict.fromkeys(self.groups, 0)  # when the pass began
+        self.delivered = Counter[tuple[str, str]]()  # since then, by lite topic and consumer group
         groups = {name: self._group_basis(name, row) for name, row in self.groups.items()}
         self._basis = context.raft.term, context.store.level, topic.attributes, self._low, groups
 
@@ -160,8 +161,9 @@ class _Pass:
         table, context = self.table, self._context
         low, _ = context.store.queue_bounds(table.topic_id, QUEUE_ID)
         followers = list(self.groups) if self.is_kept else table.followers(name, self.groups)
-        has_backlog = False
+        has_backlog, sent_count = False, table.count_from(name, topic, self._high)
         for group in followers or self.groups:
+            self._undelivered[group] += self.delivered[name, group] - sent_count
             cursor = table.cursor(name, group, self.groups[group], low)
             for offset, earlier in table.messages(name, cursor, 1) if cursor < topic.end else ():
                 self._cursors[group] = min(self._cursors[group], offset)
@@ -197,9 +199,6 @@ class _Pass:
             row = queue_row(self.table.rows, self.table.queue_key(group))
             cursor = self._cursors[group]
             correction = self._high - self._undelivered[group] - state.settled
-            if correction > 0 and (current := self.table.group(group)) is not None:
-                # Deliveries during the pass have counted themselves, but a visit may see them too.
-                correction = max(0, correction - max(0, current.settled - state.settled))
             low, _ = self._context.store.queue_bounds(self.table.topic_id, QUEUE_ID)
             if row is None:
                 continue
@@ -235,13 +234,17 @@ class LiteSweeper(Service):
         self._urgent: set[int] = set()  # the parents for whose sweep retention waits
         self._urgent_turn = asyncio.Lock()  # concurrent sweeps would add up in one loop iteration
         self._findings: dict[int, Findings] = {}  # by topic ID
+        self._passes: dict[int, _Pass] = {}  # those in progress, by topic ID
         self._usage = Usage()
 
     def on_applied(self, effects: AppliedEffects) -> None:
         """Note which lite topics the next pass must visit."""
+        for topic_id, name, group, count in effects.lite_deliveries:
+            if (sweep := self._passes.get(topic_id)) is not None:
+                sweep.delivered[name, group] += count
         if not self._findings:
             return
-        for topic_id, name in (*effects.lite_topics, *effects.lite_deliveries):
+        for topic_id, name, *_ in (*effects.lite_topics, *effects.lite_deliveries):
             if (findings := self._findings.get(topic_id)) is not None:
                 findings.mark_changed(name)
         for topic_id in effects.lite_subscriptions:
@@ -346,9 +349,11 @@ class LiteSweeper(Service):
         sweep, is_finished = _Pass(self._context, topic, findings), False
         if not sweep.is_needed():
             return
+        self._passes[topic.topic_id] = sweep
         try:
             is_finished = await self._make_pass(topic, sweep, findings)
         finally:
+            self._passes.pop(topic.topic_id, None)
             if not is_finished:
                 self._forget(topic.topic_id)
 

@@ -41,7 +41,7 @@ class AppliedEffects:
         ids_added: Whether state rows of deduplication ids were added.
         ids_deleted: The packed number and the digests of each deleted state row.
         lite_topics: (topic ID, name) of lite topics with new messages, subscribers or positions.
-        lite_deliveries: (topic ID, name) of lite topics in which a pop has moved a position.
+        lite_deliveries: (topic ID, lite topic, consumer group, count) of first deliveries.
         lite_subscriptions: IDs of the parents whose subscriptions have changed.
         lite_runs: (topic ID, consumer group, offset) of the messages of lite topics that were
             delivered, acknowledged or given a new visibility time.
@@ -66,7 +66,7 @@ class AppliedEffects:
     ids_added: bool = False
     ids_deleted: list[tuple[bytes, bytes]] = field(default_factory=list)
     lite_topics: dict[tuple[int, str], None] = field(default_factory=dict)
-    lite_deliveries: list[tuple[int, str]] = field(default_factory=list)
+    lite_deliveries: list[tuple[int, str, str, int]] = field(default_factory=list)
     lite_subscriptions: list[int] = field(default_factory=list)
     lite_runs: list[tuple[int, str, int]] = field(default_factory=list)
     lite_evictions: list[tuple[int, str, bytes, str]] = field(default_factory=list)

@@ -285,7 +285,7 @@ class _Group:
                 for offset in offsets:
                     lease(offset, 0)
                 self.set_position(name, offsets[-1] + 1, tuple(offsets))
-                effects.lite_deliveries.append((pop.topic_id, name))
+                effects.lite_deliveries.append((pop.topic_id, name, self.name, len(offsets)))
                 new_count += len(offsets)
         if delivered:
             run_count = self.row.run_count + len(delivered)

@@ -365,11 +365,21 @@ def test_a_rewind_calls_off_an_expiry_that_was_already_proposed(leader):
     assert [leader.table.offsets(name, 0, 9) for name in "ab"] == [[0], []]
 
 
-def test_a_delivery_during_a_pass_counts_once(leader):
-    settle(leader, "a", "a", "a")
-    unknown = findings.Findings(findings.Usage())
-    sweep = sweeper._Pass(leader.context, leader.store.topic("parent"), unknown)
-    leader.pop("g", "a")
-    sweep.visit_page(leader.table.topics(limit=9))
-    leader.apply(SweepLite(leader.topic_id, groups=sweep.progress()))
-    assert leader.offset_and_lag("g") == (0, 2)
+@pytest.mark.parametrize("error", [0, -1])
+def test_the_lag_is_exact_despite_traffic_during_a_pass(leader, monkeypatch, error):
+    async def main():
+        sweeping = asyncio.create_task(leader.sweep())
+        await asyncio.sleep(0.01)
+        assert leader.visited == ["a"]
+        leader.pop("g", "a", "b")
+        leader.send("a", "b", "b", "c")
+        await sweeping
+
+    settle(leader, "a", "b", "b")
+    row = leader.table.group("g")
+    wrong = sweeper.GroupProgress("g", row.generation, row.sweeps, row.rewinds, 0, error)
+    leader.apply(SweepLite(leader.topic_id, groups=[wrong]))
+    monkeypatch.setattr(sweeper, "PAGE", 1)
+    leader.begin_term()
+    run_virtual(main())
+    assert leader.offset_and_lag("g") == (0, 5)
