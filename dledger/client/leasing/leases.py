@@ -12,7 +12,7 @@ import logging
 import math
 from collections.abc import Iterable
 from enum import Enum
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from dledger.client.leasing.pop_requests import Popper, is_permanent
 from dledger.client.tasks import TaskSet
@@ -27,6 +27,7 @@ _RENEWALS: Final = 3  # per lease duration
 _RETRY_TIMEOUT_S: Final = 60.0
 _PAUSE_S: Final = 0.5
 _LATE_MAX: Final = 4096
+_LATE_LEASES: Final = 4  # for how many lease durations a late acknowledgement is remembered
 _BACKOFF_MAX_S: Final = 60
 
 
@@ -40,6 +41,17 @@ class Disposition(Enum):
 
 # Identifies a message across redeliveries: consumer group, broker group, physical offset, id.
 MessageKey: TypeAlias = tuple[str, str, int, str]
+
+
+class _LateAck(NamedTuple):
+    """A delivery that was processed, but acknowledged too late."""
+
+    reconsume_times: int
+    until_s: float
+
+    def covers(self, message: ReceivedMessage, now_s: float) -> bool:
+        """Return whether a message is its redelivery. After an offset reset, the count restarts."""
+        return message.reconsume_times > self.reconsume_times and now_s < self.until_s
 
 
 class Lease:
@@ -109,7 +121,7 @@ class LeaseManager:
     def __init__(self, lease_s: float) -> None:
         self.lease_s = lease_s
         self._leases: dict[MessageKey, Lease] = {}
-        self._late_acks: dict[MessageKey, None] = {}  # processed, but the ack came too late
+        self._late_acks: dict[MessageKey, _LateAck] = {}
         self._releasing: set[Lease] = set()  # being requeued before their tasks have started
         self._tasks = TaskSet()
         self._renewing: asyncio.Task[None] | None = None
@@ -132,7 +144,7 @@ class LeaseManager:
         self._leases[lease.key] = lease
         if self._renewing is None:
             self._renewing = loop.create_task(self._renew_all(), name="lease renewal")
-        if lease.key in self._late_acks:
+        if (late := self._late_acks.pop(lease.key, None)) and late.covers(message, loop.time()):
             self.end(lease, Disposition.ACK)
             return None
         return lease
@@ -205,7 +217,8 @@ class LeaseManager:
             self._late_acks.pop(lease.key, None)
         except ReceiptHandleError:
             if disposition is Disposition.ACK:
-                self._late_acks[lease.key] = None
+                until_s = asyncio.get_running_loop().time() + _LATE_LEASES * self.lease_s
+                self._late_acks[lease.key] = _LateAck(lease.message.reconsume_times, until_s)
                 if len(self._late_acks) > _LATE_MAX:
                     del self._late_acks[next(iter(self._late_acks))]
                 text = (

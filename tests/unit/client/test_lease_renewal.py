@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from dledger.client.leasing.leases import Disposition, LeaseManager
 from dledger.errors import ReceiptHandleError, RequestTimeoutError
 from dledger.message import ReceivedMessage
@@ -50,7 +52,12 @@ class Receiver:
 def message(delivery=1, offset=5):
     """Return a message in which `delivery` stands in for the receipt handle."""
     return ReceivedMessage(
-        topic="t", body=b"", broker_name="a", physical_offset=offset, queue_id=delivery
+        topic="t",
+        body=b"",
+        broker_name="a",
+        physical_offset=offset,
+        queue_id=delivery,
+        reconsume_times=delivery - 1,
     )
 
 
@@ -159,5 +166,18 @@ def test_only_a_task_that_started_is_requeued_at_the_cost_of_a_delivery():
         leases.add(receiver, message(2, offset=2))
         await leases.close(1)
         assert receiver.calls == [(0, 1), ("release", 2)]
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("delivery", "pause_s"), [(1, 0), (2, 5 * LEASE_S)])
+def test_a_replayed_task_runs_although_it_was_once_acked_too_late(delivery, pause_s):
+    async def main():
+        receiver, holds = Receiver(), LeaseManager(LEASE_S)
+        receiver.errors = [ReceiptHandleError("too late")]
+        await holds.acknowledge(holds.add(receiver, message()))
+        await asyncio.sleep(pause_s)
+        assert holds.add(receiver, message(delivery)) is not None
+        await holds.close(1)
 
     run_virtual(main())
