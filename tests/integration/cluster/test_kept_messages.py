@@ -39,9 +39,12 @@ from dledger.errors import (
     PartlyDoneError,
     StoreError,
 )
+from dledger.message.batch import encode_batch
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
+from dledger.remoting.headers import SendMessageHeaderV2, to_ext
 from dledger.testing import LocalCluster, server_loader
+from tests.support.foreign_client import call_as
 from tests.support.stored import bodies_in
 from tests.support.waiting import until, wait_until
 
@@ -1178,8 +1181,21 @@ def test_the_future_positions_of_a_large_batch_count_before_it_is_stored(scene, 
     batch = [Message("burst", b"").with_lite_topic(f"u{n}") for n in range(2000)]
     monkeypatch.setattr(budget, "limit_kept", lambda *_: None)
     monkeypatch.setattr(gate, "kept", type(gate.kept)(1_500_000))
-    with pytest.raises(DLedgerError, match="the disk is nearly full"):
-        scene.producer.send_batch(batch)
+    # One request: a producer would retry until its last attempt has no time left.
+    header = SendMessageHeaderV2(
+        producer_group="p",
+        topic="burst",
+        queue_id=0,
+        sys_flag=0,
+        born_timestamp_ms=1,
+        flag=0,
+        batch=True,
+    )
+    request = Code.SEND_BATCH_MESSAGE, to_ext(header), encode_batch(batch)
+    response = asyncio.run(
+        call_as(scene.broker()._services.context.address, *request, language="JAVA")
+    )
+    assert response.code and "the disk is nearly full" in response.remark
     scene.producer.send_batch(batch[:10])
 
 

@@ -142,7 +142,11 @@ class History:
     async def commit_by_hand(self):
         await self.stop()
         bounds = self.random.choice(await self.admin.bounds(self.name))
-        await self.admin.set_committed(self.name, bounds.queue, bounds.offset_max)
+        try:
+            await self.admin.set_committed(self.name, bounds.queue, bounds.offset_max)
+        except BrokerResponseError as error:  # the consumer may have stopped right after a reset
+            if "reset" not in self.operations or "has yet to follow a reset" not in str(error):
+                raise
 
     def behaviour(self, message):
         """Record a delivery, and return what the consumer does with it."""
