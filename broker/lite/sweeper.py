@@ -244,7 +244,8 @@ class LiteSweeper(Service):
                 sweep.delivered[name, group] += count
         if not self._findings:
             return
-        for topic_id, name, *_ in (*effects.lite_topics, *effects.lite_deliveries):
+        delivered = (each[:2] for each in effects.lite_deliveries)
+        for topic_id, name in (*effects.lite_topics, *delivered):
             if (findings := self._findings.get(topic_id)) is not None:
                 findings.mark_changed(name)
         for topic_id in effects.lite_subscriptions:
