@@ -18,8 +18,11 @@ BOUNDED = {
     "PopHandlers._rotations",
     "ReceiptHandle",
     "RecordCache._records",
-    "RowCache._scans",
+    "RowCache",  # one per database, from its first read; together at most CACHE_BYTES_MAX
+    "RowCache._bounds",
+    "RowCache._keys",
     "RowCache.values",
+    "RowReader._caches",
     "IndexBuffer.buckets",
     "IndexBuffer.runs",
     "Run",
