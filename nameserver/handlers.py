@@ -129,7 +129,7 @@ class NameserverHandlers:
         """
         self._routes = routes
         self._clock = clock
-        self._key_values = KeyValueHandlers(key_values, authorizer)
+        self._key_values = KeyValueHandlers(key_values, authorizer, clock)
         self._settings = dict(settings or {})
         self._authorizer = authorizer
         self._leaders: dict[str, Connection] = {}  # of dledger's broker groups, by name

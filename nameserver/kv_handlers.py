@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dledger.access.policies import Kind
+from dledger.clock import Clock
 from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
     FENCED,
@@ -18,6 +19,7 @@ from dledger.codes import (
 from dledger.errors import DLedgerError, NotFoundError
 from dledger.remoting import nameserver_headers as headers
 from dledger.remoting.bodies.lists import encode_kv_table
+from dledger.remoting.broker_groups import forgotten_ms_of, new_tombstone
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
@@ -39,7 +41,9 @@ _FOR_ALL_USERS: Final = frozenset(
 class KeyValueHandlers:
     """The key-value table with its request handlers and its persistence."""
 
-    def __init__(self, file: KeyValueFile | None, authorizer: Authorizer | None) -> None:
+    def __init__(
+        self, file: KeyValueFile | None, authorizer: Authorizer | None, clock: Clock
+    ) -> None:
         """Load the table from `file`. If `file` is None, keep the table in memory only.
 
         Raises:
@@ -48,6 +52,7 @@ class KeyValueHandlers:
         self._file = file
         self._table = file.load() if file else KeyValueTable()
         self._authorizer = authorizer
+        self._clock = clock
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -79,7 +84,9 @@ class KeyValueHandlers:
         header = command.header(headers.DeleteKvConfigHeader)
         is_group = header.namespace == BROKER_GROUPS_NAMESPACE
         if is_group:
-            self._table.put(FORGOTTEN_GROUPS_NAMESPACE, header.key, "true")
+            earlier = self._table.find(FORGOTTEN_GROUPS_NAMESPACE, header.key)
+            at_ms = self._clock.wall_ms() if earlier is None else forgotten_ms_of(earlier)
+            self._table.put(FORGOTTEN_GROUPS_NAMESPACE, header.key, new_tombstone(at_ms))
         if self._table.delete(header.namespace, header.key) or is_group:
             self._save()
         return DONE

@@ -42,6 +42,15 @@ def retired_from(log: CommitLog, index: int) -> dict[str, int]:
     return {name: at for name, at in found.items() if name}
 
 
+def learns_of_fence(log: CommitLog, index: int, until_ms: int) -> bool:
+    """Return whether entries from an index on say that the broker group was forgotten by a time."""
+    for entry in (entry for batch in batches(log, index, log.last_index) for entry in batch):
+        if entry.body[0] == CommandType.SET_FENCED:
+            command = decode_entry(entry.body)
+            return bool(command.is_fenced and command.forgotten_ms <= until_ms)
+    return False
+
+
 def is_undated(log: CommitLog, first: int, last: int) -> bool:
     """Return whether no time separates two entries, of which the last is not dated."""
     return _stored_ms(log, first) == _stored_ms(log, last)

@@ -29,6 +29,7 @@ from broker.backup.point_in_time import (
     index_after,
     is_dated_from,
     is_undated,
+    learns_of_fence,
     retired_from,
 )
 from broker.backup.replay import replaying
@@ -171,6 +172,7 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
             low = (exact.index if exact else log.last_index) + 1
         low = _after_retirements(generation.root, log, low, until_ms)
         has_later = is_dated_from(log, low)
+        is_forgotten = learns_of_fence(log, low, until_ms or manifest.taken_ms)
         is_cut = (until_ms is not None or low <= log.last_index) and cut(log, snapshots, low)
         snapshot = _keep_newest_usable(snapshots, log)
         if snapshot is None and log.first_index > 1:
@@ -186,6 +188,8 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
             forwarded_outputs.resend(replay, until_ms)
     if may_lack_messages:
         complete(staging, config)
+    if is_forgotten:
+        _fence(config, manifest.taken_ms)
     return has_later
 
 
@@ -200,7 +204,7 @@ def _fence(config: BrokerConfig, fence_id: int) -> None:
         if replay.store.level >= Level.DATA_IN_LOG:
             replay.append(encode_entry(SetFenced(True, fence_id)))
             remedy = "it refuses sends until `dledger broker-group add`; `retire` empties it"
-    logger.warning("%s was forgotten after its last backup: %s", config.broker_name, remedy)
+    logger.warning("%s had been forgotten by the restored time: %s", config.broker_name, remedy)
 
 
 def _after_retirements(root: Path, log: CommitLog, low: int, until_ms: int | None) -> int:

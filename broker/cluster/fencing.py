@@ -59,7 +59,7 @@ async def replicate_fence(context: BrokerContext) -> None:
     is_new = fence.is_fenced and not fence.stored.is_fenced
     if (is_new or _is_renewal_due(context)) and _can_replicate(context):
         fence_id = max(context.clock.wall_ms(), context.boot_ms)
-        await context.raft.submit(encode_entry(SetFenced(True, fence_id)))
+        await context.raft.submit(encode_entry(SetFenced(True, fence_id, fence.forgotten_ms)))
         logger.warning(
             "this broker group was forgotten; it refuses sends until `dledger broker-group add`: "
             "broker_name=%s",

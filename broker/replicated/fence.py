@@ -30,10 +30,12 @@ class SetFenced(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         fence_id: Tells a new fence from those of other copies of the broker group's data.
+        forgotten_ms: When the broker group was forgotten, or 0 if unknown. Only restores read it.
     """
 
     is_fenced: bool
     fence_id: int = 0
+    forgotten_ms: int = 0
 
 
 class SetRetired(msgspec.Struct, frozen=True, array_like=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from broker.replicated.fence import state_of
 from dledger.codes import Refusal, ResponseCode
 from dledger.errors import DLedgerError
+from dledger.remoting.broker_groups import forgotten_ms_of
 from store.state.feature_tables import RowReader
 
 
@@ -43,7 +44,7 @@ class Fence:
 
     def __init__(self, rows: RowReader) -> None:
         self._rows = rows
-        self._notices: set[str] = set()  # the addresses of the nameservers
+        self._notices: dict[str, str] = {}  # the tombstones, by address of the nameserver
         self.reload()
         rows.on_replaced(self.reload)
 
@@ -51,6 +52,11 @@ class Fence:
     def refuses_sends(self) -> bool:
         """Whether the broker group is fenced or retired."""
         return self.is_fenced or self.stored.is_retired
+
+    @property
+    def forgotten_ms(self) -> int:
+        """When the broker group was forgotten, according to the notices; 0 if unknown."""
+        return min(map(forgotten_ms_of, self._notices.values()), default=0)
 
     def reload(self) -> None:
         """Read the replicated state, which supersedes the notices so far."""
@@ -60,10 +66,10 @@ class Fence:
 
     def observe(self, nameserver: str, tombstone: str | None) -> None:
         """Record the broker group's tombstone at a nameserver, or that it has none."""
-        if tombstone not in (None, str(self.stored.fence_id)):
-            self._notices.add(nameserver)
+        if tombstone is not None and tombstone != str(self.stored.fence_id):
+            self._notices[nameserver] = tombstone
         else:
-            self._notices.discard(nameserver)
+            self._notices.pop(nameserver, None)
         self.is_fenced = self.stored.is_fenced or bool(self._notices)
 
     def voids_sends_at(self, index: int) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 
 from dledger.codes import (
@@ -28,6 +29,16 @@ async def remembered_groups(request: Request) -> set[str]:
 async def tombstones(request: Request) -> dict[str, str]:
     """Return the tombstones of the broker groups that were forgotten, and not added since."""
     return await key_values(request, FORGOTTEN_GROUPS_NAMESPACE)
+
+
+def new_tombstone(at_ms: int) -> str:
+    """Return the tombstone of a broker group that was forgotten at a wall clock time."""
+    return f"@{at_ms}"
+
+
+def forgotten_ms_of(tombstone: str) -> int:
+    """Return the time of a `new_tombstone`, or 0 if the ID of a fence has replaced it."""
+    return int(tombstone[1:]) if re.fullmatch(r"@[0-9]{1,18}", tombstone) else 0
 
 
 async def key_values(request: Request, namespace: str) -> dict[str, str]:

@@ -202,13 +202,33 @@ def test_a_broker_group_that_was_lost_and_forgotten_is_restored(old, tmp_path, h
     assert restore(tmp_path) == 0
     with LocalCluster(tmp_path / "new") as cluster:
         assert bodies_in(cluster, "out") == [b"only here"]
+        assert asyncio.run(fences(cluster)) == [True, False]
 
-        async def fences():
-            async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
-                names = "broker-a", "broker-b"
-                return [(await admin.migration().metadata(name)).is_fenced for name in names]
 
-        assert asyncio.run(fences()) == [True, False]
+async def fences(cluster):
+    async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+        names = "broker-a", "broker-b"
+        return [(await admin.migration().metadata(name)).is_fenced for name in names]
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_a_broker_group_that_has_returned_is_fenced_as_of_the_restored_time(
+    old, tmp_path, is_forgotten
+):
+    old.process(b"1")
+    wait_until(lambda: bodies_in(old.cluster, "out"))
+    times = [datetime.now().astimezone()]
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    old.cluster.stop_one("broker-a-0")
+    place = ("--nameserver", old.cluster.nameserver)
+    wait_until(lambda: dledger("broker-group", "forget", "broker-a", *place) == 0)
+    times.append(datetime.now().astimezone())
+    old.cluster.start_one("broker-a-0")
+    wait_until(lambda: dledger("broker-group", "add", "broker-a", *place) == 0)
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    assert restore(tmp_path, "--until", times[is_forgotten]) == 0
+    with LocalCluster(tmp_path / "new") as cluster:
+        assert asyncio.run(fences(cluster)) == [is_forgotten, False]
 
 
 def test_a_point_in_time_includes_the_inputs_that_were_completed_before_it(old, tmp_path):
