@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 _WAIT_S: Final = 20.0
 _PAUSE_MAX_S: Final = 2.0
 _POLL_S: Final = 0.05
+_ROUTE_CHECK_S: Final = 1.0
+_ROUTE_AGE_MAX_S: Final = 300.0  # allows for a cached route, a retried send and clock skew
 
 
 class _Reader(AsyncPullConsumer):
@@ -52,11 +54,24 @@ class _Reader(AsyncPullConsumer):
 class TopicCursor:
     """The bindings and next offsets of a process-private queue in one topic."""
 
-    __slots__ = ("bindings", "positions")
+    __slots__ = ("_complete_s", "_since_s", "bindings", "positions")
 
     def __init__(self, positions: dict[MessageQueue, int]) -> None:
         self.bindings: list[Binding] = []
         self.positions = positions
+        self._complete_s = time.time()  # the topic had no other queues then
+        self._since_s: dict[MessageQueue, float] = {}  # by queue that the topic has gained
+
+    def add_queues(self, routed: Sequence[MessageQueue]) -> None:
+        """Start at the beginning of those queues of the topic's route that are new."""
+        for queue in routed:
+            if queue not in self.positions:
+                self.positions[queue], self._since_s[queue] = 0, self._complete_s
+        self._complete_s = max(self._complete_s, time.time() - _ROUTE_AGE_MAX_S)
+
+    def is_outdated(self, queue: MessageQueue, message: ReceivedMessage) -> bool:
+        """Return whether a new queue's message is an old one, as from a retired broker group."""
+        return message.born_timestamp_ms < int(1000 * self._since_s.get(queue, 0))
 
 
 async def cursor_at_end(cluster_client: ClusterClient, topic: str) -> TopicCursor:
@@ -108,20 +123,29 @@ class TopicTailer:
     async def read_once(self) -> None:
         """Deliver the messages that are available now."""
         await self._puller.start()
-        for cursor in self._cursors.values():
-            for queue, position in list(cursor.positions.items()):
-                self._puller.seek(queue, position)
+        for topic, cursor in list(self._cursors.items()):
+            cursor.add_queues(routed := await self._puller.queues(topic))
+            for queue in routed:
+                self._puller.seek(queue, cursor.positions[queue])
                 while await self._take(queue, cursor, 0) and not self._is_full():
                     pass
 
     def add(self, topic: str) -> None:
         """Start pulling another topic."""
-        loop = asyncio.get_running_loop()
-        cursor = self._cursors[topic]
-        for queue, position in cursor.positions.items():
-            self._puller.seek(queue, position)
-            name = f"celery-tail {queue.topic}/{queue.queue_id}"
-            self._tasks.append(loop.create_task(self._run(queue, cursor), name=name))
+        self._tasks.append(asyncio.create_task(self._follow(topic), name=f"celery-tail {topic}"))
+
+    async def _follow(self, topic: str) -> None:
+        """Pull each queue that a topic has now or gets later."""
+        cursor, pulled = self._cursors[topic], set[MessageQueue]()
+        while True:
+            for queue in cursor.positions.keys() - pulled:
+                pulled.add(queue)
+                self._puller.seek(queue, cursor.positions[queue])
+                name = f"celery-tail {topic}/{queue.queue_id}"
+                self._tasks.append(asyncio.create_task(self._run(queue, cursor), name=name))
+            await asyncio.sleep(_ROUTE_CHECK_S)
+            with contextlib.suppress(DLedgerError):  # the pulls report a missing route
+                cursor.add_queues(await self._puller.queues(topic))
 
     def restart_pulls(self, topic: str) -> None:
         """Restart a topic's pulls, so that they use a tag filter that includes a new binding."""
@@ -143,9 +167,6 @@ class TopicTailer:
             try:
                 await self._take(queue, cursor, _WAIT_S)
                 failures = 0
-            except OffsetOutOfRangeError:  # the position has expired from the log
-                await self._puller.seek_to_end(queue)
-                continue
             except Exception as error:
                 if not isinstance(error, DLedgerError):  # a bug here must not stop the worker
                     logger.exception("cannot read messages, retrying: queue=%s", queue)
@@ -158,11 +179,17 @@ class TopicTailer:
                 await asyncio.sleep(_POLL_S)
 
     async def _take(self, queue: MessageQueue, cursor: TopicCursor, wait_s: float) -> bool:
-        """Pull once, and return whether there were messages."""
+        """Pull once, and return whether more messages may follow."""
         expression = expression_of(cursor.bindings)
-        messages = await self._puller.pull(queue, timeout_s=wait_s, expression=expression)
+        try:
+            messages = await self._puller.pull(queue, timeout_s=wait_s, expression=expression)
+        except OffsetOutOfRangeError as error:
+            cursor.positions[queue] = min(max(error.requested, error.offset_min), error.offset_max)
+            self._puller.seek(queue, cursor.positions[queue])
+            return True
         for message in messages:
-            self._deliver(message, cursor.bindings)
+            if not cursor.is_outdated(queue, message):
+                self._deliver(message, cursor.bindings)
         cursor.positions[queue] = await self._puller.position(queue)
         return bool(messages)
 

@@ -19,6 +19,7 @@ from dledger.errors import FlowControlError
 from dledger.remoting.bodies.pop import BindingChange
 from dledger.testing import LocalCluster
 from tests.integration.celery.test_worker import waiting
+from tests.integration.cli.test_broker_groups import QUICKLY
 from tests.support.waiting import wait_until
 
 
@@ -519,3 +520,38 @@ def test_a_mailbox_binds_in_another_broker_group_once_its_own_has_left_the_route
         queue = bind("during")
         connection.Producer().publish("ping", exchange=queue.exchange)
         assert wait_until(queue.get).payload == "ping"
+
+
+@pytest.mark.parametrize("has_consumer", [False, True])
+def test_a_mailbox_follows_its_topic_out_of_a_retired_broker_group(monkeypatch, has_consumer):
+    async def current_queues(reader, topic):
+        return (await reader._session.route(topic, refresh=True)).subscribe_queues
+
+    def has_arrived():
+        if has_consumer:
+            with contextlib.suppress(TimeoutError):
+                connection.drain_events(timeout=0.1)
+        elif message := queue.get(no_ack=True):
+            received.append(message.payload)
+        return "new" in received
+
+    monkeypatch.setattr("dledger.celery.mailboxes._Reader.queues", current_queues)
+    exchange, received = Exchange("control", type="fanout"), []
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Connection(f"dledger://{cluster.nameserver}") as connection,
+    ):
+        Queue("earlier", exchange, exclusive=True)(connection).declare()
+        connection.Producer().publish("before the binding", exchange=exchange)
+        queue = Queue("mine", exchange, exclusive=True)(connection)
+        queue.declare()
+        if has_consumer:
+            callbacks = [lambda body, _: received.append(body)]
+            connection.Consumer([queue], callbacks=callbacks, no_ack=True).consume()
+        place = "--nameserver", cluster.nameserver
+        assert run(["broker-group", "retire", "broker-a", *QUICKLY, *place]) == 0
+        client = connection.default_channel.cluster_client
+        client.run(client.queues.session.route("control%exchange", refresh=True))  # no grace time
+        connection.Producer().publish("new", exchange=exchange)
+        wait_until(has_arrived)
+        assert received == ["new"]
