@@ -52,7 +52,7 @@ class ChangeBatcher:
     def __init__(self, session: ClientSession, group: str, fields: Mapping[str, str]) -> None:
         self._session = session
         self._group = group
-        self._fields = fields
+        self.fields = fields
         self._waiting: dict[tuple[str, str], list[_Waiting]] = {}  # by broker group and topic
         self._unsupported_until_s: dict[str, float] = {}
         self._tasks = TaskSet()
@@ -124,7 +124,7 @@ class ChangeBatcher:
             response = await self._session.call_leader(
                 name,
                 RequestCode.CHANGE_LEASES,
-                {**to_ext(header), **self._fields},
+                {**to_ext(header), **self.fields},
                 encode_lease_changes(changes),
                 on_unknown_outcome=doubt,
             )

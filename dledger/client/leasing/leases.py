@@ -294,7 +294,7 @@ class LeaseManager:
             if lease.disposition is not None:
                 return
             try:
-                await lease.popper.change(message, round(self.lease_s * 1000))
+                await lease.popper.change(message, round(self.lease_s * 1000), is_renewal=True)
             except ReceiptHandleError:
                 if message is not lease.message:
                     return  # a redelivery brought a new handle

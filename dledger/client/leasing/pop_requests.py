@@ -115,7 +115,8 @@ class Popper:
         self.can_withdraw: set[str] = set()
         self._tasks = TaskSet()
         self._acks = AckBatcher(session, group)
-        self._changes = ChangeBatcher(session, group, self._lease_fields)
+        self._changes = ChangeBatcher(session, group, {})
+        self._renewals = ChangeBatcher(session, group, self._lease_fields)
         self._changing: WeakValueDictionary[int, _Turns] = WeakValueDictionary()
         self._acking: dict[int, asyncio.Future[None]] = {}  # those that needed no `_Turns`
 
@@ -261,14 +262,20 @@ class Popper:
             message.delivery_state.is_dead_letter = True
         await self.ack(message)
 
-    async def change(self, message: ReceivedMessage, invisible_ms: int) -> None:
-        """Set the remaining lease duration of a message and update its receipt handle."""
+    async def change(
+        self, message: ReceivedMessage, invisible_ms: int, *, is_renewal: bool = False
+    ) -> None:
+        """Set the remaining lease duration of a message and update its receipt handle.
+
+        `may_block` applies only with `is_renewal`: the pause before a retry must not be extended.
+        """
         turns = self._turns(message)
         number = turns.started + 1
 
         async def request() -> None:
             if turns.last_change < number:  # otherwise a later change has replaced this one
-                await self._change(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, message, invisible_ms)
+                code = RequestCode.CHANGE_MESSAGE_INVISIBLETIME
+                await self._change(code, message, invisible_ms, is_renewal=is_renewal)
                 turns.last_change = max(turns.last_change, number)
 
         await self._in_turn(message, request)
@@ -371,8 +378,16 @@ class Popper:
             return False
         return True
 
-    async def _change(self, code: RequestCode, message: ReceivedMessage, invisible_ms: int) -> None:
+    async def _change(
+        self,
+        code: RequestCode,
+        message: ReceivedMessage,
+        invisible_ms: int,
+        *,
+        is_renewal: bool = False,
+    ) -> None:
         handle, topic = self._handle(message)
+        batcher = self._renewals if is_renewal else self._changes
 
         def record(
             pop_ms: int, lease_ms: int = invisible_ms, revive_queue: int = handle.revive_queue
@@ -385,7 +400,7 @@ class Popper:
         change = LeaseChange(
             handle.queue_id, handle.start, handle.pop_ms, handle.offset, invisible_ms, is_release
         )
-        outcome = await self._changes.change(handle.broker_name, topic, change, record)
+        outcome = await batcher.change(handle.broker_name, topic, change, record)
         if outcome is Outcome.CHANGED:
             return
         header = ChangeInvisibleTimeHeader(
@@ -396,7 +411,7 @@ class Popper:
             queue_offset=handle.offset,
             invisible_ms=invisible_ms,
         )
-        ext = {**to_ext(header), **self._lease_fields}
+        ext = {**to_ext(header), **batcher.fields}
 
         async def request() -> None:
             response = await call_with_handle(self.session, handle, code, ext)

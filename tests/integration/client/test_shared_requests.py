@@ -6,7 +6,8 @@ import itertools
 import pytest
 
 from dledger import AsyncProducer, AsyncSimpleConsumer, Message
-from dledger.codes import RequestCode
+from dledger.client.leasing.pop_requests import Popper
+from dledger.codes import EXT_EXTEND_IF_BLOCKED, RequestCode
 from dledger.errors import BrokerResponseError, ConnectionLostError, ReceiptHandleError
 from dledger.testing import LocalCluster
 
@@ -34,6 +35,7 @@ class Queue:
         self.name, self.nameserver = f"jobs-{next(NUMBERS)}", cluster.nameserver
         cluster.create_topic(self.name, queue_count=2)
         self.codes, self.after, self.unknown = [], {}, set()
+        self.last_fields = {}
 
     def new_consumer(self):
         topics = {self.name: "*"}
@@ -50,6 +52,7 @@ class Queue:
         async def recorded(address, code, *arguments, **settings):
             if code in (POP, BATCH, SINGLE, RequestCode.RELEASE_POPPED):
                 self.codes.append(code)
+                self.last_fields = arguments[0]
             sent = 29_999 if code in self.unknown else code
             response = await request(address, sent, *arguments, **settings)
             if action := self.after.pop(code, None):
@@ -85,6 +88,18 @@ async def test_concurrent_receives_share_a_pop_for_exactly_their_messages(queue)
         assert await sizes(queue.receives([1, 3, 1])) == [1, 3, 1]
         assert queue.codes == [POP]
         assert await sizes(queue.receives([2, 2, 2])) == [2, 1, 0]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+async def test_only_a_renewal_is_extended_while_its_worker_is_silent(queue, count):
+    async with queue as consumer:
+        popper = Popper(consumer._session, queue.name, may_block=True)
+        messages = await consumer.receive(count)
+        for is_renewal in (True, False):
+            await asyncio.gather(
+                *(popper.change(m, 60_000, is_renewal=is_renewal) for m in messages)
+            )
+            assert (EXT_EXTEND_IF_BLOCKED in queue.last_fields) == is_renewal
 
 
 async def test_receives_with_different_leases_share_no_pop(queue):

@@ -43,7 +43,7 @@ class Receiver:
     async def release(self, message, delay_ms=0):
         return False  # as a broker of an earlier release
 
-    async def change(self, message, invisible_ms):
+    async def change(self, message, invisible_ms, is_renewal=False):
         if not invisible_ms:
             self.returned.append(message.queue_offset)
 

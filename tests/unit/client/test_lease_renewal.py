@@ -45,7 +45,8 @@ class Receiver:
             await self._record("release", message.queue_id)
         return self.can_release
 
-    async def change(self, message, invisible_ms):
+    async def change(self, message, invisible_ms, is_renewal=False):
+        assert is_renewal == (invisible_ms == LEASE_S * 1000)
         await self._record(invisible_ms / 1000, message.queue_id)
 
 
