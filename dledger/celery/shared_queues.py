@@ -77,15 +77,15 @@ class SharedQueue:
         receiver = await self._open_receiver()
         if checks:
             await receiver.check_access()
-        delivery_limit = await self._client.fetch_delivery_limit(self._name) or DELIVERY_LIMIT
+        delivery_limit = await self._client.fetch_delivery_limit(self._name)
         prefetch = self._prefetch
-        prefetch.reads_ahead &= delivery_limit > REQUEUES_MAX + 1
+        prefetch.reads_ahead &= delivery_limit is not None and delivery_limit > REQUEUES_MAX + 1
         fetcher = Fetcher(
             receiver,
             prefetch.scheduler,
             prefetch.leases,
             deliver=self._arrived,
-            delivery_limit=delivery_limit,
+            delivery_limit=delivery_limit or DELIVERY_LIMIT,
         )
         fetcher.start()
         self._client.join(self._name)

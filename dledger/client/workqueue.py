@@ -151,7 +151,7 @@ class WorkQueueClient:
 
     async def is_gone(self, topic: str) -> bool:
         """Return whether no nameserver lists a topic, although every broker group has a leader."""
-        if await self.has_topic(topic) and not self.session.routes.is_unlisted(topic):
+        if await self.is_listed(topic):
             return False
         brokers = (await self.admin.cluster()).brokers
         led = [name for name, data in brokers.items() if 0 in data.addresses]
