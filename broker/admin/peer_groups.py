@@ -44,6 +44,7 @@ from broker.replicated import topic_groups
 from broker.replicated.bindings import changed
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
+from broker.replicated.topic_groups import has_group_table
 from broker.system_topics import dead_letter_topic_config
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import (
@@ -52,7 +53,6 @@ from broker.topics.automatic_attributes import (
     keep_until_consumed,
 )
 from broker.topics.catalog import Catalog, await_created
-from broker.topics.consumption import has_group_table
 from broker.topics.provisional_exchanges import is_provisional
 from broker.topics.queue_changes import TopicChanges
 from dledger.attributes import RETENTION_MS

@@ -38,7 +38,8 @@ from broker.replicated.timer_commands import (
     deliver_prefix,
     encode_cancel,
 )
-from broker.runtime.timer_bodies import READ_S, TimerBodies, until_deadline
+from broker.runtime.time_slices import READ_S, until_deadline
+from broker.runtime.timer_bodies import TimerBodies
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS, TaskHealth
 from dledger.clock import Clock

@@ -30,7 +30,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ack
 from broker.replicated.pop_table import RunKey, pack_bits
-from broker.runtime.timer_bodies import until_deadline
+from broker.runtime.time_slices import until_deadline
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS

@@ -41,9 +41,10 @@ from broker.replicated.group_clock import EXTRAPOLATION_MAX_MS
 from broker.replicated.lite_commands import GroupProgress, SweepLite
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, LiteTable, TopicRow, parent_ids
 from broker.replicated.pop_table import queue_row
+from broker.replicated.topic_groups import has_group_table, waits_for
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
-from broker.topics.consumption import awaited_groups, has_group_table, waits_for
+from broker.topics.consumption import awaited_groups
 from dledger.errors import DLedgerError
 from dledger.model import TopicConfig
 
@@ -396,7 +397,7 @@ class LiteSweeper(Service):
         topic_id = sweep.table.topic_id
         self._delivery.make_ready(topic_id, [name for name, _ in removals])
         while removals:
-            done = await self._submit(SweepLite(topic_id, removals, readers=[*sweep.groups]))
+            done = await self._submit(SweepLite(topic_id, removals))
             removals = sweep.still_due(removals[done:])
 
     async def _submit(self, command: SweepLite) -> int:

@@ -25,7 +25,7 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC
 from broker.runtime.message_reader import real_topic
-from broker.runtime.timer_bodies import until_deadline
+from broker.runtime.time_slices import until_deadline
 from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import MessageRejectedError, RequestError

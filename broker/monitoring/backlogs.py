@@ -16,8 +16,8 @@ from broker.replicated.pop_table import (
     valid_cursor,
 )
 from broker.replicated.topic_generations import first_offset
+from broker.replicated.topic_groups import waits_for
 from broker.runtime.message_reader import MessageReader
-from broker.topics.consumption import waits_for
 from dledger.errors import DLedgerError
 from dledger.model import ConsumeFrom, MessageModel, TopicConfig
 

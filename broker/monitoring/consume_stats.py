@@ -9,9 +9,9 @@ from broker.access.permissions import GET, SEE, USE, checks, of_topic, on_cluste
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.monitoring.backlogs import group_offsets, queue_lag
+from broker.replicated.topic_groups import waits_for
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import Flow, Meter, Rate
-from broker.topics.consumption import waits_for
 from dledger.codes import EXT_HAS_HIDDEN_TOPICS
 from dledger.codes import RequestCode as Code
 from dledger.errors import RequestError

@@ -20,10 +20,10 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import Backlogs, FirstUnconsumed, group_offsets
 from broker.monitoring.queue_progress import QueueProgress
+from broker.replicated.topic_groups import waits_for
 from broker.runtime.client_registry import latest
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
-from broker.topics.consumption import waits_for
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import GROUP_TOPIC_PREFIXES, REPLAY_GROUP

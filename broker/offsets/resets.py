@@ -22,12 +22,11 @@ from broker.replicated.pop_table import (
     unpack_bits,
     valid_cursor,
 )
-from broker.replicated.topic_groups import ReleaseTopic
+from broker.replicated.topic_groups import ReleaseTopic, has_group_table, waits_for
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
-from broker.topics.consumption import has_group_table, waits_for
 from broker.topics.history_recorder import HistoryRecorder, is_skip
 from dledger.access.audit import EXT_OPERATION, Operation
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX

@@ -396,6 +396,7 @@ class PopHandlers(Service):
         now_ms = context.group_clock.now_ms()
         count_max, bytes_max = read_limits(context, criteria.group, request.count_max, BYTES_MAX)
         is_limited = policy_of(topic).has_backlog_limit
+        is_ranked = self._is_ranked(request)
         for queue_id in self._queues(request):
             pending = self._pending.get((criteria.group, topic.topic_id, queue_id))
             if pending and (
@@ -403,6 +404,8 @@ class PopHandlers(Service):
             ):
                 pending.is_contended = True
                 scan.is_incomplete = not criteria.order
+                if is_ranked:
+                    break
                 continue
             if not pending and self._needs_subscription_time(request, queue_id):
                 scan.needs_subscription_time = True
@@ -441,15 +444,24 @@ class PopHandlers(Service):
                 break
             if scan.count >= count_max or scan.size_bytes >= bytes_max:
                 break
+            if is_ranked and choice.messages and choice.has_more:
+                break
         return scan
+
+    def _is_ranked(self, request: PopRequest) -> bool:
+        """Return whether a pop must exhaust each priority before it takes from the next lower."""
+        return (
+            request.topic.has_priorities
+            and not request.criteria.order
+            and follows_priority(self._context.store.group(request.group), request.rotation)
+        )
 
     def _queues(self, request: PopRequest) -> Iterable[int]:
         if request.queue_id != ANY_QUEUE:
             return (request.queue_id,)
         rotation, criteria, topic = request.rotation, request.criteria, request.topic
         count = topic.read_queue_count
-        is_ranked = not criteria.order and topic.has_priorities
-        if is_ranked and follows_priority(self._context.store.group(criteria.group), rotation):
+        if self._is_ranked(request):
             return range(count - 1, -1, -1)
         queues = ((rotation + number) % count for number in range(count))
         if not criteria.order or not criteria.attempt_id:

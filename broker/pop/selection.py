@@ -31,6 +31,7 @@ from broker.replicated.pop_table import (
     runs_by_time,
     valid_cursor,
 )
+from broker.runtime.time_slices import REJECTED_BYTES_MAX
 from dledger.model import TopicConfig
 from store.state.feature_tables import RowReader
 
@@ -135,6 +136,7 @@ class Choice:
         expired: The number of those that were rejected because their TTL is over.
         is_full: Too many earlier pops are unacked to deliver new messages.
         is_unfinished: The scan stopped early without finding a message.
+        has_more: Further messages may be deliverable now, which one run could not include.
     """
 
     part: Part | None = None
@@ -146,6 +148,7 @@ class Choice:
     expired: int = 0
     is_full: bool = False
     is_unfinished: bool = False
+    has_more: bool = False
 
 
 class _RunBuilder:
@@ -235,6 +238,9 @@ class QueueView:
             choice.is_full = self._run_count >= RUNS_MAX
             if not choice.is_full and builder.reaches(self.cursor):
                 stop = self._take_new(choice, builder, expiry)
+            choice.has_more |= not choice.is_full and stop < self.offset_max
+        else:
+            choice.has_more = True
         choice.messages = sorted(builder.messages)
         choice.rest = max(0, self.offset_max - stop)
         if choice.messages or builder.dropped or stop > self.cursor or self._seen < 0:
@@ -251,7 +257,9 @@ class QueueView:
         order = self._criteria.order
         runs = runs_by_time(self._state.rows, self._key, self._run_count if order else 1)
         if not order and runs and runs[0][0] <= now_ms:
-            runs = runs_by_time(self._state.rows, self._key, RUNS_SEEN_MAX + len(self._claimed))
+            limit = RUNS_SEEN_MAX + len(self._claimed)
+            runs = runs_by_time(self._state.rows, self._key, limit)
+            choice.has_more = len(runs) == limit and runs[-1][0] <= now_ms
         later = [until_ms for until_ms, _ in runs if until_ms > now_ms]
         choice.visible_ms = min(later, default=None)
         repeats = order and self._is_retry()
@@ -334,16 +342,19 @@ class QueueView:
         step = 256 if expiry is None else UNITS_PER_CHECK
         start = offset = max(self.cursor, self._min)
         stop = min(self.offset_max, offset + (scan_max if filtered else builder.count_left))
-        found = len(builder.messages)
+        found, rejected_bytes = len(builder.messages), 0
         while offset < stop and builder.count_left and not (expiry and expiry.is_full):
             count = min(stop - offset, step if filtered else builder.count_left)
             units = self._state.read_unit_bytes(self._topic.topic_id, self._queue_id, offset, count)
             for at, size, code in _UNIT.iter_unpack(expiry.next_units(units) if expiry else units):
-                if (
-                    self._passes(at, size, code)
-                    and (expiry is None or expiry.passes(at, size))
-                    and not builder.put(SelectedMessage(offset, at, size))
+                if self._passes(at, size, code) and (expiry is None or expiry.passes(at, size)):
+                    if not builder.put(SelectedMessage(offset, at, size)):
+                        break
+                elif (
+                    reads_messages
+                    and (rejected_bytes := rejected_bytes + size) >= REJECTED_BYTES_MAX
                 ):
+                    stop = offset = offset + 1
                     break
                 offset += 1
         choice.skipped = offset - start - (len(builder.messages) - found)

@@ -38,6 +38,7 @@ from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import PendingResets, is_fenced
+from broker.runtime.time_slices import REJECTED_BYTES_MAX
 from broker.runtime.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
@@ -77,17 +78,28 @@ class Selection:
         next_offset: The first queue offset that was not scanned or did not fit.
         count: The number of selected messages.
         size_bytes: Their total stored size.
+        rejected_bytes: The size of the messages that failed a test, which has to read them.
         slices: The physical offset and length of each range of adjacent messages.
         is_full: A limit was reached, so the scan can stop.
     """
 
-    __slots__ = ("count", "count_max", "is_full", "next_offset", "size_bytes", "size_max", "slices")
+    __slots__ = (
+        "count",
+        "count_max",
+        "is_full",
+        "next_offset",
+        "rejected_bytes",
+        "size_bytes",
+        "size_max",
+        "slices",
+    )
 
     def __init__(self, start: int, *, count_max: int, size_bytes_max: int) -> None:
         """Start at queue offset `start`. The first message may exceed `size_bytes_max`."""
         self.next_offset = start
         self.count = 0
         self.size_bytes = 0
+        self.rejected_bytes = 0
         self.slices: list[tuple[int, int]] = []
         self.is_full = False
         self.count_max = count_max
@@ -119,6 +131,11 @@ class Selection:
                     run_start, run_size = physical_offset, size
                 count += 1
                 total += size
+            elif codes is None or tag_hash in codes:
+                self.rejected_bytes += size
+                if self.rejected_bytes >= REJECTED_BYTES_MAX:
+                    self.is_full, offset = True, offset + 1
+                    break
             offset += 1
         if run_size:
             slices.append((run_start, run_size))

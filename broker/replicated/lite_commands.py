@@ -147,16 +147,14 @@ class SweepLite(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         removals: (lite topic, offset) pairs. The messages below the offset are removed from the
-            lite topic, and the lite topic itself if it has no others.
+            lite topic, and the lite topic itself if it has no others. From `Level.DATA_IN_LOG` on,
+            a removal is void if an awaited consumer group has come to need these messages.
         groups: The progress of consumer groups.
-        readers: A lite topic does not expire if one of these consumer groups has rewound it since
-            the proposal. Ignored below `Level.DATA_IN_LOG`.
     """
 
     topic_id: int
     removals: list[tuple[_Name, U62]] = []
     groups: list[GroupProgress] = []
-    readers: list[_Name] = []
 
 
 def is_parent(batch: WriteBatch, topic_id: int) -> bool:
@@ -454,12 +452,14 @@ def apply_sweep(batch: WriteBatch, command: SweepLite, effects: AppliedEffects) 
     for found in command.groups:
         if table.group(found.group) is not None:
             _advance(_Group(batch, topic, found.group, effects), found)
+    groups = table.groups() if command.removals else {}
     for done, (name, stop) in enumerate(command.removals):
-        unfinished = _unfinished_groups(batch, table, name, stop)
-        if not set(unfinished).isdisjoint(command.readers):
+        unfinished = _unfinished_groups(batch, table, groups, name, stop)
+        if any(topic_groups.waits_for(batch, topic.name, group) for group in unfinished):
             continue
-        for group in unfinished:  # the parent no longer waits for them
-            _Group(batch, topic, group, effects).end_deliveries(name, stop)
+        for group, has_deliveries in unfinished.items():
+            if has_deliveries:
+                _Group(batch, topic, group, effects).end_deliveries(name, stop)
         left -= _remove_messages(batch, table, name, stop, left)
         if left <= 0:
             return done
@@ -472,19 +472,26 @@ def apply_sweep(batch: WriteBatch, command: SweepLite, effects: AppliedEffects) 
     return len(command.removals)
 
 
-def _unfinished_groups(batch: WriteBatch, table: LiteTable, name: str, stop: int) -> list[str]:
-    """Return the groups whose position in a lite topic needs a retained message below `stop`."""
+def _unfinished_groups(
+    batch: WriteBatch, table: LiteTable, groups: dict[str, GroupRow], name: str, stop: int
+) -> dict[str, bool]:
+    """Return the followers of a lite topic that need a retained message below `stop`.
+
+    Each is mapped to whether it has messages of the lite topic in flight.
+    """
     low, _ = batch.queue_bounds(table.topic_id, QUEUE_ID)
     if batch.level < Level.DATA_IN_LOG or stop <= low:
-        return []
-    found = []
-    for group in table.positions(name):
+        return {}
+    found = {}
+    for group in table.followers(name, groups):
         offset = batch.consumer_offset(group, table.topic_id, QUEUE_ID)
-        if (state := table.current_group(group, offset)) is not None:
+        if (state := table.current_group(group, offset)) is None:  # it was reset
+            progress = Progress(max(offset or 0, low), [])
+        else:
             progress = table.progress(name, group, state, low)
-            in_flight = [each.key.start for each in progress.in_flight]
-            if min(in_flight + table.offsets(name, progress.cursor, 1), default=stop) < stop:
-                found.append(group)
+        in_flight = [each.key.start for each in progress.in_flight]
+        if min(in_flight + table.offsets(name, progress.cursor, 1), default=stop) < stop:
+            found[group] = bool(in_flight)
     return found
 
 

@@ -32,6 +32,7 @@ import msgspec
 from broker.replicated.feature_levels import Level
 from broker.system_topics import is_tool_group
 from store.state.feature_tables import POP, RowChanges, RowReader
+from store.state.state_store import StateStore
 from store.state.write_batch import ConsumerOffset, WriteBatch
 
 HERE: Final = ""  # the source of a group that has used the topic in this broker group
@@ -124,6 +125,21 @@ def enter_committers(batch: WriteBatch, offsets: Iterable[ConsumerOffset]) -> No
 def is_seeding(rows: Rows) -> bool:
     """Return whether the table may still lack groups that had offsets at the previous level."""
     return rows.get(POP, _SEEDED) is not None
+
+
+def has_group_table(state: StateStore | WriteBatch) -> bool:
+    """Return whether the broker group has this table, and has filled it."""
+    return state.level >= Level.DATA_IN_LOG and not is_seeding(state.rows)
+
+
+def waits_for(state: StateStore | WriteBatch, topic: str, group: str) -> bool:
+    """Return whether a topic waits for a consumer group that has offsets in it.
+
+    The table lacks the tools' groups. So that reports show their offsets, they count if they exist.
+    """
+    if has_group_table(state) and not is_tool_group(group):
+        return bool(sources_of(state.rows, topic, group))
+    return state.group(group) is not None
 
 
 def seed(batch: WriteBatch, is_bound: Callable[[WriteBatch, str, str], bool]) -> None:

@@ -2,31 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Final, TypeVar
-
 from broker.interfaces import LogView
-from dledger.clock import Clock
 from dledger.errors import OffsetOutOfRangeError, RemoteProtocolError
 from dledger.message import Property, decode_stored, stored_physical_offset
 from store.state.timer_rows import DamagedTimerError, Location, Timer
 from store.state.timer_table import TimerReader
-
-READ_S: Final = 0.02  # per event loop iteration
-
-T = TypeVar("T")
-
-
-def until_deadline(items: Iterable[T], clock: Clock) -> Iterator[T]:
-    """Yield the first item, and further ones until `READ_S` have passed.
-
-    Timers are scattered over the log, so the message of each may take a read from the disk.
-    """
-    deadline_s = clock.monotonic() + READ_S
-    for item in items:
-        yield item
-        if clock.monotonic() >= deadline_s:
-            return
 
 
 class TimerBodies:

@@ -24,7 +24,7 @@ from broker.append.kept_share import FAILURE_HOLDERS
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated import bindings, topic_groups
-from broker.replicated.feature_levels import Level
+from broker.replicated.topic_groups import has_group_table
 from broker.runtime.consumer_activity import GroupQueue
 from dledger.codes import REPLAY_GROUP
 from dledger.errors import DiskFullError
@@ -45,21 +45,6 @@ class Unconsumed(NamedTuple):
 
     offset: int
     group: str | None
-
-
-def has_group_table(store: StateStore) -> bool:
-    """Return whether the broker group has the table of `topic_groups`, and has filled it."""
-    return store.level >= Level.DATA_IN_LOG and not topic_groups.is_seeding(store.rows)
-
-
-def waits_for(store: StateStore, topic: str, group: str) -> bool:
-    """Return whether a topic waits for a consumer group that has offsets in it.
-
-    The table lacks the tools' groups. So that reports show their offsets, they count if they exist.
-    """
-    if has_group_table(store) and not system_topics.is_tool_group(group):
-        return bool(topic_groups.sources_of(store.rows, topic, group))
-    return store.group(group) is not None
 
 
 def awaited_groups(context: BrokerContext, topic: str) -> set[str]:

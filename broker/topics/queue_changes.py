@@ -23,10 +23,11 @@ from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated import commands
 from broker.replicated.topic_generations import generation_of
+from broker.replicated.topic_groups import has_group_table
 from broker.runtime.bulk_changes import PartlyDoneError
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import check_unchanged
-from broker.topics.consumption import awaited_groups, has_group_table, implicit_groups
+from broker.topics.consumption import awaited_groups, implicit_groups
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from broker.topics.remote_topics import remote_consumer_groups, topic_route
 from dledger.errors import DLedgerError, InvalidParameterError

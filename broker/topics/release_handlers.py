@@ -10,9 +10,9 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level, LevelTooLowError
-from broker.replicated.topic_groups import ReleaseTopic
+from broker.replicated.topic_groups import ReleaseTopic, has_group_table
 from broker.topics.automatic_attributes import encode_with_attribute
-from broker.topics.consumption import Consumption, has_group_table
+from broker.topics.consumption import Consumption
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import OWN_GROUP_DECIDED, REPLAY_GROUP
 from dledger.codes import RequestCode as Code

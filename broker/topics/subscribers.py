@@ -20,10 +20,10 @@ from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.replicated.metadata_commands import NAME_BYTES_MAX
+from broker.replicated.topic_groups import has_group_table
 from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX
 from broker.service import Service
 from broker.topics.catalog import Catalog
-from broker.topics.consumption import has_group_table
 from dledger.codes import EXT_NO_FORWARD, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import NotLeaderError

@@ -31,12 +31,13 @@ from broker.messages.retention_policy import policy_of
 from broker.replicated import bindings, topic_groups
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
+from broker.replicated.topic_groups import has_group_table
 from broker.topics.automatic_attributes import (
     encode_with_attribute,
     is_undecided,
     keep_until_consumed,
 )
-from broker.topics.consumption import Consumption, awaited_groups, has_group_table
+from broker.topics.consumption import Consumption, awaited_groups
 from broker.topics.provisional_exchanges import is_provisional
 from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.codes import EXCHANGE_SUFFIX, OWN_GROUP_DECIDED, TASK_PROPERTY

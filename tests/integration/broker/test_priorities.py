@@ -67,6 +67,25 @@ def test_higher_priorities_are_delivered_and_redelivered_first(tmp_path):
     with_broker(tmp_path, scenario)
 
 
+@pytest.mark.parametrize("limit", ["RUNS_SEEN_MAX", "SPAN_MAX"])
+@pytest.mark.parametrize("pops", [1, 2])
+def test_lower_priorities_wait_for_redeliveries_that_need_several_pops(
+    tmp_path, monkeypatch, limit, pops
+):
+    async def scenario(client):
+        await send(client, *[3] * 8)
+        popper = Popper(client, "t")
+        for _, handle in await popper.pop(count=8):
+            assert await popper.change(handle, 0)
+        await send(client, 0)
+        monkeypatch.setattr(f"broker.pop.selection.{limit}", 2)
+        monkeypatch.setattr("broker.pop.handler.RUNS_SEEN_MAX", 2)
+        for found in await asyncio.gather(*(popper.pop(poll_ms=20_000) for _ in range(pops))):
+            assert {each.body for each, _ in found} == {b"3"}
+
+    with_broker(tmp_path, scenario)
+
+
 def test_the_priority_factor_lets_lower_priorities_through(tmp_path):
     async def scenario(client):
         await send(client, *[0, 1, 2, 3] * 8)

@@ -11,12 +11,12 @@ SERVER = "dledger.testing.server_loader.broker"
 
 
 def test_they_are_inflated_once_and_copied_in_steps_in_their_order(monkeypatch):
-    router, envelopes, bodies = (
+    router, envelopes, slices = (
         import_module(f"{SERVER}.{name}")
-        for name in ("exchanges.router", "messages.envelopes", "runtime.timer_bodies")
+        for name in ("exchanges.router", "messages.envelopes", "runtime.time_slices")
     )
     events, inflate, attached_ack = [], envelopes.inflate, router.attached_ack
-    monkeypatch.setattr(bodies, "READ_S", 0)
+    monkeypatch.setattr(slices, "READ_S", 0)
     monkeypatch.setattr(envelopes, "inflate", lambda each: events.append("copy") or inflate(each))
     monkeypatch.setattr(
         router, "attached_ack", lambda ack: events.append("ack") or attached_ack(ack)

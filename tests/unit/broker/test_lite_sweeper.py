@@ -343,10 +343,27 @@ def test_a_pass_proposes_what_a_full_pass_would(leader, monkeypatch, seed):
 def test_an_expiry_ends_the_deliveries_of_a_group_that_is_no_longer_awaited(leader):
     settle(leader, "a")
     leader.pop("g", "a")
+    leader.apply(ReleaseTopic("parent", "g"))
     leader.apply(SweepLite(leader.topic_id, [("a", 1)]))
+    leader.subscribe("g", added=["*"])
     run_virtual(leader.sweep())
     assert leader.table.topic("a") is None
     assert leader.offset_and_lag("g") == (1, 0)
+
+
+@pytest.mark.parametrize("change", ["subscription", "pop", "reset"])
+def test_an_expiry_spares_what_a_group_has_come_to_need_since_its_proposal(leader, change):
+    settle(leader, "a")
+    leader.pop("g", "a")
+    leader.ack("g")
+    run_virtual(leader.sweep())
+    {
+        "subscription": lambda: leader.subscribe("new", added=["a"]),
+        "pop": lambda: leader.pop("new", "a", follows_all=True),
+        "reset": lambda: leader.reset("g", 0),
+    }[change]()
+    leader.apply(SweepLite(leader.topic_id, [("a", 1)]))
+    assert leader.table.offsets("a", 0, 9) == [0]
 
 
 def test_a_rewind_calls_off_an_expiry_that_was_already_proposed(leader):
