@@ -20,7 +20,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.lite.ready_topics import EVERYONE, ReadyTopics
 from broker.lite.subscriptions import LiteSubscriptions, admit_consumer
-from broker.messages.dead_letters import deliveries_max
+from broker.messages.dead_letters import is_exhausted
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import BYTES_MAX, COUNT_MAX, check_lease, poll_time_ms, redelivered
 from broker.pop.lease_batcher import LeaseBatcher
@@ -241,8 +241,7 @@ class LiteDelivery(Service):
             self._unit(pop.topic.topic_id, key.start),
         )
         read = self._context.log.read
-        limit = config and deliveries_max(config, lambda: stored_reconsume_times(read(at, size)))
-        if not limit or deliveries < limit:
+        if not is_exhausted(config, deliveries, lambda: stored_reconsume_times(read(at, size))):
             return False
         dead = DeadLetterCandidate(key, key.start, at, size, deliveries)
         self._dead_letters.dead_letter(group, topic, QUEUE_ID, dead)

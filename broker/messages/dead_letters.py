@@ -5,7 +5,7 @@ group's retry topic. The delay grows with each failure. After `retry_max` redeli
 default; unlimited if negative), the message moves to the group's dead-letter topic. The paths are:
 
     `send_back`            a pull consumer returns it, or requests dead-lettering immediately
-    `deliveries_max`       the last delivery of a popped message is not acknowledged in time
+    `is_exhausted`         the last delivery of a popped message is not acknowledged in time
     `is_beyond_retries`    an ordered consumer, which retries locally, sends it to the retry topic
     `broker/pop/acks.py`   a 5.x consumer requests dead-lettering
 
@@ -133,12 +133,16 @@ def is_beyond_retries(
     return 0 <= limit < reconsume_times
 
 
-def deliveries_max(group: GroupConfig, reconsume_times: Callable[[], int]) -> int | None:
-    """Return the delivery limit of a popped message, or None if it is unlimited.
+def is_exhausted(
+    group: GroupConfig | None, deliveries: int, reconsume_times: Callable[[], int]
+) -> bool:
+    """Return whether a popped message has had its last delivery. Each message gets at least one.
 
-    `reconsume_times` returns the number of failures recorded in the stored message.
+    `reconsume_times` reads the number of failures recorded in the stored message.
     """
-    return None if group.retry_max < 0 else max(1, group.retry_max + 1 - reconsume_times())
+    if group is None or group.retry_max < 0 or deliveries < 1:
+        return False
+    return deliveries > group.retry_max or deliveries + reconsume_times() > group.retry_max
 
 
 def diverted_properties(properties: str) -> str:

@@ -36,6 +36,7 @@ TASK = "pop-dead-letters"
 _RUNS_EXAMINED = 4  # the oldest message is in one of the first runs
 TIMEOUT_REASON = "not acknowledged in time"
 IN_FLIGHT_MAX = 4096
+IN_FLIGHT_BYTES_MAX = 8 << 20  # of the copies that pops start, possibly in one loop iteration
 POSTPONE_MS = 10_000
 
 
@@ -59,7 +60,8 @@ class PopDeadLetters:
             kept: The messages with an acknowledgement or visibility change in flight.
             store_host: The packed broker address used in message IDs.
             on_dead_lettered: Called with a topic after one of its messages was dead-lettered,
-                or was made invisible for a while because dead-lettering failed.
+                or was made invisible for a while because dead-lettering failed. Also called when
+                there is capacity again for a message of the topic.
         """
         self._context = context
         self._catalog = catalog
@@ -67,6 +69,8 @@ class PopDeadLetters:
         self._store_host = store_host
         self._on_dead_lettered = on_dead_lettered
         self._pending_changes = PendingChanges(context.raft, context.log)
+        self._in_flight_bytes = 0
+        self._waiting_topics: dict[str, None] = {}  # their pops have found no capacity
 
     def is_in_flight(self, message_key: PoppedMessageKey) -> bool:
         """Return whether a message is being dead-lettered."""
@@ -92,12 +96,18 @@ class PopDeadLetters:
         if message_key in self._pending_changes or message_key in self._kept:
             return False
         config = self._context.store.group(group)
-        if config is None or not self._has_capacity():
+        if config is None:
             return False
+        is_throttled = callback is None and self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX
+        if is_throttled or not self._has_capacity():
+            self._waiting_topics[topic] = None
+            return False
+        self._in_flight_bytes += dead.size_bytes
         self._pending_changes.begin([message_key])
         health, instance = self._context.tasks.health, f"consumer group {group}"
 
         def settled(error: DLedgerError | None) -> None:
+            self._release_capacity(dead.size_bytes)
             if callback is not None:
                 self._end(message_key, error)
                 callback(error)
@@ -163,6 +173,12 @@ class PopDeadLetters:
         self._pending_changes.end([message_key], error)
         if error is None:
             self._on_dead_lettered(message_key[1])
+
+    def _release_capacity(self, size_bytes: int) -> None:
+        self._in_flight_bytes -= size_bytes
+        topics, self._waiting_topics = self._waiting_topics, {}
+        for topic in topics:
+            self._on_dead_lettered(topic)
 
     def _has_capacity(self) -> bool:
         if len(self._pending_changes) >= IN_FLIGHT_MAX:

@@ -24,7 +24,7 @@ from broker.context import BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import HandledBy, handles
-from broker.messages.dead_letters import deliveries_max
+from broker.messages.dead_letters import is_exhausted
 from broker.messages.priorities import follows_priority
 from broker.messages.retention_policy import policy_of
 from broker.pop.dead_letters import PopDeadLetters
@@ -38,7 +38,14 @@ from broker.pop.request_state import (
     is_worth_proposing,
     record_receiver,
 )
-from broker.pop.selection import RUNS_SEEN_MAX, Choice, PopCriteria, QueueView, Test
+from broker.pop.selection import (
+    RUNS_SEEN_MAX,
+    Choice,
+    PopCriteria,
+    QueueView,
+    SelectedMessage,
+    Test,
+)
 from broker.pull.admission import (
     charge_quota,
     check_filter,
@@ -315,7 +322,7 @@ class PopHandlers(Service):
             test,
             header.order,
             header.attempt_id,
-            self._deliveries_max(header.consumer_group),
+            partial(self._is_exhausted, header.consumer_group),
         )
         request.filter = header.expression_type, header.expression
         request.signature = (request.group, request.filter, header.order, header.attempt_id)
@@ -326,16 +333,12 @@ class PopHandlers(Service):
         read = self._context.log.read
         return lambda at, size: sql.matches_raw(stored_properties(read(at, size)))
 
-    def _deliveries_max(self, name: str) -> Callable[[int, int], int | None]:
-        read, store = self._context.log.read, self._context.store
+    def _is_exhausted(self, group: str, message: SelectedMessage) -> bool:
+        def reconsume_times() -> int:
+            stored = self._context.log.read(message.physical_offset, message.size_bytes)
+            return stored_reconsume_times(stored)
 
-        def limit(at: int, size: int) -> int | None:
-            group = store.group(name)
-            if group is None:
-                return None
-            return deliveries_max(group, lambda: stored_reconsume_times(read(at, size)))
-
-        return limit
+        return is_exhausted(self._context.store.group(group), message.earlier, reconsume_times)
 
     # --- selection and delivery -----------------------------------------------------------------
 

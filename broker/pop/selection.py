@@ -82,8 +82,7 @@ class PopCriteria:
         test: An additional predicate that a message must pass.
         order: Deliver nothing while earlier messages of the queue are unacked.
         attempt_id: An ordered pop that repeats the last attempt ID gets the same messages.
-        deliveries_max: Maps a message's physical offset and size to its delivery limit, which
-            allows for failures before it entered this queue. A limit of None means unlimited.
+        is_exhausted: Returns whether a message has reached its delivery limit.
     """
 
     group: str
@@ -91,7 +90,7 @@ class PopCriteria:
     test: Test | None = None
     order: bool = False
     attempt_id: str = ""
-    deliveries_max: Callable[[int, int], int | None] = lambda _at, _size: None
+    is_exhausted: Callable[[SelectedMessage], bool] = lambda _message: False
 
 
 class SelectedMessage(NamedTuple):
@@ -278,7 +277,7 @@ class QueueView:
             bit = 1 << offset - key.start
             if chosen is None:
                 builder.dropped[key] = builder.dropped.get(key, 0) | bit
-            elif self._is_dead(chosen):
+            elif self._criteria.is_exhausted(chosen):
                 choice.dead.append(DeadLetterCandidate(key, *chosen))
                 if order:
                     return False  # later messages must wait until it is dead-lettered
@@ -300,10 +299,6 @@ class QueueView:
         Below `Level.USERS`, they must all have the same delivery count.
         """
         return self._is_new or not messages or messages[0].earlier == chosen.earlier
-
-    def _is_dead(self, chosen: SelectedMessage) -> bool:
-        limit = self._criteria.deliveries_max(chosen.physical_offset, chosen.size_bytes)
-        return limit is not None and chosen.earlier >= limit
 
     def _candidates(self, keys: list[RunKey], is_repeated: bool) -> Iterator[_Candidate]:
         """Yield the unacked messages of the earlier pops named by `keys`, reading them lazily."""

@@ -82,6 +82,15 @@ def test_an_unknown_outcome_is_retried_only_after_it_is_resolved() -> None:
     assert not letters.is_in_flight(PLACE)
 
 
+def test_large_dead_letters_are_copied_a_few_at_a_time(monkeypatch) -> None:
+    monkeypatch.setattr(dead_letters, "IN_FLIGHT_BYTES_MAX", 200)
+    letters = ScriptedDeadLetters()
+    assert [letters.request(offset) for offset in range(3)] == [1, 2, 2]
+    letters.appends[0](CommitTimeoutError("nobody answers"))
+    assert letters.buried == ["t"], "the waiting pops scan again"
+    assert letters.request(2) == 3
+
+
 def test_a_failed_dead_letter_is_postponed() -> None:
     letters = ScriptedDeadLetters()
     assert letters.request() == 1

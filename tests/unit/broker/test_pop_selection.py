@@ -130,7 +130,7 @@ def test_a_filtered_redelivery_does_not_block_an_ordered_queue(tmp_path):
 def test_messages_at_the_delivery_limit_are_reported_not_delivered(tmp_path):
     state = State(tmp_path, 3)
     state.pop(count_max=2)
-    choice = state.choose(100, deliveries_max=lambda at, _size: 1 if at == 0 else None)
+    choice = state.choose(100, is_exhausted=lambda message: message.offset == 0)
     assert offsets(choice) == [1, 2]
     assert [(dead.offset, dead.deliveries) for dead in choice.dead] == [(0, 1)]
 
@@ -168,7 +168,7 @@ def test_an_ordered_pop_never_passes_a_leased_or_dead_message(tmp_path):
     state.machine.apply(ChangeVisibility(0, [longer]))
     assert not state.choose(100, order=True).messages, "the first is out still"
     assert offsets(state.choose(500, order=True)) == [0, 1, 2, 3, 4]
-    dead = state.choose(500, order=True, deliveries_max=lambda at, _size: 1 if at == 0 else None)
+    dead = state.choose(500, order=True, is_exhausted=lambda message: message.offset == 0)
     assert not dead.messages and [entry.offset for entry in dead.dead] == [0]
 
 
