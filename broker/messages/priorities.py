@@ -55,11 +55,13 @@ def _queue(topic: TopicConfig, properties: bytes) -> int:
     return min(int(raw), max(1, topic.write_queue_count) - 1)
 
 
-def follows_priority(group: GroupConfig | None, pop_count: int) -> bool:
-    """Return whether a pop follows priorities rather than round robin.
+def round_robin_turn(group: GroupConfig | None, pop_count: int) -> int | None:
+    """Return a pop's number among those that ignore priorities, or None if it follows them.
 
     Args:
         group: The consumer group, if known.
         pop_count: The number of earlier pops.
     """
-    return group is None or pop_count % 100 < int(value_of(group.attributes, PRIORITY_FACTOR, 100))
+    factor = 100 if group is None else int(value_of(group.attributes, PRIORITY_FACTOR, 100))
+    hundreds, rest = divmod(pop_count, 100)
+    return None if rest < factor else hundreds * (100 - factor) + rest - factor

@@ -25,7 +25,7 @@ from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import HandledBy, handles
 from broker.messages.dead_letters import is_exhausted
-from broker.messages.priorities import follows_priority
+from broker.messages.priorities import round_robin_turn
 from broker.messages.retention_policy import policy_of
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.lease_batcher import Done, LeaseBatcher
@@ -76,6 +76,7 @@ from dledger.errors import (
     FlowControlError,
     InvalidParameterError,
     InvariantError,
+    TopicNotFoundError,
 )
 from dledger.message import (
     ORDER_REVIVE_QUEUE,
@@ -392,15 +393,17 @@ class PopHandlers(Service):
         scan = QueueScan()
         context, criteria = self._context, request.criteria
         # The topic may have gained queues since the pop began to wait.
-        topic = context.store.topic_by_id(request.topic.topic_id) or request.topic
+        if (topic := context.store.topic_by_id(request.topic.topic_id)) is None:
+            raise TopicNotFoundError(f"topic {request.topic.name} was deleted during the request")
         request.topic = topic
         if is_routed(context.store.rows, topic.topic_id, criteria.group):
             return scan  # the group gets these messages through its own topic
         now_ms = context.group_clock.now_ms()
         count_max, bytes_max = read_limits(context, criteria.group, request.count_max, BYTES_MAX)
         is_limited = policy_of(topic).has_backlog_limit
-        is_ranked = self._is_ranked(request)
-        for queue_id in self._queues(request):
+        turn = self._turn(request)
+        is_ranked = turn is None  # each priority must be exhausted before the next lower
+        for queue_id in self._queues(request, turn):
             pending = self._pending.get((criteria.group, topic.topic_id, queue_id))
             if pending and (
                 criteria.order or pending.is_held or len(pending.claimed) >= RUNS_SEEN_MAX
@@ -451,22 +454,19 @@ class PopHandlers(Service):
                 break
         return scan
 
-    def _is_ranked(self, request: PopRequest) -> bool:
-        """Return whether a pop must exhaust each priority before it takes from the next lower."""
-        return (
-            request.topic.has_priorities
-            and not request.criteria.order
-            and follows_priority(self._context.store.group(request.group), request.rotation)
-        )
+    def _turn(self, request: PopRequest) -> int | None:
+        """Return the number from which a pop's first queue follows, or None for priority order."""
+        if request.topic.has_priorities and not request.criteria.order:
+            return round_robin_turn(self._context.store.group(request.group), request.rotation)
+        return request.rotation
 
-    def _queues(self, request: PopRequest) -> Iterable[int]:
+    def _queues(self, request: PopRequest, turn: int | None) -> Iterable[int]:
         if request.queue_id != ANY_QUEUE:
             return (request.queue_id,)
-        rotation, criteria, topic = request.rotation, request.criteria, request.topic
-        count = topic.read_queue_count
-        if self._is_ranked(request):
+        criteria, count = request.criteria, request.topic.read_queue_count
+        if turn is None:
             return range(count - 1, -1, -1)
-        queues = ((rotation + number) % count for number in range(count))
+        queues = ((turn + number) % count for number in range(count))
         if not criteria.order or not criteria.attempt_id:
             return queues
         # A retry scans its earlier queues first: they are blocked for other consumers.

@@ -23,6 +23,7 @@ from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.inbox import Inbox
 from dledger.celery.payload import is_dropped, published, to_payload
 from dledger.celery.routing import READERS, Binding, Names, expression_of
+from dledger.celery.topic_cursor import TopicCursor
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.leasing.pop_requests import is_permanent
 from dledger.client.retry import backoff_s
@@ -37,7 +38,6 @@ _WAIT_S: Final = 20.0
 _PAUSE_MAX_S: Final = 2.0
 _POLL_S: Final = 0.05
 _ROUTE_CHECK_S: Final = 1.0
-_ROUTE_AGE_MAX_S: Final = 300.0  # allows for a cached route, a retried send and clock skew
 
 
 class _Reader(AsyncPullConsumer):
@@ -49,29 +49,6 @@ class _Reader(AsyncPullConsumer):
 
     def _announced(self, topics: list[str]) -> list[SubscriptionData]:
         return []
-
-
-class TopicCursor:
-    """The bindings and next offsets of a process-private queue in one topic."""
-
-    __slots__ = ("_complete_s", "_since_s", "bindings", "positions")
-
-    def __init__(self, positions: dict[MessageQueue, int]) -> None:
-        self.bindings: list[Binding] = []
-        self.positions = positions
-        self._complete_s = time.time()  # the topic had no other queues then
-        self._since_s: dict[MessageQueue, float] = {}  # by queue that the topic has gained
-
-    def add_queues(self, routed: Sequence[MessageQueue]) -> None:
-        """Start at the beginning of those queues of the topic's route that are new."""
-        for queue in routed:
-            if queue not in self.positions:
-                self.positions[queue], self._since_s[queue] = 0, self._complete_s
-        self._complete_s = max(self._complete_s, time.time() - _ROUTE_AGE_MAX_S)
-
-    def is_outdated(self, queue: MessageQueue, message: ReceivedMessage) -> bool:
-        """Return whether a new queue's message is an old one, as from a retired broker group."""
-        return message.born_timestamp_ms < int(1000 * self._since_s.get(queue, 0))
 
 
 async def cursor_at_end(cluster_client: ClusterClient, topic: str) -> TopicCursor:
@@ -188,7 +165,7 @@ class TopicTailer:
             self._puller.seek(queue, cursor.positions[queue])
             return True
         for message in messages:
-            if not cursor.is_outdated(queue, message):
+            if cursor.admit(queue, message):
                 self._deliver(message, cursor.bindings)
         cursor.positions[queue] = await self._puller.position(queue)
         return bool(messages)

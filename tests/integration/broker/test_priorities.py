@@ -5,11 +5,13 @@ import json
 
 import pytest
 
+from broker.messages.priorities import round_robin_turn
 from cli.main import run
 from dledger import (
     Admin,
     AsyncSimpleConsumer,
     ConsumeFrom,
+    GroupConfig,
     Message,
     Producer,
     SimpleConsumer,
@@ -102,6 +104,13 @@ def test_the_priority_factor_lets_lower_priorities_through(tmp_path):
         assert {await next_one(fair) for _ in range(8)} == {"0", "1", "2", "3"}
 
     with_broker(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("factor", [0, 80, 95, 99, 100])
+def test_every_priority_gets_its_turn_whatever_the_factor(factor):
+    group = GroupConfig(name="g", attributes={"priority.factor": str(factor)})
+    turns = [round_robin_turn(group, count) for count in range(1000)]
+    assert [turn for turn in turns if turn is not None] == [*range(10 * (100 - factor))]
 
 
 def test_a_batch_has_one_priority(tmp_path):

@@ -1,10 +1,12 @@
-"""A scan that reads large messages only to reject them proceeds in short steps."""
+"""Tests of the conditions that end the scan of a pull or pop."""
 
 import asyncio
 
 from broker.pop.selection import QueueView
 from broker.pull.handler import Selection
+from broker.replicated.commands import encode_delete_topic
 from broker.runtime.time_slices import REJECTED_BYTES_MAX
+from dledger.codes import ResponseCode
 from store.state.keys import UNIT
 from tests.support.brokers import single_broker
 from tests.support.pop_client import Popper
@@ -35,3 +37,16 @@ def test_a_pop_continues_in_steps_until_it_finds_a_message(tmp_path, monkeypatch
     monkeypatch.setattr("broker.pop.selection.REJECTED_BYTES_MAX", 2000)
     asyncio.run(main())
     assert steps == [2, 2, 1]
+
+
+async def test_a_pop_is_refused_if_its_topic_is_deleted_after_the_scan(tmp_path, monkeypatch):
+    def delete_first(view, *arguments, **limits):
+        monkeypatch.undo()
+        broker.raft.propose(encode_delete_topic("t"), lambda *_: None)
+        return view.choose(*arguments, **limits)
+
+    async with single_broker(tmp_path) as (broker, client):
+        await client.send("t", b"x", queue_id=0)
+        monkeypatch.setattr(QueueView, "choose", delete_first)
+        response = await Popper(client, "t").ask(poll_ms=2000)
+        assert response.code == ResponseCode.TOPIC_NOT_EXIST

@@ -1,0 +1,56 @@
+"""The progress of a mailbox in one topic. No I/O.
+
+A topic can gain queues, and a retired broker group copies its old messages into them. A mailbox
+skips the copies of what it has read, and of what preceded its binding.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Final
+
+from dledger.celery.routing import Binding
+from dledger.message import Property, ReceivedMessage
+from dledger.model import MessageQueue
+
+RECENT_MAX: Final = 1000
+_SLACK_MS: Final = 300_000  # for a cached route, a retried send and clock skew
+
+
+class TopicCursor:
+    """The bindings and next offsets of a process-private queue in one topic."""
+
+    __slots__ = ("_horizon_ms", "_recent", "_since_ms", "bindings", "positions")
+
+    def __init__(self, positions: dict[MessageQueue, int]) -> None:
+        self.bindings: list[Binding] = []
+        self.positions = positions
+        self._recent = OrderedDict[tuple[str, int], str]()  # the broker group by ID and due time
+        self._horizon_ms = int(time.time() * 1000)  # older messages are read or not wanted
+        self._since_ms: dict[MessageQueue, int] = {}  # the horizon when the topic gained a queue
+
+    def add_queues(self, routed: Sequence[MessageQueue]) -> None:
+        """Start at the beginning of those queues of the topic's route that are new."""
+        for queue in routed:
+            if queue not in self.positions:
+                self.positions[queue], self._since_ms[queue] = 0, self._horizon_ms
+
+    def admit(self, queue: MessageQueue, message: ReceivedMessage) -> bool:
+        """Record that a message was read, and return whether to deliver it."""
+        due_ms = _due_ms(message)
+        if due_ms < self._since_ms.get(queue, 0):
+            return False
+        first_source = self._recent.setdefault((message.message_id, due_ms), queue.broker_name)
+        if len(self._recent) > RECENT_MAX:
+            (_, oldest_ms), _ = self._recent.popitem(last=False)
+            read_ms = min(oldest_ms + 1, message.store_timestamp_ms - _SLACK_MS)
+            self._horizon_ms = max(self._horizon_ms, read_ms)
+        return first_source == queue.broker_name
+
+
+def _due_ms(message: ReceivedMessage) -> int:
+    """Return when a message was sent or, if it was delayed, when it became due."""
+    due = message.properties.get(Property.TIMER_OUT_MS, "")
+    return max(message.born_timestamp_ms, int(due) if due.isdecimal() and len(due) < 20 else 0)
