@@ -127,6 +127,10 @@ class LogView(Protocol):
         """How many missing or damaged index files of segments were rebuilt."""
         ...
 
+    def verified_range(self, physical_offset: int) -> tuple[int, int]:
+        """Return the range that a read at an offset verifies. It is empty in the tail cache."""
+        ...
+
     def locate(self, physical_offset: int) -> tuple[int, int] | None:
         """Return the index and term of the entry that contains a physical offset."""
         ...

@@ -22,6 +22,7 @@ import msgspec
 from broker.context import BrokerContext
 from broker.messages.copies import copy_of
 from broker.messages.envelopes import Routing, addressed_copy, is_selected, routing_of
+from broker.messages.read_budget import ReadBudget
 from broker.messages.retention_policy import policy_of
 from broker.pop.selection import Choice, PopCriteria, QueueView, SelectedMessage
 from broker.replicated import bindings
@@ -201,6 +202,7 @@ class ExchangeRouter(Service):
     ) -> list[Choice]:
         """Select a batch from each queue of an exchange's topic, as long as there is room left."""
         now_ms, choices = self._context.group_clock.now_ms(), []
+        budget = ReadBudget(self._context.log.verified_range)
         for number in range(source.read_queue_count):
             # The first queue varies, so that none starves while room is scarce.
             queue_id = (now_ms + number) % source.read_queue_count
@@ -208,11 +210,12 @@ class ExchangeRouter(Service):
                 now_ms,
                 count_max=min(BATCH_MESSAGES_MAX, count_left),
                 bytes_max=min(BATCH_BYTES_MAX, bytes_left),
+                budget=budget,
             )
             choices.append(choice)
             count_left -= len(choice.messages)
             bytes_left -= sum(message.size_bytes for message in choice.messages)
-            if min(count_left, bytes_left) <= 0:
+            if min(count_left, bytes_left) <= 0 or budget.is_spent:
                 break
         return choices
 

@@ -21,6 +21,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.lite.ready_topics import EVERYONE, ReadyTopics
 from broker.lite.subscriptions import LiteSubscriptions, admit_consumer
 from broker.messages.dead_letters import is_exhausted
+from broker.messages.read_budget import ReadBudget
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.handler import BYTES_MAX, COUNT_MAX, check_lease, poll_time_ms, redelivered
 from broker.pop.lease_batcher import LeaseBatcher
@@ -195,7 +196,7 @@ class LiteDelivery(Service):
         low, _ = context.store.queue_bounds(pop.topic.topic_id, QUEUE_ID)
         now_ms, wanted = context.group_clock.now_ms(), min(pop.header.message_count_max, COUNT_MAX)
         count_max, bytes_max = read_limits(context, group, wanted, BYTES_MAX)
-        selection = _Selection()
+        selection, budget = _Selection(), ReadBudget(context.log.verified_range)
         if len(consumers.names) > NAMES_MAX:
             consumers.names.clear()
         for _ in range(NAMES_PER_ITERATION):
@@ -225,8 +226,10 @@ class LiteDelivery(Service):
             for count, offset in enumerate(offsets, 1):
                 selection.counts[name], consumers.names[offset] = count, name
                 selection.count += 1
-                selection.size_bytes += self._unit(pop.topic.topic_id, offset).size_bytes
-                if selection.count >= count_max or selection.size_bytes >= bytes_max:
+                at, size_bytes, _ = self._unit(pop.topic.topic_id, offset)
+                selection.size_bytes += size_bytes
+                is_spent = budget.charge(at, size_bytes)
+                if is_spent or selection.count >= count_max or selection.size_bytes >= bytes_max:
                     return selection
         return selection
 

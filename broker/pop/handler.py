@@ -26,6 +26,7 @@ from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import HandledBy, handles
 from broker.messages.dead_letters import is_exhausted
 from broker.messages.priorities import round_robin_turn
+from broker.messages.read_budget import ReadBudget
 from broker.messages.retention_policy import policy_of
 from broker.pop.dead_letters import PopDeadLetters
 from broker.pop.lease_batcher import Done, LeaseBatcher
@@ -401,6 +402,7 @@ class PopHandlers(Service):
         now_ms = context.group_clock.now_ms()
         count_max, bytes_max = read_limits(context, criteria.group, request.count_max, BYTES_MAX)
         is_limited = policy_of(topic).has_backlog_limit
+        budget = ReadBudget(context.log.verified_range)
         turn = self._turn(request)
         is_ranked = turn is None  # each priority must be exhausted before the next lower
         for queue_id in self._queues(request, turn):
@@ -426,6 +428,7 @@ class PopHandlers(Service):
                 now_ms,
                 count_max=count_max - scan.count,
                 bytes_max=bytes_max - scan.size_bytes,
+                budget=budget,
                 expiry=expiry,
             )
             for dead in choice.dead:
@@ -448,7 +451,7 @@ class PopHandlers(Service):
                 scan.expired_letters = expiry.expired
                 scan.is_unfinished = True
                 break
-            if scan.count >= count_max or scan.size_bytes >= bytes_max:
+            if scan.count >= count_max or scan.size_bytes >= bytes_max or budget.is_spent:
                 break
             if is_ranked and choice.messages and choice.has_more:
                 break

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, Protocol
 
 from broker.filters.tags import TagCodes
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
+from broker.messages.read_budget import ReadBudget
 from broker.pop.pending_pops import PendingPops
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_commands import Part, Pick
@@ -31,7 +32,6 @@ from broker.replicated.pop_table import (
     runs_by_time,
     valid_cursor,
 )
-from broker.runtime.time_slices import REJECTED_BYTES_MAX
 from dledger.model import TopicConfig
 from store.state.feature_tables import RowReader
 
@@ -153,10 +153,11 @@ class Choice:
 class _RunBuilder:
     """Builder of a run: the messages that one pop takes from one queue.
 
-    A run is limited in message count, bytes and offset span.
+    A run is limited in message count, bytes and offset span, and by the budget for reads.
     """
 
-    def __init__(self, count_max: int, bytes_max: int) -> None:
+    def __init__(self, count_max: int, bytes_max: int, budget: ReadBudget) -> None:
+        self.budget = budget
         self.messages: list[SelectedMessage] = []
         self.taken: dict[RunKey, int] = {}
         self.dropped: dict[RunKey, int] = {}
@@ -182,7 +183,8 @@ class _RunBuilder:
             return False
         self._low, self._high = low, high
         self.messages.append(message)
-        self.count_left -= 1
+        is_spent = self.budget.charge(message.physical_offset, message.size_bytes)
+        self.count_left = 0 if is_spent else self.count_left - 1
         return True
 
 
@@ -225,13 +227,20 @@ class QueueView:
         self.cursor = begin if self._seen < 0 else self._seen
 
     def choose(
-        self, now_ms: int, *, count_max: int, bytes_max: int, expiry: ExpiryFilter | None = None
+        self,
+        now_ms: int,
+        *,
+        count_max: int,
+        bytes_max: int,
+        budget: ReadBudget,
+        expiry: ExpiryFilter | None = None,
     ) -> Choice:
         """Select up to `count_max` messages. Only the first may exceed `bytes_max`.
 
-        `expiry`, a new filter, applies to the messages that were never delivered.
+        `expiry`, a new filter, applies to the messages that were never delivered. `budget` is
+        shared by the queues of a scan, which must end once it is spent.
         """
-        choice, builder = Choice(), _RunBuilder(count_max, bytes_max)
+        choice, builder = Choice(), _RunBuilder(count_max, bytes_max, budget)
         stop = self.cursor
         if not self._has_runs or self._take_redeliveries(choice, builder, now_ms):
             choice.is_full = self._run_count >= RUNS_MAX
@@ -245,7 +254,7 @@ class QueueView:
         if choice.messages or builder.dropped or stop > self.cursor or self._seen < 0:
             choice.part = self._part(choice.messages, stop, builder)
         choice.is_unfinished = not choice.messages and (
-            bool(builder.dropped) or (stop > self.cursor and choice.rest > 0)
+            bool(builder.dropped) or budget.is_spent or (stop > self.cursor and choice.rest > 0)
         )
         return choice
 
@@ -337,7 +346,7 @@ class QueueView:
         step = 256 if expiry is None else UNITS_PER_CHECK
         start = offset = max(self.cursor, self._min)
         stop = min(self.offset_max, offset + (scan_max if filtered else builder.count_left))
-        found, rejected_bytes = len(builder.messages), 0
+        found = len(builder.messages)
         while offset < stop and builder.count_left and not (expiry and expiry.is_full):
             count = min(stop - offset, step if filtered else builder.count_left)
             units = self._state.read_unit_bytes(self._topic.topic_id, self._queue_id, offset, count)
@@ -345,10 +354,7 @@ class QueueView:
                 if self._passes(at, size, code) and (expiry is None or expiry.passes(at, size)):
                     if not builder.put(SelectedMessage(offset, at, size)):
                         break
-                elif (
-                    reads_messages
-                    and (rejected_bytes := rejected_bytes + size) >= REJECTED_BYTES_MAX
-                ):
+                elif reads_messages and builder.budget.charge(at, size):
                     stop = offset = offset + 1
                     break
                 offset += 1

@@ -25,6 +25,7 @@ from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
 from broker.handler_registry import HandledBy, handles
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
+from broker.messages.read_budget import ReadBudget
 from broker.messages.retention_policy import policy_of
 from broker.pull.admission import (
     charge_quota,
@@ -38,7 +39,6 @@ from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import PendingResets, is_fenced
-from broker.runtime.time_slices import REJECTED_BYTES_MAX
 from broker.runtime.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
@@ -78,28 +78,29 @@ class Selection:
         next_offset: The first queue offset that was not scanned or did not fit.
         count: The number of selected messages.
         size_bytes: Their total stored size.
-        rejected_bytes: The size of the messages that failed a test, which has to read them.
         slices: The physical offset and length of each range of adjacent messages.
         is_full: A limit was reached, so the scan can stop.
     """
 
     __slots__ = (
+        "_budget",
         "count",
         "count_max",
         "is_full",
         "next_offset",
-        "rejected_bytes",
         "size_bytes",
         "size_max",
         "slices",
     )
 
-    def __init__(self, start: int, *, count_max: int, size_bytes_max: int) -> None:
+    def __init__(
+        self, start: int, *, count_max: int, size_bytes_max: int, budget: ReadBudget | None = None
+    ) -> None:
         """Start at queue offset `start`. The first message may exceed `size_bytes_max`."""
+        self._budget = budget or ReadBudget()
         self.next_offset = start
         self.count = 0
         self.size_bytes = 0
-        self.rejected_bytes = 0
         self.slices: list[tuple[int, int]] = []
         self.is_full = False
         self.count_max = count_max
@@ -114,7 +115,7 @@ class Selection:
             test: An additional predicate that a message must pass.
         """
         offset, count, total = self.next_offset, self.count, self.size_bytes
-        slices = self.slices
+        slices, budget = self.slices, self._budget
         run_start, run_size = slices.pop() if slices else (0, 0)
         for physical_offset, size, tag_hash in _UNIT.iter_unpack(units):
             if (codes is None or tag_hash in codes) and (
@@ -129,14 +130,15 @@ class Selection:
                     if run_size:
                         slices.append((run_start, run_size))
                     run_start, run_size = physical_offset, size
+                    budget.charge(physical_offset, size)  # `size_max` limits adjacent messages
                 count += 1
                 total += size
-            elif codes is None or tag_hash in codes:
-                self.rejected_bytes += size
-                if self.rejected_bytes >= REJECTED_BYTES_MAX:
-                    self.is_full, offset = True, offset + 1
-                    break
+            elif codes is None or tag_hash in codes:  # the test has read it
+                budget.charge(physical_offset, size)
             offset += 1
+            if budget.is_spent:
+                self.is_full = True
+                break
         if run_size:
             slices.append((run_start, run_size))
         self.next_offset, self.count, self.size_bytes = offset, count, total
@@ -417,7 +419,10 @@ class PullHandlers(Service):
         """Select messages from `start`, which must be within `bounds`."""
         store = self._context.store
         offset_min, offset_max = bounds
-        selection = Selection(start, count_max=pull.count_max, size_bytes_max=pull.bytes_max)
+        budget = ReadBudget(self._context.log.verified_range)
+        selection = Selection(
+            start, count_max=pull.count_max, size_bytes_max=pull.bytes_max, budget=budget
+        )
         stop = offset_max
         step = pull.count_max
         test = None if pull.sql is None else self._tester(pull.sql)

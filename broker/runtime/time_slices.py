@@ -1,4 +1,4 @@
-"""The limits on the work of one task or request in one event loop iteration."""
+"""The limit on the time that background work takes in one event loop iteration."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 from dledger.clock import Clock
 
 READ_S: Final = 0.02  # per event loop iteration
-REJECTED_BYTES_MAX: Final = 8 << 20  # of the messages that one scan reads and does not select
+
 
 T = TypeVar("T")
 

@@ -958,6 +958,13 @@ class CommitLog:
         except CorruptRecordError as error:
             raise self._read_error(error) from None
 
+    def verified_range(self, physical_offset: int) -> tuple[int, int]:
+        """Return the range that a read at an offset verifies. It is empty in the tail cache."""
+        try:
+            return self._reader.verified_range(physical_offset)
+        except CorruptRecordError as error:
+            raise self._read_error(error) from None
+
     def _read_error(self, error: CorruptRecordError) -> StoreError:
         if not self.on_damage(error):
             return error

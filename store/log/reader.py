@@ -132,6 +132,16 @@ class LogReader:
         index = segment.index_at(physical_offset)
         return index, segment.term_at(index)
 
+    def verified_range(self, physical_offset: int) -> tuple[int, int]:
+        """See `CommitLog.verified_range`."""
+        end = self._segments[-1].end if self._segments else 0
+        if self._cache.find(physical_offset) or not self.offset_min <= physical_offset < end:
+            return physical_offset, physical_offset
+        segment = self.segment_at(physical_offset)
+        self.mark_recently_used(segment)
+        start, stop = segment.bounds(segment.index_at(physical_offset))
+        return segment.base + start, segment.base + stop
+
     def span(self, first: int, last: int, bytes_max: int) -> Span:
         """See `CommitLog.span`."""
         segment = self.segment_of_index(first)

@@ -2,6 +2,7 @@
 
 from struct import Struct
 
+from broker.messages.read_budget import ReadBudget
 from broker.pop.selection import PopCriteria, QueueView
 from broker.replicated.commands import encode_put_topic
 from broker.replicated.feature_levels import NEWEST
@@ -49,7 +50,7 @@ class PopQueue:
         view = QueueView(
             self, PopCriteria(self.group, **criteria), self.topic, 0, lambda: self.bounds[0]
         )
-        return view.choose(now_ms, count_max=count_max, bytes_max=bytes_max)
+        return view.choose(now_ms, count_max=count_max, bytes_max=bytes_max, budget=ReadBudget())
 
     def apply_choice(self, choice, now_ms=0, *, invisible_ms=100, attempt_id=""):
         """Apply a selection and return its `RunKey`."""

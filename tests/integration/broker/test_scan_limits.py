@@ -2,11 +2,13 @@
 
 import asyncio
 
+from broker.messages.read_budget import READ_BYTES_MAX
 from broker.pop.selection import QueueView
 from broker.pull.handler import Selection
 from broker.replicated.commands import encode_delete_topic
-from broker.runtime.time_slices import REJECTED_BYTES_MAX
+from dledger import Message, Producer, PullConsumer, SimpleConsumer
 from dledger.codes import ResponseCode
+from dledger.testing import LocalCluster
 from store.state.keys import UNIT
 from tests.support.brokers import single_broker
 from tests.support.pop_client import Popper
@@ -14,7 +16,8 @@ from tests.support.pop_client import Popper
 
 def test_a_pull_stops_after_the_message_that_reaches_the_limit():
     selection = Selection(10, count_max=32, size_bytes_max=1024)
-    selection.add(9 * UNIT.pack(0, REJECTED_BYTES_MAX // 2, 0), None, lambda *_: False)
+    half = READ_BYTES_MAX // 2
+    selection.add(b"".join(UNIT.pack(n * half, half, 0) for n in range(9)), None, lambda *_: False)
     assert (selection.next_offset, selection.is_full) == (12, True)
 
 
@@ -34,7 +37,7 @@ def test_a_pop_continues_in_steps_until_it_finds_a_message(tmp_path, monkeypatch
 
     steps, choose = [], QueueView.choose
     monkeypatch.setattr(QueueView, "choose", recorded)
-    monkeypatch.setattr("broker.pop.selection.REJECTED_BYTES_MAX", 2000)
+    monkeypatch.setattr("broker.messages.read_budget.READ_BYTES_MAX", 2000)
     asyncio.run(main())
     assert steps == [2, 2, 1]
 
@@ -50,3 +53,21 @@ async def test_a_pop_is_refused_if_its_topic_is_deleted_after_the_scan(tmp_path,
         monkeypatch.setattr(QueueView, "choose", delete_first)
         response = await Popper(client, "t").ask(poll_ms=2000)
         assert response.code == ResponseCode.TOPIC_NOT_EXIST
+
+
+def test_small_messages_in_large_records_come_a_few_at_a_time(monkeypatch):
+    with LocalCluster(1, settings={"store": {"tail_cache_bytes": 0}}) as cluster:
+        budgets, place = (
+            "dledger.testing.server_loader.broker.messages.read_budget",
+            {"nameserver": cluster.nameserver},
+        )
+        monkeypatch.setattr(f"{budgets}.READ_BYTES_MAX", 100_000)
+        cluster.create_topic("t", queue_count=1)
+        batch = [Message("t", b"!", tags="alert"), *(Message("t", bytes(2000)) for _ in range(30))]
+        with Producer(**place) as producer:
+            for _ in range(5):
+                queue = producer.send_batch(batch)[0].queue
+        with PullConsumer("pulling", **place) as puller:
+            assert [len(puller.pull(queue, expression="alert")) for _ in range(3)] == [2, 2, 1]
+        with SimpleConsumer("popping", subscriptions={"t": "alert"}, **place) as consumer:
+            assert [len(consumer.receive()) for _ in range(3)] == [2, 2, 1]
