@@ -78,7 +78,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         snapshots: The snapshots, by applied index. Released versions did not list them.
         cut: From the latest complete run, if that has copied all broker groups of the cluster.
         earlier_cuts: The index of each earlier cut within this log, by its time.
-        known_groups, known_ms: The cluster's broker groups at the latest complete run; its time.
+        known_groups, known_ms: The cluster's broker groups at the latest finished run; its time.
         retired_ms: The time of the first backup of the cluster that records this one's retirement.
         retentions: The cluster's recent retentions, each with the latest time it may have applied.
     """
@@ -101,6 +101,15 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     known_ms: int = 0
     retired_ms: int | None = None
     retentions: dict[int, int] = {}
+
+    @property
+    def member_ms(self) -> int:
+        """The latest time at which the broker group is known to have had a leader in the cluster.
+
+        A survivor may be copied long after the others have continued without it.
+        """
+        is_survivor = self.cut is not None and not self.cut.groups
+        return self.known_ms if is_survivor else self.taken_ms
 
     def cut_indexes(self) -> dict[int, int]:
         """Return the index of each cut within this log by its time, the latest cut included."""

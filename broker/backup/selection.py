@@ -41,9 +41,9 @@ def forgotten_groups(manifests: Mapping[str, Manifest], until_ms: int | None) ->
     return {
         name
         for name, own in manifests.items()
-        if until_ms is None or until_ms > own.taken_ms
+        if until_ms is None or until_ms > own.member_ms
         for other in manifests.values()
-        if other.known_ms > own.taken_ms and name not in other.known_groups
+        if other.known_ms > own.member_ms and name not in other.known_groups
     }
 
 

@@ -86,7 +86,8 @@ def send_back(
 ) -> SendBack:
     """Decide whether a failed message is redelivered or dead-lettered.
 
-    A message is dead-lettered immediately if the properties needed for redelivery do not fit.
+    A message is dead-lettered immediately if the properties needed for redelivery do not fit, or
+    if one contains the byte 0x01.
 
     Args:
         message: The failed message, with its properties as stored.

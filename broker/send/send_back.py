@@ -111,7 +111,7 @@ class SendBackHandlers:
         elif command.ext.get(EXT_OPERATION) == Operation.RETRY:
             raise InvalidParameterError(
                 f"consumer group {group.name} has no retry queue, or the message's properties are "
-                "too large for a retry: send the message again instead"
+                "too large for a retry or contain the byte 0x01: send the message again instead"
             )
         queue = GroupQueue(group.name, message.topic, message.queue_id)
         committed = self._context.store.consumer_offset(*queue)

@@ -101,6 +101,8 @@ def test_a_broker_group_that_a_later_copy_does_not_know_was_forgotten():
     copies = {"a": latest, "lost": copy(100), "down": copy(100), "added": copy(600)}
     assert forgotten_groups(copies, None) == forgotten_groups(copies, 101) == {"lost"}
     assert not forgotten_groups(copies, 100)
+    survivor = copy(950, known_ms=0, cut=Cut(950, 50, []))
+    assert forgotten_groups(copies | {"lost": survivor, "down": survivor}, None) == {"lost"}
 
 
 def test_a_time_around_a_retirement_is_refused():
