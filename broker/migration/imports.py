@@ -215,7 +215,10 @@ class ImportHandlers:
         raw, topic = bytes(stored_properties(stored)), self._existing(message.topic)
         if has_ttl(raw) and (destination := self._context.store.topic(real_topic(stored))):
             self._ttl_topics.mark(destination)
-        is_aging = may_expire(topic) and not due_ms and (has_ttl(raw) or policy_of(topic).ttl_ms)
+        earlier_age_ms = 0
+        if may_expire(topic) and not due_ms:
+            is_aging = has_ttl(raw) or policy_of(topic).ttl_ms
+            earlier_age_ms = max(1, stored_earlier_age_ms(stored) + age_ms if is_aging else 0)
         copy = copy_of(
             message,
             topic=message.topic,
@@ -224,7 +227,7 @@ class ImportHandlers:
             properties=decode_properties(raw),
             raw=raw,
             store_host=self._store_host,
-            earlier_age_ms=stored_earlier_age_ms(stored) + age_ms if is_aging else 0,
+            earlier_age_ms=earlier_age_ms,
         )
         # A waiting message has its due time in place of the tag hash, and no indexed keys.
         return EncodedMessage(copy.stored, tag_hash=due_ms) if due_ms else copy

@@ -16,37 +16,43 @@ from dledger.message import Property, ReceivedMessage
 from dledger.model import MessageQueue
 
 RECENT_MAX: Final = 1000
-_SLACK_MS: Final = 300_000  # for a cached route, a retried send and clock skew
+_SLACK_MS: Final = 300_000  # for a retried send and clock skew
 
 
 class TopicCursor:
     """The bindings and next offsets of a process-private queue in one topic."""
 
-    __slots__ = ("_horizon_ms", "_recent", "_since_ms", "bindings", "positions")
+    __slots__ = ("_added", "_bound_ms", "_read_ms", "_recent", "bindings", "positions")
 
     def __init__(self, positions: dict[MessageQueue, int]) -> None:
         self.bindings: list[Binding] = []
         self.positions = positions
+        self._bound_ms = int(time.time() * 1000)
+        self._added: set[MessageQueue] = set()  # since the binding
         self._recent = OrderedDict[tuple[str, int], str]()  # the broker group by ID and due time
-        self._horizon_ms = int(time.time() * 1000)  # older messages are read or not wanted
-        self._since_ms: dict[MessageQueue, int] = {}  # the horizon when the topic gained a queue
+        self._read_ms: dict[str, int] = {}  # by broker group: its older messages have been read
 
     def add_queues(self, routed: Sequence[MessageQueue]) -> None:
         """Start at the beginning of those queues of the topic's route that are new."""
         for queue in routed:
             if queue not in self.positions:
-                self.positions[queue], self._since_ms[queue] = 0, self._horizon_ms
+                self.positions[queue] = 0
+                self._added.add(queue)
 
     def admit(self, queue: MessageQueue, message: ReceivedMessage) -> bool:
         """Record that a message was read, and return whether to deliver it."""
         due_ms = _due_ms(message)
-        if due_ms < self._since_ms.get(queue, 0):
-            return False
+        if message.prepared_transaction_offset < 0:  # moved; see `stored_earlier_age_ms`
+            sources = {each.broker_name for each in self.positions} - {queue.broker_name}
+            read_ms = min((self._read_ms.get(name, 0) for name in sources), default=0)
+            if due_ms < max(self._bound_ms, read_ms):
+                return False
+        elif queue in self._added and message.store_timestamp_ms < self._bound_ms:
+            return False  # its broker group was down at the binding
         first_source = self._recent.setdefault((message.message_id, due_ms), queue.broker_name)
         if len(self._recent) > RECENT_MAX:
-            (_, oldest_ms), _ = self._recent.popitem(last=False)
-            read_ms = min(oldest_ms + 1, message.store_timestamp_ms - _SLACK_MS)
-            self._horizon_ms = max(self._horizon_ms, read_ms)
+            (_, oldest_ms), source = self._recent.popitem(last=False)
+            self._read_ms[source] = min(oldest_ms + 1, message.store_timestamp_ms - _SLACK_MS)
         return first_source == queue.broker_name
 
 

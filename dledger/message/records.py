@@ -641,7 +641,8 @@ def stored_earlier_age_ms(buffer: _Buffer) -> int:
     """Return the part of a moved message's time to live that has passed in other broker groups.
 
     It is stored as a negative prepared offset. Unlike a property, that field cannot be sent, so
-    neither a replay nor a forwarded message inherits it.
+    neither a replay nor a forwarded message inherits it. It is at least 1, which marks the message
+    as moved, except in retries, dead letters and delayed messages.
     """
     offset: int = _I64.unpack_from(buffer, _reconsume_times_at(buffer) + _I32.size)[0]
     return max(0, -offset)

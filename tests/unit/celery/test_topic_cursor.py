@@ -2,6 +2,9 @@
 
 import time
 
+import pytest
+from msgspec.structs import replace
+
 from dledger import MessageQueue
 from dledger.celery.topic_cursor import RECENT_MAX, TopicCursor
 from dledger.message import Property, ReceivedMessage
@@ -19,12 +22,25 @@ def message(sent_s, due_s=None):
     return ReceivedMessage(topic="t", body=b"", properties=properties, **times)
 
 
-def test_a_new_queue_delivers_what_became_due_after_the_binding():
+def moved(original):
+    return replace(original, prepared_transaction_offset=-1)
+
+
+def test_the_clock_of_a_sender_drops_no_original():
     cursor = TopicCursor({OLD: 7})
     cursor.add_queues([OLD, NEW])
     assert cursor.positions == {OLD: 7, NEW: 0}
+    assert cursor.admit(OLD, message(-90))
+    assert cursor.admit(NEW, replace(message(5), born_timestamp_ms=1))
+    assert not cursor.admit(NEW, message(-80)), "it was stored before the binding"
+
+
+@pytest.mark.parametrize("queues", [[OLD], [OLD, NEW], [NEW]])
+def test_only_copies_that_became_due_after_the_binding_are_delivered(queues):
+    cursor = TopicCursor(dict.fromkeys(queues, 7))
+    cursor.add_queues([NEW])
     messages = message(-90), message(-80, due_s=-70), message(-60, due_s=5), message(5)
-    assert [cursor.admit(NEW, each) for each in messages] == [False, False, True, True]
+    assert [cursor.admit(NEW, moved(each)) for each in messages] == [False, False, True, True]
 
 
 def test_copies_of_messages_that_were_read_are_skipped():
@@ -32,5 +48,5 @@ def test_copies_of_messages_that_were_read_are_skipped():
     *read, unread = [message(second) for second in range(1, 2 * RECENT_MAX)]
     assert all(cursor.admit(OLD, each) for each in read)
     cursor.add_queues([NEW])
-    assert [each for each in [*read, unread] if cursor.admit(NEW, each)] == [unread]
+    assert [each for each in [*read, unread] if cursor.admit(NEW, moved(each))] == [unread]
     assert not cursor.admit(OLD, unread)
