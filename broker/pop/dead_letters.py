@@ -16,6 +16,7 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
+from broker.messages.read_budget import ReadBudget
 from broker.pop.pending_changes import PendingChanges, PoppedMessageKey
 from broker.pop.selection import DeadLetterCandidate
 from broker.replicated import pop_table
@@ -36,7 +37,6 @@ TASK = "pop-dead-letters"
 _RUNS_EXAMINED = 4  # the oldest message is in one of the first runs
 TIMEOUT_REASON = "not acknowledged in time"
 IN_FLIGHT_MAX = 4096
-IN_FLIGHT_BYTES_MAX = 8 << 20  # of the copies that pops start, possibly in one loop iteration
 POSTPONE_MS = 10_000
 
 
@@ -69,7 +69,8 @@ class PopDeadLetters:
         self._store_host = store_host
         self._on_dead_lettered = on_dead_lettered
         self._pending_changes = PendingChanges(context.raft, context.log)
-        self._in_flight_bytes = 0
+        # Limits the copies that pops start, and is renewed when all of them have ended.
+        self._budget, self._copy_count = ReadBudget(context.log.verified_range), 0
         self._waiting_topics: dict[str, None] = {}  # their pops have found no capacity
 
     def is_in_flight(self, message_key: PoppedMessageKey) -> bool:
@@ -98,16 +99,18 @@ class PopDeadLetters:
         config = self._context.store.group(group)
         if config is None:
             return False
-        is_throttled = callback is None and self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX
+        is_throttled = callback is None and self._budget.is_spent
         if is_throttled or not self._has_capacity():
             self._waiting_topics[topic] = None
             return False
-        self._in_flight_bytes += dead.size_bytes
+        if callback is None:
+            self._budget.charge(dead.physical_offset, dead.size_bytes)
+            self._copy_count += 1
         self._pending_changes.begin([message_key])
         health, instance = self._context.tasks.health, f"consumer group {group}"
 
         def settled(error: DLedgerError | None) -> None:
-            self._release_capacity(dead.size_bytes)
+            self._release_capacity(was_charged=callback is None)
             if callback is not None:
                 self._end(message_key, error)
                 callback(error)
@@ -174,8 +177,10 @@ class PopDeadLetters:
         if error is None:
             self._on_dead_lettered(message_key[1])
 
-    def _release_capacity(self, size_bytes: int) -> None:
-        self._in_flight_bytes -= size_bytes
+    def _release_capacity(self, *, was_charged: bool) -> None:
+        self._copy_count -= was_charged
+        if not self._copy_count:
+            self._budget = ReadBudget(self._context.log.verified_range)
         topics, self._waiting_topics = self._waiting_topics, {}
         for topic in topics:
             self._on_dead_lettered(topic)

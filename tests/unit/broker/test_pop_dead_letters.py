@@ -28,7 +28,7 @@ class ScriptedDeadLetters(PopDeadLetters):
         self.buried: list[str] = []
         self.raft = SimpleNamespace(applied_index=10, term=1, propose=self._propose)
         self.proposed: list[Any] = []
-        self.log = SimpleNamespace(last_index=10)
+        self.log = SimpleNamespace(last_index=10, verified_range=lambda at: (at, at))
         store = SimpleNamespace(group=lambda _name: object())
         gate = SimpleNamespace(check=lambda: None)
         context: Any = SimpleNamespace(
@@ -83,11 +83,12 @@ def test_an_unknown_outcome_is_retried_only_after_it_is_resolved() -> None:
 
 
 def test_large_dead_letters_are_copied_a_few_at_a_time(monkeypatch) -> None:
-    monkeypatch.setattr(dead_letters, "IN_FLIGHT_BYTES_MAX", 200)
+    monkeypatch.setattr("broker.messages.read_budget.READ_BYTES_MAX", 200)
     letters = ScriptedDeadLetters()
     assert [letters.request(offset) for offset in range(3)] == [1, 2, 2]
     letters.appends[0](CommitTimeoutError("nobody answers"))
     assert letters.buried == ["t"], "the waiting pops scan again"
+    letters.appends[1](None)
     assert letters.request(2) == 3
 
 
