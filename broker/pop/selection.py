@@ -103,7 +103,7 @@ class SelectedMessage(NamedTuple):
 
 
 class _Candidate(NamedTuple):
-    """A message due for redelivery. `chosen` is None if it was deleted or filtered out."""
+    """A message due for redelivery. `chosen` is None if it was deleted or has another tag."""
 
     key: RunKey
     offset: int
@@ -262,7 +262,7 @@ class QueueView:
 
     def _take_redeliveries(self, choice: Choice, builder: _RunBuilder, now_ms: int) -> bool:
         """Select the messages due for redelivery. Return whether new messages may follow."""
-        order = self._criteria.order
+        order, test = self._criteria.order, self._criteria.test
         runs = runs_by_time(self._state.rows, self._key, self._run_count if order else 1)
         if not order and runs and runs[0][0] <= now_ms:
             limit = RUNS_SEEN_MAX + len(self._claimed)
@@ -290,6 +290,10 @@ class QueueView:
                 choice.dead.append(DeadLetterCandidate(key, *chosen))
                 if order:
                     return False  # later messages must wait until it is dead-lettered
+            elif test is not None and not test(chosen.physical_offset, chosen.size_bytes):
+                builder.dropped[key] = builder.dropped.get(key, 0) | bit
+                if builder.budget.charge(chosen.physical_offset, chosen.size_bytes):
+                    return False
             elif self._can_join(builder.messages, chosen):
                 if not builder.put(chosen):
                     return False
@@ -320,7 +324,7 @@ class QueueView:
                     yield _Candidate(key, offset, chosen)
 
     def _read(self, start: int, bits: int) -> list[tuple[int, SelectedMessage | None]]:
-        """Return the messages of a bitmap, with None for deleted or filtered messages."""
+        """Return the messages of a bitmap, with None for those deleted or with other tags."""
         offsets = offsets_of(start, bits)
         held = [offset for offset in offsets if self._min <= offset < self.offset_max]
         found: list[tuple[int, SelectedMessage | None]] = [
@@ -332,7 +336,7 @@ class QueueView:
         units = self._state.read_unit_bytes(self._topic.topic_id, self._queue_id, held[0], count)
         for offset in held:
             at, size, code = _UNIT.unpack_from(units, (offset - held[0]) * _UNIT.size)
-            wanted = self._passes(at, size, code)
+            wanted = self._criteria.codes is None or code in self._criteria.codes
             found.append((offset, SelectedMessage(offset, at, size) if wanted else None))
         return found
 

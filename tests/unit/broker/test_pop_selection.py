@@ -135,6 +135,23 @@ def test_messages_at_the_delivery_limit_are_reported_not_delivered(tmp_path):
     assert [(dead.offset, dead.deliveries) for dead in choice.dead] == [(0, 1)]
 
 
+def test_a_filter_reads_only_the_redeliveries_that_a_pop_can_use(tmp_path):
+    state, read = State(tmp_path, 9), []
+    state.pop(count_max=9)
+    choice = state.choose(
+        100,
+        count_max=1,
+        is_exhausted=lambda message: message.offset < 3,
+        test=lambda at, _size: read.append(at) or len(read) > 1,
+    )
+    assert (len(choice.dead), len(choice.part.dropped), offsets(choice), len(read)) == (
+        3,
+        1,
+        [4],
+        2,
+    )
+
+
 def test_thousands_of_extended_leases_do_not_block_new_messages(tmp_path):
     state = State(tmp_path, 3000)
     for _ in range(10):
