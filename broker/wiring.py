@@ -307,9 +307,13 @@ def make_services(
     def on_visibility(topic: str) -> None:
         pops.visibility_changed(topic)
 
+    def on_dead_lettered(topic: str) -> None:
+        on_visibility(topic)
+        lite.resume_dead_letters(topic)
+
     leases = PopLeases(context, on_visibility=on_visibility, redirect=redirect)
     dead_letters = PopDeadLetters(
-        context, catalog, in_flight, store_host=store_host, on_dead_lettered=on_visibility
+        context, catalog, in_flight, store_host=store_host, on_dead_lettered=on_dead_lettered
     )
     other_groups = OtherGroups(context, client)
     imports = ImportHandlers(context, catalog, delays, timers, other_groups, store_host=store_host)

@@ -84,6 +84,7 @@ class _Consumers:
         proposed: The lite topics in pops that are not applied yet.
         names: A cache of the lite topics of recently selected messages, by offset.
         evicted: By client, the lite topics that it has lost and not been told about.
+        throttled: Some lite topics whose dead letters wait for capacity. Others wait for a timer.
     """
 
     alarm: Alarm
@@ -91,6 +92,7 @@ class _Consumers:
     proposed: set[str] = field(default_factory=set)
     names: dict[int, str] = field(default_factory=dict)
     evicted: dict[bytes, list[str]] = field(default_factory=dict)
+    throttled: dict[str, None] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -222,6 +224,8 @@ class LiteDelivery(Service):
             # If anything below fails or has no effect, this timer brings the name back.
             ready.add_at(name, now_ms + RETRY_MS)
             if progress.in_flight and self._dead_letter(pop, progress.in_flight[0]):
+                if len(consumers.throttled) < NAMES_PER_ITERATION:
+                    consumers.throttled[name] = None
                 continue
             for count, offset in enumerate(offsets, 1):
                 selection.counts[name], consumers.names[offset] = count, name
@@ -387,6 +391,13 @@ class LiteDelivery(Service):
     def make_ready(self, topic_id: int, names: Iterable[str]) -> None:
         """Have pops check lite topics again, as after retention deleted a message in flight."""
         self.on_applied(AppliedEffects(lite_topics={(topic_id, name): None for name in names}))
+
+    def resume_dead_letters(self, topic: str) -> None:
+        """Have pops check the lite topics again whose dead letters had to wait."""
+        if (parent := self._context.store.topic(topic)) is not None:
+            for consumers in self._parents.get(parent.topic_id, {}).values():
+                names, consumers.throttled = consumers.throttled, {}
+                self.make_ready(parent.topic_id, names)
 
     def time_skipped(self) -> None:
         """Fire the timers that are due after the group clock has jumped. For tests."""

@@ -42,14 +42,17 @@ class TopicCursor:
     def admit(self, queue: MessageQueue, message: ReceivedMessage) -> bool:
         """Record that a message was read, and return whether to deliver it."""
         due_ms = _due_ms(message)
+        key = message.message_id, due_ms
         if message.prepared_transaction_offset < 0:  # moved; see `stored_earlier_age_ms`
             sources = {each.broker_name for each in self.positions} - {queue.broker_name}
             read_ms = min((self._read_ms.get(name, 0) for name in sources), default=0)
             if due_ms < max(self._bound_ms, read_ms):
                 return False
+            if len(self._recent) == RECENT_MAX:  # keep the IDs of the copies that follow
+                return key not in self._recent
         elif queue in self._added and message.store_timestamp_ms < self._bound_ms:
             return False  # its broker group was down at the binding
-        first_source = self._recent.setdefault((message.message_id, due_ms), queue.broker_name)
+        first_source = self._recent.setdefault(key, queue.broker_name)
         if len(self._recent) > RECENT_MAX:
             (_, oldest_ms), source = self._recent.popitem(last=False)
             self._read_ms[source] = min(oldest_ms + 1, message.store_timestamp_ms - _SLACK_MS)

@@ -1,12 +1,21 @@
 """Tests of the conditions that end the scan of a pull or pop."""
 
 import asyncio
+from importlib import import_module
 
 from broker.messages.read_budget import READ_BYTES_MAX
 from broker.pop.selection import QueueView
 from broker.pull.handler import Selection
 from broker.replicated.commands import encode_delete_topic
-from dledger import Message, Producer, PullConsumer, SimpleConsumer
+from dledger import (
+    Admin,
+    GroupConfig,
+    LiteConsumer,
+    Message,
+    Producer,
+    PullConsumer,
+    SimpleConsumer,
+)
 from dledger.codes import ResponseCode
 from dledger.testing import LocalCluster
 from store.state.keys import UNIT
@@ -71,3 +80,22 @@ def test_small_messages_in_large_records_come_a_few_at_a_time(monkeypatch):
             assert [len(puller.pull(queue, expression="alert")) for _ in range(3)] == [2, 2, 1]
         with SimpleConsumer("popping", subscriptions={"t": "alert"}, **place) as consumer:
             assert [len(consumer.receive()) for _ in range(3)] == [2, 2, 1]
+
+
+def test_lite_topics_continue_as_soon_as_their_dead_letters_have_capacity(monkeypatch):
+    server = "dledger.testing.server_loader.broker"
+    monkeypatch.setattr(import_module(f"{server}.messages.read_budget"), "READ_BYTES_MAX", 500)
+    monkeypatch.setattr(import_module(f"{server}.lite.delivery"), "RETRY_MS", 3_600_000)
+    with LocalCluster(1) as cluster:
+        place = {"nameserver": cluster.nameserver}
+        with Admin(**place) as admin, Producer(**place) as producer:
+            admin.create_topic("t", lite=True)
+            admin.create_group(GroupConfig(name="g", retry_max=0))
+            with LiteConsumer("g", "t", lite_topics="*", **place) as consumer:
+                for name in "abc":
+                    producer.send(Message("t", bytes(600)).with_lite_topic(name))
+                    assert consumer.receive(invisible_s=20)
+                cluster.advance(seconds=21)
+                for name in "abc":
+                    producer.send(Message("t", b"next").with_lite_topic(name))
+                assert [consumer.receive(1)[0].body for _ in "abc"] == [b"next"] * 3

@@ -49,4 +49,18 @@ def test_copies_of_messages_that_were_read_are_skipped():
     assert all(cursor.admit(OLD, each) for each in read)
     cursor.add_queues([NEW])
     assert [each for each in [*read, unread] if cursor.admit(NEW, moved(each))] == [unread]
-    assert not cursor.admit(OLD, unread)
+
+
+def test_an_original_is_skipped_after_its_copy():
+    cursor, original = TopicCursor({OLD: 0, NEW: 0}), message(1)
+    assert cursor.admit(NEW, moved(original))
+    assert not cursor.admit(OLD, original)
+
+
+def test_only_the_excess_of_a_burst_is_delivered_again():
+    cursor = TopicCursor({OLD: 0, NEW: 0})
+    burst = [
+        replace(message(1), properties={Property.UNIQUE_KEY: str(n)}) for n in range(RECENT_MAX + 2)
+    ]
+    assert all(cursor.admit(OLD, each) for each in burst)
+    assert [each for each in burst if cursor.admit(NEW, moved(each))] == burst[:2]
