@@ -36,7 +36,6 @@ from broker.pop.request_state import (
     ANY_QUEUE,
     PopRequest,
     QueueScan,
-    is_worth_proposing,
     record_receiver,
 )
 from broker.pop.selection import (
@@ -433,20 +432,9 @@ class PopHandlers(Service):
             )
             for dead in choice.dead:
                 self._dead_letters.dead_letter(criteria.group, topic.name, queue_id, dead)
-            scan.rest += choice.rest
             if choice.is_full:
                 self._full.add(topic.topic_id)
-            if choice.visible_ms is not None:
-                scan.visible_ms = min(scan.visible_ms or choice.visible_ms, choice.visible_ms)
-            frees_backlog = is_limited and choice.skipped > 0
-            if choice.part is not None and (
-                choice.messages or frees_backlog or is_worth_proposing(choice, request.skipped_min)
-            ):
-                scan.frees_backlog |= frees_backlog
-                scan.found.append((queue_id, choice))
-                scan.is_unfinished |= choice.is_unfinished
-            scan.count += len(choice.messages)
-            scan.size_bytes += sum([message.size_bytes for message in choice.messages])
+            scan.add(queue_id, choice, request.skipped_min, is_limited=is_limited)
             if expiry is not None and expiry.dead_letters and expiry.expired:
                 scan.expired_letters = expiry.expired
                 scan.is_unfinished = True

@@ -71,6 +71,32 @@ class QueueScan:
         self.is_unfinished = False  # the scan stopped early without finding a message
         # It has skipped filtered messages, which count toward a backlog limit until a pop has run.
         self.frees_backlog = False
+        self._held: list[tuple[int, Choice]] = []  # skips that are not worth an entry of their own
+
+    def add(self, queue_id: int, choice: Choice, skipped_min: int, *, is_limited: bool) -> None:
+        """Add the choice from one queue. `is_limited` is whether the topic has a backlog limit.
+
+        If there is an entry, it includes all skips. Otherwise each later scan would spend its read
+        budget on the same messages.
+        """
+        self.rest += choice.rest
+        self.count += len(choice.messages)
+        self.size_bytes += sum([message.size_bytes for message in choice.messages])
+        if choice.visible_ms is not None:
+            self.visible_ms = min(self.visible_ms or choice.visible_ms, choice.visible_ms)
+        if choice.part is None:
+            return
+        self.frees_backlog |= is_limited and choice.skipped > 0
+        self.is_unfinished |= choice.is_unfinished
+        self._held.append((queue_id, choice))
+        if (
+            self.found
+            or self.count
+            or self.frees_backlog
+            or is_worth_proposing(choice, skipped_min)
+        ):
+            self.found += self._held
+            self._held.clear()
 
 
 def is_worth_proposing(choice: Choice, skipped_min: int) -> bool:

@@ -3,6 +3,8 @@
 import asyncio
 from importlib import import_module
 
+import pytest
+
 from broker.messages.read_budget import READ_BYTES_MAX
 from broker.pop.selection import QueueView
 from broker.pull.handler import Selection
@@ -30,7 +32,8 @@ def test_a_pull_stops_after_the_message_that_reaches_the_limit():
     assert (selection.next_offset, selection.is_full) == (12, True)
 
 
-def test_a_pop_continues_in_steps_until_it_finds_a_message(tmp_path, monkeypatch):
+@pytest.mark.parametrize("queues", [1, 4])
+def test_a_pop_rejects_each_message_once_in_short_steps(tmp_path, monkeypatch, queues):
     def recorded(view, *arguments, **limits):
         choice = choose(view, *arguments, **limits)
         steps.append(choice.skipped)
@@ -38,17 +41,19 @@ def test_a_pop_continues_in_steps_until_it_finds_a_message(tmp_path, monkeypatch
 
     async def main():
         async with single_broker(tmp_path) as (_, client):
-            for number in range(6):
-                await client.send("t", bytes(1000), properties={"n": str(number)}, queue_id=0)
+            for queue_id in range(queues):
+                for _ in range(5):
+                    await client.send("t", bytes(1000), properties={"n": "0"}, queue_id=queue_id)
+            await client.send("t", b"wanted", properties={"n": "5"}, queue_id=queues - 1)
             wanted = {"expression_type": "SQL92", "expression": "n = 5"}
-            [(found, _)] = await Popper(client, "t").pop(queue_id=0, poll_ms=20_000, **wanted)
-            assert found.queue_offset == 5
+            [(found, _)] = await Popper(client, "t").pop(poll_ms=20_000, **wanted)
+            assert found.body == b"wanted"
 
     steps, choose = [], QueueView.choose
     monkeypatch.setattr(QueueView, "choose", recorded)
     monkeypatch.setattr("broker.messages.read_budget.READ_BYTES_MAX", 2000)
     asyncio.run(main())
-    assert steps == [2, 2, 1]
+    assert (max(steps), sum(steps)) == (2, 5 * queues)
 
 
 async def test_a_pop_is_refused_if_its_topic_is_deleted_after_the_scan(tmp_path, monkeypatch):
