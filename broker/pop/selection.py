@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, Protocol
 
 from broker.filters.tags import TagCodes
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
-from broker.messages.read_budget import ReadBudget
+from broker.messages.read_budget import READ_BYTES_MAX, ReadBudget
 from broker.pop.pending_pops import PendingPops
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_commands import Part, Pick
@@ -280,6 +280,7 @@ class QueueView:
             candidates = sorted(candidates, key=lambda candidate: candidate.offset)
         else:
             candidates = itertools.islice(candidates, CANDIDATES_MAX)
+        dead_bytes = 0
         for key, offset, chosen in candidates:
             if not builder.count_left:
                 return False
@@ -290,6 +291,8 @@ class QueueView:
                 choice.dead.append(DeadLetterCandidate(key, *chosen))
                 if order:
                     return False  # later messages must wait until it is dead-lettered
+                if (dead_bytes := dead_bytes + chosen.size_bytes) >= READ_BYTES_MAX:
+                    break  # no more can be copied at once
             elif test is not None and not test(chosen.physical_offset, chosen.size_bytes):
                 builder.dropped[key] = builder.dropped.get(key, 0) | bit
                 if builder.budget.charge(chosen.physical_offset, chosen.size_bytes):

@@ -152,6 +152,14 @@ def test_a_filter_reads_only_the_redeliveries_that_a_pop_can_use(tmp_path):
     )
 
 
+def test_a_scan_finds_only_a_few_large_dead_letters(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.pop.selection.READ_BYTES_MAX", 1)
+    state = State(tmp_path, 4)
+    state.pop(count_max=3)
+    choice = state.choose(100, is_exhausted=lambda _: True)
+    assert (len(choice.dead), offsets(choice)) == (1, [3])
+
+
 def test_thousands_of_extended_leases_do_not_block_new_messages(tmp_path):
     state = State(tmp_path, 3000)
     for _ in range(10):
