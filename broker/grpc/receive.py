@@ -330,7 +330,8 @@ class _ReceiveCall:
             if not future.done():
                 future.set_result(popped)
             elif popped.code == ResponseCode.SUCCESS:
-                self._renewal.record_undelivered(_runs_of(popped, header))
+                for _, handle in _messages_of(popped, self._context.config.broker_name):
+                    self._release(header, handle)
 
         is_lite = isinstance(header, PopLiteHeader)
         code = RequestCode.POP_LITE_MESSAGE if is_lite else RequestCode.POP_MESSAGE
@@ -348,7 +349,8 @@ class _ReceiveCall:
         """Send the popped messages to the client, and release those that do not fit."""
         runs = _runs_of(popped, header)
         if self.is_closed:
-            self._renewal.record_undelivered(runs)
+            for _, handle in messages:
+                self._release(header, handle)
             return
         call = self._call
         self._delivered = runs
@@ -356,8 +358,7 @@ class _ReceiveCall:
         size_bytes = 0
         for message, handle in messages:
             if size_bytes > INFLATED_BYTES_MAX or call.call.is_congested():
-                release = _lease_change(header, handle, 0)
-                call.submit(RequestCode.RELEASE_POPPED, release, done=lambda _: None)
+                self._release(header, handle)
             else:
                 call.write(_response_of(message, handle, topic))
                 size_bytes += len(message.body)
@@ -367,6 +368,18 @@ class _ReceiveCall:
         call.end()
         if self._auto_renew and self._delivered:
             self._renewal.record_delivered(call.client.client_id, call.call, runs)
+
+    def _release(self, header: _Header, handle: ReceiptHandle) -> None:
+        """Return a message that was not sent. If possible, its delivery does not count."""
+
+        def done(response: RemotingResponse) -> None:
+            if response.code != ResponseCode.SUCCESS and is_whole_run:
+                key = RunKey(handle.start, handle.pop_ms)
+                run = LeasedRun(header.consumer_group, header.topic, handle.queue_id, key)
+                self._renewal.record_undelivered([run])
+
+        is_whole_run = self.is_closed  # otherwise the client has other messages of the run
+        self._call.submit(RequestCode.RELEASE_POPPED, _lease_change(header, handle, 0), done=done)
 
     def _closed(self) -> None:
         self.is_closed = True

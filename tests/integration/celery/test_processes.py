@@ -84,6 +84,7 @@ class Shop:
         self.name = folder.name
         self.url = f"dledger://{cluster.nameserver.replace('127.0.0.1', 'localhost')}/{self.name}"
         self.app = Celery(broker=self.url, set_as_current=False)
+        self.app.conf.broker_transport_options = {"send_timeout": 30}  # outlasts a stalled disk
         self._workers = []
 
     def start_worker(self, pool, *options, lease_s=60, acks="late", results=""):

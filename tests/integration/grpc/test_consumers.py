@@ -4,6 +4,7 @@ import asyncio
 import json
 import math
 import zlib
+from unittest.mock import Mock
 
 import pytest
 
@@ -295,16 +296,19 @@ def test_poll_time_depends_on_the_request_and_the_deadline(asked_s, remaining_s,
     assert poll_time_s(asked, remaining_s) == waits_s
 
 
-def test_cancelled_receive_takes_no_messages(tmp_path):
-    async def scenario(_broker, client, consumer):
+@pytest.mark.parametrize("is_withdrawn", [True, False], ids=["waiting", "in flight"])
+def test_cancelled_receive_takes_no_messages(tmp_path, is_withdrawn):
+    async def scenario(broker, client, consumer):
+        polls = broker._services.pops.polls
+        polls.withdraw = Mock(wraps=polls.withdraw if is_withdrawn else None)
         call = consumer.connection.begin(
             "/apache.rocketmq.v2.MessagingService/ReceiveMessage", consumer.metadata, 30
         )
         call.write(consumer.receive_request(poll_s=20).SerializeToString())
         call.half_close()
-        await asyncio.sleep(0.1)
+        await until(lambda: polls.table, "the pop waits")
         call.cancel()
-        await asyncio.sleep(0.1)
+        await until(lambda: polls.withdraw.called, "the broker has seen the cancellation")
         await client.send("t", b"x")
         (message,) = await consumer.receive(poll_s=5)
         assert message.system_properties.delivery_attempt == 1
