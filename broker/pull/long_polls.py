@@ -123,7 +123,11 @@ class LongPolls(Service, Generic[Request]):
     def resume(self, request: Request) -> None:
         """Serve a request that is not in the table, unless nobody would get the response."""
         if not request.connection.is_closing:
-            self.attempt(self._serve, request)
+            self.attempt(self._check_and_serve, request)
+
+    def _check_and_serve(self, request: Request) -> None:
+        self._check_readable(request)  # outside the table, it has missed `on_applied`
+        self._serve(request)
 
     def attempt(self, action: Callable[[Request], None], request: Request) -> None:
         """Run an action on a request, so that a failure ends only that request."""
@@ -171,16 +175,18 @@ class LongPolls(Service, Generic[Request]):
         for request in self.table:
             self.end(request)
 
+    def _check_readable(self, request: Request) -> None:
+        store = self._context.store
+        if (topic := store.topic_by_id(request.topic.topic_id)) is None:
+            raise TopicNotFoundError(f"topic {request.topic.name} was deleted")
+        check_readable(topic)
+        if (group := store.group(request.group)) is not None:
+            check_may_consume(group)
+
     def _check_again(self, request: Request) -> None:
         """Refuse a waiting request if its topic or its consumer group may no longer be read."""
-        store = self._context.store
         try:
-            topic = store.topic_by_id(request.topic.topic_id)
-            if topic is None:
-                raise TopicNotFoundError(f"topic {request.topic.name} was deleted")
-            check_readable(topic)
-            if (group := store.group(request.group)) is not None:
-                check_may_consume(group)
+            self._check_readable(request)
         except RequestError as error:
             if self.table.remove(request):
                 self.fail(request, error)

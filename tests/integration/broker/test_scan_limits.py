@@ -8,7 +8,7 @@ import pytest
 from broker.messages.read_budget import READ_BYTES_MAX
 from broker.pop.selection import QueueView
 from broker.pull.handler import Selection
-from broker.replicated.commands import encode_delete_topic
+from broker.replicated.commands import encode_delete_topic, encode_put_group
 from dledger import (
     Admin,
     GroupConfig,
@@ -56,17 +56,27 @@ def test_a_pop_rejects_each_message_once_in_short_steps(tmp_path, monkeypatch, q
     assert (max(steps), sum(steps)) == (2, 5 * queues)
 
 
-async def test_a_pop_is_refused_if_its_topic_is_deleted_after_the_scan(tmp_path, monkeypatch):
-    def delete_first(view, *arguments, **limits):
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        (encode_delete_topic("t"), ResponseCode.TOPIC_NOT_EXIST),
+        (encode_put_group(GroupConfig(name="g", consume_enable=False)), ResponseCode.NO_PERMISSION),
+    ],
+    ids=["deleted", "paused"],
+)
+async def test_a_pop_is_checked_again_between_its_scans(tmp_path, monkeypatch, command, code):
+    def change_first(view, *arguments, **limits):
         monkeypatch.undo()
-        broker.raft.propose(encode_delete_topic("t"), lambda *_: None)
+        monkeypatch.setattr("broker.pop.selection.UNITS_SCANNED_MAX", 1)
+        broker.raft.propose(command, lambda *_: None)
         return view.choose(*arguments, **limits)
 
     async with single_broker(tmp_path) as (broker, client):
-        await client.send("t", b"x", queue_id=0)
-        monkeypatch.setattr(QueueView, "choose", delete_first)
-        response = await Popper(client, "t").ask(poll_ms=2000)
-        assert response.code == ResponseCode.TOPIC_NOT_EXIST
+        for _ in range(2):
+            await client.send("t", b"x", queue_id=0)
+        monkeypatch.setattr(QueueView, "choose", change_first)
+        response = await Popper(client, "t", group="g").ask(poll_ms=2000, expression="other")
+        assert response.code == code
 
 
 def test_small_messages_in_large_records_come_a_few_at_a_time(monkeypatch):

@@ -108,6 +108,7 @@ KEPT = {
     "lite/subscriptions.py:LiteSubscriptions": (LEADER_ONLY, None),
     "lite/sweeper.py:_Pass": (LEADER_ONLY, None),
     "pop/lease_batcher.py:LeaseBatcher": ("requests in flight", None),
+    "pop/dead_letters.py:PopDeadLetters": ("requests in flight", None),
     "pop/handler.py:PopHandlers": (LEADER_ONLY, None),
     "pull/handler.py:PullHandlers": (NOTIFIED, "_replay_to _selected"),
     "pull/long_polls.py:LongPolls": (NOTIFIED, "_woken"),
