@@ -58,6 +58,8 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
         groups.update(topic_groups.groups_of(store.rows, topic))
     else:
         groups.update(store.groups_in(topic))
+        if (config := store.topic(topic)) is not None:
+            groups.update(bindings.queues_of(store.rows, config.topic_id))
     return _of_users(groups)
 
 
@@ -148,6 +150,9 @@ class Consumption:
                 groups[topic].add(group)
             if number % GROUPS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
+        for topic_id, queue in () if has_group_table(store) else bindings.routes(store.rows):
+            if (exchange := store.topic_by_id(topic_id)) is not None:
+                groups[exchange.name].add(queue)  # it has no group record before its first worker
         for group, topic in context.clients.shared_subscriptions():
             groups[topic].add(group)
         return cls(store, {topic: _of_users(names) for topic, names in groups.items()})

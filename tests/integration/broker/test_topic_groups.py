@@ -8,7 +8,7 @@ from broker.cluster.raft_setup import raise_level
 from broker.replicated import feature_levels, topic_groups
 from broker.replicated.bindings import ChangeBindings
 from broker.replicated.commands import encode_entry, encode_raise_level
-from broker.topics.consumption import Consumption
+from broker.topics.consumption import Consumption, awaited_groups
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
 from dledger.message import Message, encode_batch, iter_stored
@@ -81,12 +81,24 @@ async def test_the_offsets_of_the_previous_level_fill_the_table(tmp_path, monkey
         await client.heartbeat("c", "old", {"other": "*"})
         await client.heartbeat("c", "brief", {"t": "*"})
         await leave(client, "c", "brief")
+        binding = ChangeBindings(
+            "t",
+            "bound",
+            [BindingRule(exchange="t", kind="fanout", routing_key="", queue="bound")],
+            [],
+            [0],
+        )
+        await broker.raft.submit(encode_entry(binding))
         assert listed(broker) == []
-        assert (await Consumption.load(broker._services.context)).groups_of("t") == {"old"}
+        context = broker._services.context
+        assert (await Consumption.load(context)).groups_of("t") == {"old", "bound"}
+        assert awaited_groups(context, "t") == {"old", "bound"}
         assert "feature level 4" in (await release(client, "old")).remark
         await broker.raft.submit(encode_raise_level(feature_levels.Level.DATA_IN_LOG))
         assert "old" in listed(broker)
-        await until(lambda: listed(broker) == ["brief", "old"], "the subscription is recorded")
+        await until(
+            lambda: listed(broker) == ["bound", "brief", "old"], "the subscription is recorded"
+        )
 
 
 async def test_the_table_is_filled_in_steps_and_offsets_count_meanwhile(tmp_path, monkeypatch):
