@@ -59,6 +59,9 @@ class Log:
         del self.ends[last_index + 1 :]
         del self.image[self.ends[-1] :]
 
+    def verified_range(self, physical_offset):
+        return physical_offset, physical_offset
+
     def read(self, physical_offset, size_bytes):
         return memoryview(bytes(self.image[physical_offset : physical_offset + size_bytes]))
 
