@@ -56,6 +56,8 @@ class BrokerContext:
         statistics: Traffic statistics.
         grpc_address: The `host:port` advertised to gRPC clients; empty without a gRPC port.
         waiting_tables: The requests that wait for messages, by kind.
+        unrecorded_subscriptions: The (topic, consumer group) pairs that `topic_groups` still lacks.
+            The value is False if the group has been deleted since.
         activity: Recent consumer activity, for diagnostics.
         quotas: Rate limits of topics and consumer groups.
         topic_orders: The fixed queue counts of order topics.
@@ -86,6 +88,7 @@ class BrokerContext:
     statistics: Statistics
     grpc_address: str = ""
     waiting_tables: list[Sized] = field(default_factory=list)
+    unrecorded_subscriptions: dict[tuple[str, str], bool] = field(default_factory=dict)
     activity: Activity = field(default_factory=Activity)
     quotas: Quotas = field(default_factory=Quotas)
     topic_orders: TopicOrders = field(default_factory=TopicOrders)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -58,9 +58,16 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
         groups.update(topic_groups.groups_of(store.rows, topic))
     else:
         groups.update(store.groups_in(topic))
-        if (config := store.topic(topic)) is not None:
-            groups.update(bindings.queues_of(store.rows, config.topic_id))
+        groups.update(group for name, group in _unrecorded(context) if name == topic)
     return _of_users(groups)
+
+
+def _unrecorded(context: BrokerContext) -> Iterator[tuple[str, str]]:
+    """Yield the subscriptions and bindings, which may have neither offsets nor a group record."""
+    yield from (pair for pair, exists in context.unrecorded_subscriptions.items() if exists)
+    for topic_id, queue in bindings.routes(context.store.rows):
+        if (exchange := context.store.topic_by_id(topic_id)) is not None:
+            yield exchange.name, queue
 
 
 def groups_for_copy(context: BrokerContext, topic: str) -> set[str]:
@@ -150,9 +157,8 @@ class Consumption:
                 groups[topic].add(group)
             if number % GROUPS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
-        for topic_id, queue in () if has_group_table(store) else bindings.routes(store.rows):
-            if (exchange := store.topic_by_id(topic_id)) is not None:
-                groups[exchange.name].add(queue)  # it has no group record before its first worker
+        for topic, group in () if has_group_table(store) else _unrecorded(context):
+            groups[topic].add(group)
         for group, topic in context.clients.shared_subscriptions():
             groups[topic].add(group)
         return cls(store, {topic: _of_users(names) for topic, names in groups.items()})

@@ -49,8 +49,7 @@ class Subscribers(Service):
         self._context = context
         self._catalog = catalog
         self._client = client
-        # False if the group has been deleted since. Not empty while the reporting task runs.
-        self._pending: dict[Pair, bool] = {}
+        self._pending = context.unrecorded_subscriptions  # not empty while the reporting task runs
 
     def subscribed(self, group: str, topics: Iterable[str]) -> None:
         """Record in the background that a group, which does not broadcast, subscribes to topics."""

@@ -37,7 +37,9 @@ from broker.topics.automatic_attributes import (
     is_undecided,
     keep_until_consumed,
 )
+from broker.topics.catalog import Catalog
 from broker.topics.consumption import Consumption, awaited_groups
+from broker.topics.initial_offsets import encode_initial_offsets
 from broker.topics.provisional_exchanges import is_provisional
 from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.codes import EXCHANGE_SUFFIX, OWN_GROUP_DECIDED, TASK_PROPERTY
@@ -121,8 +123,9 @@ def skip_topic_on_error(context: BrokerContext, task: str, topic: str) -> Iterat
 class TaskQueues:
     """Marker of task queues as kept until consumed."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, catalog: Catalog) -> None:
         self._context = context
+        self._catalog = catalog
         self._sampled: dict[int, int] = {}  # by topic ID: the term of `_inspect_newest`
         self._inspected: dict[Queue, range] = {}  # offsets that hold no task
         self._yielded_s = 0.0
@@ -247,12 +250,24 @@ class TaskQueues:
         context, name = self._context, topic.name
         if lacks_workers := may_lack_workers(self._context.store, topic):
             await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
+        elif not has_group_table(context.store) and not name.endswith(EXCHANGE_SUFFIX):
+            await self._add_worker_group(topic)
         if KEEP_UNTIL_CONSUMED not in topic.attributes:
             await keep_until_consumed(context, topic, "it is a task queue")
         if lacks_workers and (kept := context.store.topic_by_id(topic.topic_id)) is not None:
             await context.raft.submit(
                 encode_with_attribute(context, kept, OWN_GROUP_DECIDED, "true")
             )
+
+    async def _add_worker_group(self, topic: TopicConfig) -> None:
+        """Without the table of groups, a topic waits only for existing groups with offsets."""
+        store, name = self._context.store, topic.name
+        if store.group(name) or self._catalog.may_create_group(name):
+            self._catalog.ensure_group_soon(name)
+            queues = range(topic.read_queue_count)
+            starts = {at: store.queue_bounds(topic.topic_id, at)[0] for at in queues}
+            for command in encode_initial_offsets(store, name, starts, [name]):
+                await self._context.raft.submit(command)
 
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are, or may be, bound to it."""

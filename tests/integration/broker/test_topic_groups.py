@@ -91,8 +91,8 @@ async def test_the_offsets_of_the_previous_level_fill_the_table(tmp_path, monkey
         await broker.raft.submit(encode_entry(binding))
         assert listed(broker) == []
         context = broker._services.context
-        assert (await Consumption.load(context)).groups_of("t") == {"old", "bound"}
-        assert awaited_groups(context, "t") == {"old", "bound"}
+        assert (await Consumption.load(context)).groups_of("t") == {"old", "bound", "brief"}
+        assert awaited_groups(context, "t") == {"old", "bound", "brief"}
         assert "feature level 4" in (await release(client, "old")).remark
         await broker.raft.submit(encode_raise_level(feature_levels.Level.DATA_IN_LOG))
         assert "old" in listed(broker)

@@ -6,7 +6,8 @@ from broker.replicated import commands, topic_groups
 from broker.replicated.feature_levels import NEWEST
 from broker.topics.consumption import Consumption
 from broker.topics.subscribers import Subscribers
-from dledger.codes import RequestCode
+from broker.topics.task_queues import TaskQueues
+from dledger.codes import TASK_PROPERTY, RequestCode
 from dledger.errors import StoreError
 from tests.support.brokers import TestClient, broker_group, ready_leader
 from tests.support.waiting import until
@@ -51,6 +52,15 @@ async def test_a_group_that_was_deleted_before_the_raise_stays_deleted(tmp_path,
         await wait_for_later_subscription(leader, client)
         assert list(topic_groups.groups_of(leader.store.rows, "t")) == ["staying"]
         assert leader.store.group("gone") is None
+
+
+async def test_a_task_queue_waits_for_its_first_worker_before_the_raise(tmp_path, older_release):
+    async with running(tmp_path, older_release) as (leader, client):
+        context = leader._services.context
+        await client.send("t", b"task", properties={TASK_PROPERTY: "1"}, queue_id=0)
+        await TaskQueues(context, leader._services.catalog).mark()
+        await commit(client, "looker")
+        assert (await Consumption.load(context)).groups_of("t") == {"t", "looker"}
 
 
 async def test_a_late_report_of_a_subscription_does_not_restore_a_deleted_group(

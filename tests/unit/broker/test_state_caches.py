@@ -89,7 +89,6 @@ KEPT = {
         "what other broker groups say",
         "_absent _answers _kept _terms unknown",
     ),
-    "topics/subscribers.py:Subscribers": ("what clients have said", "_pending"),
     "lite/sweeper.py:LiteSweeper": (LEADER_ONLY, None),
     "grpc/receive.py:_ReceiveCall": ("one call", None),
     "grpc/lease_renewal.py:LeaseReporter": ("what consumers hold by their receipts", "_is_running"),
