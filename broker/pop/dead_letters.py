@@ -71,6 +71,7 @@ class PopDeadLetters:
         self._pending_changes = PendingChanges(context.raft, context.log)
         # Limits the copies that pops start, and is renewed when all of them have ended.
         self._budget, self._copy_count = ReadBudget(context.log.verified_range), 0
+        self._charged: set[tuple[str, str]] = set()  # other groups and topics still get one copy
         self._waiting_topics: dict[str, None] = {}  # their pops have found no capacity
 
     def is_in_flight(self, message_key: PoppedMessageKey) -> bool:
@@ -99,13 +100,14 @@ class PopDeadLetters:
         config = self._context.store.group(group)
         if config is None:
             return False
-        is_throttled = callback is None and self._budget.is_spent
-        if is_throttled or not self._has_capacity():
+        is_throttled = self._budget.is_spent and (group, topic) in self._charged
+        if (is_throttled and callback is None) or not self._has_capacity():
             self._waiting_topics[topic] = None
             return False
         if callback is None:
             self._budget.charge(dead.physical_offset, dead.size_bytes)
             self._copy_count += 1
+            self._charged.add((group, topic))
         self._pending_changes.begin([message_key])
         health, instance = self._context.tasks.health, f"consumer group {group}"
 
@@ -181,6 +183,7 @@ class PopDeadLetters:
         self._copy_count -= was_charged
         if not self._copy_count:
             self._budget = ReadBudget(self._context.log.verified_range)
+            self._charged.clear()
         topics, self._waiting_topics = self._waiting_topics, {}
         for topic in topics:
             self._on_dead_lettered(topic)
