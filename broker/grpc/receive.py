@@ -372,14 +372,19 @@ class _ReceiveCall:
     def _release(self, header: _Header, handle: ReceiptHandle) -> None:
         """Return a message that was not sent. If possible, its delivery does not count."""
 
+        key = RunKey(handle.start, handle.pop_ms)
+        run = LeasedRun(header.consumer_group, header.topic, handle.queue_id, key)
+        is_whole_run = self.is_closed  # otherwise the client has other messages of the run
+
         def done(response: RemotingResponse) -> None:
             if response.code != ResponseCode.SUCCESS and is_whole_run:
-                key = RunKey(handle.start, handle.pop_ms)
-                run = LeasedRun(header.consumer_group, header.topic, handle.queue_id, key)
                 self._renewal.record_undelivered([run])
 
-        is_whole_run = self.is_closed  # otherwise the client has other messages of the run
-        self._call.submit(RequestCode.RELEASE_POPPED, _lease_change(header, handle, 0), done=done)
+        if is_whole_run and isinstance(header, PopMessageHeader) and header.attempt_id:
+            self._renewal.record_undelivered([run])  # the repeated attempt is not counted
+        else:
+            release = _lease_change(header, handle, 0)
+            self._call.submit(RequestCode.RELEASE_POPPED, release, done=done)
 
     def _closed(self) -> None:
         self.is_closed = True

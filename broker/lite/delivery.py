@@ -150,7 +150,7 @@ class LiteDelivery(Service):
         check_group(context, self._catalog, group)
         pop = _Pop(connection, command, header, topic)
         self._subscriptions.seen(*pop.key, pop.client)
-        pop.deadline_ms = self.polls.deadline_ms(poll_time_ms(context, command, header.poll_ms))
+        self.polls.admit(pop, poll_time_ms(context, command, header.poll_ms))
         self.polls.resume(pop)
 
     # --- delivery -------------------------------------------------------------------------------

@@ -327,7 +327,7 @@ class PopHandlers(Service):
         )
         request.filter = header.expression_type, header.expression
         request.signature = (request.group, request.filter, header.order, header.attempt_id)
-        request.deadline_ms = self.polls.deadline_ms(poll_time_ms(context, command, header.poll_ms))
+        self.polls.admit(request, poll_time_ms(context, command, header.poll_ms))
         return request
 
     def _tester(self, sql: SqlFilter) -> Test:

@@ -323,7 +323,7 @@ class QueueView:
             for deliveries, bits in () if run is None else run.delivery_counts():
                 for offset, chosen in self._read(key.start, bits & ~self._claimed.get(key, 0)):
                     if chosen is not None:
-                        chosen = chosen._replace(earlier=deliveries - is_repeated)
+                        chosen = chosen._replace(earlier=max(0, deliveries - is_repeated))
                     yield _Candidate(key, offset, chosen)
 
     def _read(self, start: int, bits: int) -> list[tuple[int, SelectedMessage | None]]:

@@ -543,7 +543,7 @@ class PullHandlers(Service):
         pull.bytes_max = min(wanted, limits.pull_bytes_max)
         pull.codes, pull.sql = self._filter(header, command.language, connection.id)
         if header.sys_flag & _SUSPEND and header.suspend_timeout_ms > 0:
-            pull.deadline_ms = self.polls.deadline_ms(header.suspend_timeout_ms)
+            self.polls.admit(pull, header.suspend_timeout_ms)
         if (
             header.sys_flag & _COMMIT_OFFSET
             and header.commit_offset >= 0

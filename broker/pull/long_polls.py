@@ -64,6 +64,7 @@ class LongPolls(Service, Generic[Request]):
             per_connection_max=limits.parked_pulls_per_connection_max,
         )
         context.waiting_tables.append(self.table)
+        self._access_version = 0
         self._alarm = Alarm(self._expire)
         self._woken: dict[tuple[Hashable, Hashable], int] = {}  # the end offset of each source
 
@@ -71,10 +72,11 @@ class LongPolls(Service, Generic[Request]):
         """Return the time on the clock of deadlines."""
         return int(self._context.clock.monotonic() * 1000)
 
-    def deadline_ms(self, wait_ms: int) -> int:
-        """Return the deadline of a new request that asks to wait for `wait_ms`."""
+    def admit(self, request: Request, wait_ms: int) -> None:
+        """Set the deadline of a request that was just authorized, and asks to wait `wait_ms`."""
+        request.access_version = self._access_version
         longest_ms = int(self._context.config.timing.suspend_max_s * 1000)
-        return self.now_ms() + max(0, min(wait_ms, longest_ms))
+        request.deadline_ms = self.now_ms() + max(0, min(wait_ms, longest_ms))
 
     def wait(self, request: Request, scope: Hashable, source: Hashable) -> None:
         """Let a request wait for a source, or respond to it if its deadline has passed.
@@ -126,8 +128,12 @@ class LongPolls(Service, Generic[Request]):
             self.attempt(self._check_and_serve, request)
 
     def _check_and_serve(self, request: Request) -> None:
-        self._check_readable(request)  # outside the table, it has missed `on_applied`
-        self._serve(request)
+        """Outside the table, a request misses the events that would have ended it."""
+        self._check_readable(request)
+        if request.access_version == self._access_version:
+            self._serve(request)
+        else:
+            self._respond_empty(request)
 
     def attempt(self, action: Callable[[Request], None], request: Request) -> None:
         """Run an action on a request, so that a failure ends only that request."""
@@ -211,6 +217,7 @@ class LongPolls(Service, Generic[Request]):
 
     def on_access_changed(self) -> None:
         """End all requests, because they were authorized under the old rules."""
+        self._access_version += 1
         self._release()
 
     def on_stopped_serving(self) -> None:

@@ -28,6 +28,7 @@ class WaitingRequest:
         group: The consumer group.
         topic: The topic that is read.
         deadline_ms: The monotonic time until which the request may wait.
+        access_version: The number of changes to the access rules before it was authorized.
         scope, source: What the request waits for, such as a topic ID and a queue ID.
         scanned_to: Only messages from this offset on wake the request.
         signature: If a request finds nothing, so would all with an equal signature other than None.
@@ -35,6 +36,7 @@ class WaitingRequest:
     """
 
     __slots__ = (
+        "access_version",
         "bucket",
         "command",
         "connection",
@@ -54,6 +56,7 @@ class WaitingRequest:
         self.command = command
         self.group = group
         self.topic = topic
+        self.access_version = 0
         self.deadline_ms = 0
         self.scope: Hashable = None
         self.source: Hashable = None

@@ -114,3 +114,20 @@ def test_lite_topics_continue_as_soon_as_their_dead_letters_have_capacity(monkey
                 for name in "abc":
                     producer.send(Message("t", b"next").with_lite_topic(name))
                 assert [consumer.receive(1)[0].body for _ in "abc"] == [b"next"] * 3
+
+
+async def test_a_pop_ends_if_the_access_rules_change_between_its_scans(tmp_path, monkeypatch):
+    def change_first(view, *arguments, **limits):
+        monkeypatch.undo()
+        monkeypatch.setattr("broker.pop.selection.UNITS_SCANNED_MAX", 1)
+        broker._services.pops.polls.on_access_changed()
+        return view.choose(*arguments, **limits)
+
+    async with single_broker(tmp_path) as (broker, client):
+        for tag in ("other", "other", "wanted"):
+            await client.send("t", b"x", properties={"TAGS": tag}, queue_id=0)
+        monkeypatch.setattr(QueueView, "choose", change_first)
+        pops = [
+            await Popper(client, "t").pop(poll_ms=20_000, expression="wanted") for _ in range(2)
+        ]
+        assert [len(found) for found in pops] == [0, 1]

@@ -110,7 +110,7 @@ KEPT = {
     "pop/dead_letters.py:PopDeadLetters": ("requests in flight", None),
     "pop/handler.py:PopHandlers": (LEADER_ONLY, None),
     "pull/handler.py:PullHandlers": (NOTIFIED, "_replay_to _selected"),
-    "pull/long_polls.py:LongPolls": (NOTIFIED, "_woken"),
+    "pull/long_polls.py:LongPolls": (NOTIFIED, "_access_version _woken"),
     "replicated/group_clock.py:GroupClock": (SELF_INVALIDATING, "_read _serves"),
     "replicated/pop_table.py:DoneCheck": ("one command", None),
     "replicated/queue_locks.py:LockClock": (LEADER_ONLY, None),
