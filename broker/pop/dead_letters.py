@@ -37,6 +37,7 @@ TASK = "pop-dead-letters"
 _RUNS_EXAMINED = 4  # the oldest message is in one of the first runs
 TIMEOUT_REASON = "not acknowledged in time"
 IN_FLIGHT_MAX = 4096
+_SHARERS_MAX = 4  # so many groups and topics each get a copy, even if the first spends the budget
 POSTPONE_MS = 10_000
 
 
@@ -71,7 +72,7 @@ class PopDeadLetters:
         self._pending_changes = PendingChanges(context.raft, context.log)
         # Limits the copies that pops start, and is renewed when all of them have ended.
         self._budget, self._copy_count = ReadBudget(context.log.verified_range), 0
-        self._charged: set[tuple[str, str]] = set()  # other groups and topics still get one copy
+        self._charged: set[tuple[str, str]] = set()  # consumer group and topic
         self._waiting_topics: dict[str, None] = {}  # their pops have found no capacity
 
     def is_in_flight(self, message_key: PoppedMessageKey) -> bool:
@@ -100,7 +101,9 @@ class PopDeadLetters:
         config = self._context.store.group(group)
         if config is None:
             return False
-        is_throttled = self._budget.is_spent and (group, topic) in self._charged
+        is_throttled = self._budget.is_spent and (
+            (group, topic) in self._charged or len(self._charged) >= _SHARERS_MAX
+        )
         if (is_throttled and callback is None) or not self._has_capacity():
             self._waiting_topics[topic] = None
             return False

@@ -90,7 +90,8 @@ def test_large_dead_letters_are_copied_a_few_at_a_time(monkeypatch) -> None:
     assert letters.buried == ["t"], "the waiting pops scan again"
     letters.appends[1](None)
     assert [letters.request(offset) for offset in range(2, 5)] == [3, 4, 4]
-    assert letters.dead_letter("other", "t", 0, DeadLetterCandidate(RunKey(0, 1), 0, 0, 100, 17))
+    dead = DeadLetterCandidate(RunKey(0, 1), 0, 0, 100, 17)
+    assert [letters.dead_letter(group, "t", 0, dead) for group in "abcd"] == [True] * 3 + [False]
 
 
 def test_a_failed_dead_letter_is_postponed() -> None:
