@@ -103,7 +103,7 @@ def has_task_body(message: ReceivedMessage) -> bool:
 def may_lack_workers(store: StateStore, topic: TopicConfig) -> bool:
     """Return whether nobody has decided if a topic waits for the group of its own name."""
     return (
-        has_group_table(store)
+        store.level >= Level.TOPIC_POLICIES
         and OWN_GROUP_DECIDED not in topic.attributes
         and not topic.name.endswith(EXCHANGE_SUFFIX)
     )
@@ -247,27 +247,31 @@ class TaskQueues:
         A direct exchange shares the topic of the queue with its name. Whether that queue exists is
         unknown here, so such a topic waits too, until a user releases it.
         """
-        context, name = self._context, topic.name
-        if lacks_workers := may_lack_workers(self._context.store, topic):
-            await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
-        elif not has_group_table(context.store) and not name.endswith(EXCHANGE_SUFFIX):
-            await self._add_worker_group(topic)
+        context = self._context
+        is_added = may_lack_workers(context.store, topic) and await self._add_worker_group(topic)
         if KEEP_UNTIL_CONSUMED not in topic.attributes:
             await keep_until_consumed(context, topic, "it is a task queue")
-        if lacks_workers and (kept := context.store.topic_by_id(topic.topic_id)) is not None:
+        if is_added and (kept := context.store.topic_by_id(topic.topic_id)) is not None:
             await context.raft.submit(
                 encode_with_attribute(context, kept, OWN_GROUP_DECIDED, "true")
             )
 
-    async def _add_worker_group(self, topic: TopicConfig) -> None:
-        """Without the table of groups, a topic waits only for existing groups with offsets."""
-        store, name = self._context.store, topic.name
-        if store.group(name) or self._catalog.may_create_group(name):
+    async def _add_worker_group(self, topic: TopicConfig) -> bool:
+        """Have a topic wait for the consumer group of its own name. Return whether it does now.
+
+        Without the table of groups, a topic waits only for existing groups with offsets.
+        """
+        store, submit, name = self._context.store, self._context.raft.submit, topic.name
+        if has_group_table(store):
+            await submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
+            return True
+        if self._catalog.may_create_group(name):
             self._catalog.ensure_group_soon(name)
-            queues = range(topic.read_queue_count)
-            starts = {at: store.queue_bounds(topic.topic_id, at)[0] for at in queues}
-            for command in encode_initial_offsets(store, name, starts, [name]):
-                await self._context.raft.submit(command)
+        queues = range(topic.read_queue_count)
+        starts = {at: store.queue_bounds(topic.topic_id, at)[0] for at in queues}
+        for command in encode_initial_offsets(store, name, starts, [name]):
+            await submit(command)
+        return topic_groups.waits_for(store, name, name)
 
     def _may_hold_tasks(self, topic: TopicConfig) -> bool:
         """An exchange stores tasks only for the queues that are, or may be, bound to it."""

@@ -2,8 +2,11 @@
 
 import contextlib
 
+import pytest
+
 from broker.replicated import commands, topic_groups
 from broker.replicated.feature_levels import NEWEST
+from broker.topics.automatic_attributes import keep_until_consumed
 from broker.topics.consumption import Consumption
 from broker.topics.subscribers import Subscribers
 from broker.topics.task_queues import TaskQueues
@@ -54,9 +57,14 @@ async def test_a_group_that_was_deleted_before_the_raise_stays_deleted(tmp_path,
         assert leader.store.group("gone") is None
 
 
-async def test_a_task_queue_waits_for_its_first_worker_before_the_raise(tmp_path, older_release):
+@pytest.mark.parametrize("is_kept", [False, True])
+async def test_a_task_queue_waits_for_its_first_worker_before_the_raise(
+    tmp_path, older_release, is_kept
+):
     async with running(tmp_path, older_release) as (leader, client):
         context = leader._services.context
+        if is_kept:
+            await keep_until_consumed(context, leader.store.topic("t"), "a user wants it")
         await client.send("t", b"task", properties={TASK_PROPERTY: "1"}, queue_id=0)
         await TaskQueues(context, leader._services.catalog).mark()
         await commit(client, "looker")
