@@ -58,14 +58,16 @@ def awaited_groups(context: BrokerContext, topic: str) -> set[str]:
         groups.update(topic_groups.groups_of(store.rows, topic))
     else:
         groups.update(store.groups_in(topic))
-        groups.update(group for name, group in _unrecorded(context) if name == topic)
+    groups.update(group for name, group in _unrecorded(context) if name == topic)
     return _of_users(groups)
 
 
 def _unrecorded(context: BrokerContext) -> Iterator[tuple[str, str]]:
-    """Yield the subscriptions and bindings, which may have neither offsets nor a group record."""
+    """Yield the topic and group of each subscription and binding that the table does not have."""
     yield from (pair for pair, exists in context.unrecorded_subscriptions.items() if exists)
-    for topic_id, queue in bindings.routes(context.store.rows):
+    for topic_id, queue in (
+        () if has_group_table(context.store) else bindings.routes(context.store.rows)
+    ):
         if (exchange := context.store.topic_by_id(topic_id)) is not None:
             yield exchange.name, queue
 
@@ -157,7 +159,7 @@ class Consumption:
                 groups[topic].add(group)
             if number % GROUPS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
-        for topic, group in () if has_group_table(store) else _unrecorded(context):
+        for topic, group in _unrecorded(context):
             groups[topic].add(group)
         for group, topic in context.clients.shared_subscriptions():
             groups[topic].add(group)

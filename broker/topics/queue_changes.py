@@ -223,7 +223,8 @@ class TopicChanges:
         topic = self._context.store.topic(name)
         if topic is None or not topic.read_queue_goal:
             return
-        groups = self._readers(name)
+        # Without the table, some consumer groups may be unknown, so only empty queues go.
+        groups = self._readers(name) if has_group_table(self._context.store) else ()
         going = range(topic.read_queue_goal, topic.read_queue_count)
         if self._is_quiet(topic, going) and all(
             self._is_consumed(topic, queue_id, groups) for queue_id in going
@@ -268,7 +269,7 @@ class TopicChanges:
     def _has_returned_group(self, topic: TopicConfig, queue_id: int, high: int) -> bool:
         """Return whether a group that was released in the middle of a queue is awaited again."""
         store = self._context.store
-        groups = self._consumers(topic.name) if has_group_table(store) else ()
+        groups = self._consumers(topic.name)
         positions = (store.consumer_offset(group, topic.name, queue_id) for group in groups)
         return any(at is not None and at < high for at in positions)
 

@@ -28,8 +28,8 @@ async def running(directory, level):
             await client.close()
 
 
-async def commit(client, group):
-    fields = {"consumerGroup": group, "topic": "t", "queueId": 0, "commitOffset": 0}
+async def commit(client, group, **changes):
+    fields = {"consumerGroup": group, "topic": "t", "queueId": 0, "commitOffset": 0, **changes}
     assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, fields)).code == 0
 
 
@@ -69,6 +69,33 @@ async def test_a_task_queue_waits_for_its_first_worker_before_the_raise(
         await TaskQueues(context, leader._services.catalog).mark()
         await commit(client, "looker")
         assert (await Consumption.load(context)).groups_of("t") == {"t", "looker"}
+
+
+async def test_a_subscription_counts_between_the_raise_and_its_record(
+    tmp_path, older_release, monkeypatch
+):
+    monkeypatch.setattr("broker.topics.subscribers.RETRY_S", 3600)
+    async with running(tmp_path, older_release) as (leader, client):
+        await client.heartbeat("member", "g", {"u": "*"})
+        await client.call(
+            RequestCode.UNREGISTER_CLIENT, {"clientID": "member", "consumerGroup": "g"}
+        )
+        await leader.raft.submit(commands.encode_raise_level(NEWEST))
+        assert (await Consumption.load(leader._services.context)).groups_of("u") == {"g"}
+
+
+async def test_a_queue_with_messages_is_removed_only_after_the_raise(
+    tmp_path, older_release, monkeypatch
+):
+    monkeypatch.setattr("broker.topics.queue_changes.QUIET_S", 0)
+    async with running(tmp_path, older_release) as (leader, client):
+        await client.create_topic("t", 2)
+        await client.send("t", b"x", queue_id=1)
+        await commit(client, "fast", queueId=1, commitOffset=1)
+        await client.create_topic("t", 1)
+        assert leader.store.topic("t").read_queue_count == 2
+        await leader.raft.submit(commands.encode_raise_level(NEWEST))
+        await until(lambda: leader.store.topic("t").read_queue_count == 1)
 
 
 async def test_a_late_report_of_a_subscription_does_not_restore_a_deleted_group(

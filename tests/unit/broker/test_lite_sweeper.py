@@ -52,6 +52,7 @@ class Leader:
         self.now_ms, self.visited, self.proposed, self.is_disk_full = 1, [], [], False
         self.context = SimpleNamespace(
             store=self.store,
+            unrecorded_subscriptions={},
             clock=SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time()),
             raft=SimpleNamespace(term=1, is_serving=True, submit=self._submit),
             group_clock=SimpleNamespace(now_ms=lambda: self.now_ms),
