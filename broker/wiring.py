@@ -372,7 +372,7 @@ def make_services(
     exchanges: ExchangeRouter = ExchangeRouter(
         context, sends.admission.backlogs, store_host=store_host
     )
-    pulls = PullHandlers(context, catalog, offsets.commit_from_pull, resets.pending)
+    pulls = PullHandlers(context, catalog, offsets.commit_from_pull, resets.pending, subscribers)
     outputs = OutputWriter(context, sends)
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
     registrar = Registrar(context, catalog, client, config.nameservers, shared_address)

@@ -363,6 +363,8 @@ EXCHANGE_DOUBTED = "exchange.doubted"
 # A topic attribute. The topic has been made to wait for the consumer group of its own name, or was
 # released from it, so further tasks change nothing.
 OWN_GROUP_DECIDED = "own.group.decided"
+# The consumer group of Celery's private queues, after any prefix. It never commits offsets.
+MAILBOX_GROUP = "celery%readers"
 # A message's own time to live. RocketMQ's property TTL is the timeout of a request.
 TTL_PROPERTY = "DL_TTL_MS"
 # A message's deduplication id. The broker removes the property before it stores the message.

@@ -44,6 +44,7 @@ from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import is_skip
+from broker.topics.subscribers import Subscribers
 from dledger.codes import EXT_UNFINISHED, PullFlag, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -237,6 +238,7 @@ class PullHandlers(Service):
         catalog: Catalog,
         commit_offset: Callable[[str, str, int, int], None],
         resets: PendingResets,
+        subscribers: Subscribers,
     ) -> None:
         """Create the handler.
 
@@ -247,6 +249,7 @@ class PullHandlers(Service):
         self._catalog = catalog
         self._commit_offset = commit_offset
         self._resets = resets
+        self._subscribers = subscribers
         self._expired = ExpiredMessages(context, catalog)
         self.polls: LongPolls[Pull] = LongPolls(
             context, serve=self._rerun, respond_empty=self._respond_empty
@@ -542,6 +545,7 @@ class PullHandlers(Service):
         wanted = header.bytes_max if header.bytes_max and header.bytes_max > 0 else BYTES_DEFAULT
         pull.bytes_max = min(wanted, limits.pull_bytes_max)
         pull.codes, pull.sql = self._filter(header, command.language, connection.id)
+        self._subscribers.pulled(connection.id, header.consumer_group, topic.name)
         if header.sys_flag & _SUSPEND and header.suspend_timeout_ms > 0:
             self.polls.admit(pull, header.suspend_timeout_ms)
         if (

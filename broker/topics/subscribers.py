@@ -24,7 +24,7 @@ from broker.replicated.topic_groups import has_group_table
 from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX
 from broker.service import Service
 from broker.topics.catalog import Catalog
-from dledger.codes import EXT_NO_FORWARD, ResponseCode
+from dledger.codes import EXT_NO_FORWARD, MAILBOX_GROUP, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import NotLeaderError
 from dledger.remoting.bodies.migration import decode_body, encode_body
@@ -61,6 +61,21 @@ class Subscribers(Service):
                 self._pending[topic, group] = True
         if was_idle and self._pending:
             self._context.tasks.spawn(self._report_pending(), TASK)
+
+    def pulled(self, connection_id: int, group: str, topic: str) -> None:
+        """Record a pull as a subscription, if the member's heartbeats do not name the topic.
+
+        RocketMQ's pull consumers need not name it. Only a heartbeat shows that one shares offsets.
+        """
+        entry = self._context.clients.consumer_group(group)
+        member = entry.members.get(connection_id) if entry else None
+        if (
+            member is not None
+            and topic not in member.subscriptions
+            and member.kind[:2] == ("CONSUME_ACTIVELY", "CLUSTERING")
+            and not group.endswith(MAILBOX_GROUP)
+        ):
+            self.subscribed(group, [topic])
 
     def on_applied(self, effects: AppliedEffects) -> None:
         """Withdraw the unreported subscriptions of the consumer groups that were deleted."""

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
-from dledger.codes import EXCHANGE_SUFFIX, GROUP_LENGTH_MAX
+from dledger.codes import EXCHANGE_SUFFIX, GROUP_LENGTH_MAX, MAILBOX_GROUP
 from dledger.message.binding_rules import BindingRule, ExchangeType
 
 _PLAIN: Final = re.compile(r"[A-Za-z0-9_-]")
@@ -28,7 +28,7 @@ _UUID: Final = r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 _REPLIES: Final = re.compile(rf"(amq\.gen-)?{_UUID}")
 _PROCESS_PRIVATE: Final = re.compile(rf"(.*\.)?{_UUID}|amq\.gen-{_UUID}|.*\.pidbox")
 _HASH_BYTES: Final = 8
-READERS: Final = "celery%readers"  # never commits offsets
+READERS: Final = MAILBOX_GROUP
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,7 @@
 """The consumer groups that a topic waits for: how they enter and leave, and what that keeps."""
 
 import asyncio
+import json
 
 import pytest
 
@@ -59,6 +60,22 @@ async def test_a_group_enters_by_using_a_topic_and_leaves_only_by_a_command(tmp_
         assert listed(broker) == []
         assert sorted(topic_groups.topics_of(broker.store.rows, "subscribes")) == ["later", "other"]
         assert "delete the group" in (await release(client, "g", "%RETRY%g")).remark
+
+
+async def test_a_pull_counts_although_no_heartbeat_names_its_topic(tmp_path):
+    models = {"each": "BROADCASTING", "shop|celery%readers": "CLUSTERING", "pulls": "CLUSTERING"}
+    consumers = [
+        {"groupName": group, "consumeType": "CONSUME_ACTIVELY", "messageModel": model}
+        for group, model in models.items()
+    ]
+    async with broker_with(tmp_path) as (broker, client, _):
+        await client.send("t", b"x")
+        heartbeat = json.dumps({"clientID": "c", "consumerDataSet": consumers}).encode()
+        assert (await client.call(Code.HEART_BEAT, {}, heartbeat)).code == 0
+        for group in models:
+            await client.pull("t", group=group)
+        await until(lambda: "pulls" in listed(broker), "the pull is recorded")
+        assert listed(broker) == ["pulls"]
 
 
 async def test_a_subscription_that_only_a_follower_sees_is_replicated(tmp_path):

@@ -161,7 +161,7 @@ def test_restore_names_the_broker_groups_that_the_plan_lacks(monkeypatch, tmp_pa
     for name in ("g", "other"):
         (tmp_path / name / "log").mkdir(parents=True)
     cut = SimpleNamespace(taken_ms=1, groups=[])
-    manifest = SimpleNamespace(retired_ms=None, taken_ms=1, known_ms=0, cut=cut)
+    manifest = SimpleNamespace(retired_ms=None, taken_ms=1, member_ms=0, known_ms=0, cut=cut)
     planned = SimpleNamespace(replicas=lambda: "a", config=settings)
     monkeypatch.setattr(generations, "newest_manifest", lambda _: manifest)
     monkeypatch.setattr(backup, "_configs", lambda *_: [])
