@@ -46,6 +46,7 @@ from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.time_skipping import TimeSkipper
 from broker.topics.catalog import Catalog
+from broker.topics.consumption import awaited_groups
 from broker.wiring import (
     BrokerNotReadyError,
     Services,
@@ -476,7 +477,13 @@ class Broker:
             plain_too=config.tls.mode != "enforcing",
             credentials=None if own is None else partial(read_credentials, own),
         )
-        catalog = Catalog(lambda: context.config, stores.store, raft, context.gate, context.clients)
+        catalog = Catalog(
+            lambda: context.config,
+            stores.store,
+            raft,
+            context.gate,
+            lambda topic: awaited_groups(context, topic),
+        )
         commits = OffsetCommits(raft, context.gate, linger_ms=config.timing.offset_gather_ms)
         dispatcher = Dispatcher(
             is_serving=lambda: raft.is_serving,

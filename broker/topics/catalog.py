@@ -17,7 +17,6 @@ from broker.config import BrokerConfig
 from broker.interfaces import RaftView
 from broker.replicated import commands, topic_groups
 from broker.replicated.topic_generations import generation_of
-from broker.runtime.client_registry import ClientRegistry
 from broker.tasks import await_callback
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from dledger.codes import RETRY_PREFIX, Permission, ResponseCode
@@ -103,14 +102,14 @@ class Catalog:
         store: StateStore,
         raft: RaftView,
         gate: WriteGate,
-        clients: ClientRegistry,
+        awaited_groups: Callable[[str], set[str]],
     ) -> None:
         """`config` returns the current settings, which can change at run time."""
         self._read_config = config
         self._store = store
         self._raft = raft
         self._gate = gate
-        self._clients = clients
+        self._awaited_groups = awaited_groups
         self._topics: _Creations[TopicConfig] = _Creations()
         self._groups: _Creations[GroupConfig] = _Creations()
 
@@ -221,7 +220,7 @@ class Catalog:
         """Commit initial offsets for a new topic's subscribers and former consumer groups."""
         if config.name.startswith(RETRY_PREFIX):  # always read from its first message
             return
-        groups = {*remote, *self._clients.groups_of_topic(config.name, sharing_only=True)}
+        groups = {*remote, *self._awaited_groups(config.name)}
         groups.update(generation_of(self._store.rows, config.name).groups)
         groups.update(topic_groups.groups_of(self._store.rows, config.name))
         queues = new_queues(self._store, config)

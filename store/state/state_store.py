@@ -376,14 +376,17 @@ class StateStore:
             offsets[topic, queue_id] = int(keys.CONSUMER_OFFSET.unpack(value)[0])
         return offsets
 
-    def groups_in(self, topic: str) -> list[str]:
-        """Return the existing consumer groups that have offsets in a topic. Cost: a seek each."""
+    def groups_in(self, topic: str, among: list[str] | None = None) -> list[str]:
+        """Return the consumer groups that have offsets in a topic. Cost: a seek each.
+
+        `among` names the candidates, which by default are the existing groups.
+        """
         if (config := self._tables.topics.get(topic)) is None:
             return []
         topic_id = keys.TOPIC_ID.pack(config.topic_id)
         return [
             group
-            for group in self._tables.groups
+            for group in (self._tables.groups if among is None else among)
             if self.rows.scan(
                 CONSUMER_OFFSETS, keys.group_prefix(group.encode()) + topic_id, limit=1
             )

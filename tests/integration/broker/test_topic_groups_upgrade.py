@@ -12,6 +12,7 @@ from broker.topics.subscribers import Subscribers
 from broker.topics.task_queues import TaskQueues
 from dledger.codes import TASK_PROPERTY, RequestCode
 from dledger.errors import StoreError
+from store.state.write_batch import ConsumerOffset
 from tests.support.brokers import TestClient, broker_group, ready_leader
 from tests.support.waiting import until
 
@@ -96,6 +97,21 @@ async def test_a_queue_with_messages_is_removed_only_after_the_raise(
         assert leader.store.topic("t").read_queue_count == 2
         await leader.raft.submit(commands.encode_raise_level(NEWEST))
         await until(lambda: leader.store.topic("t").read_queue_count == 1)
+
+
+async def test_offline_groups_get_offsets_in_new_queues_before_the_raise(tmp_path, older_release):
+    async with running(tmp_path, older_release) as (leader, client):
+        await leader.raft.submit(
+            commands.encode_commit_offsets([ConsumerOffset("remote", "t", 0, 0)])
+        )
+        await client.create_topic("t", 2)
+        assert leader.store.consumer_offset("remote", "t", 1) == 0
+        await client.heartbeat("member", "g", {"u": "*"})
+        await client.call(
+            RequestCode.UNREGISTER_CLIENT, {"clientID": "member", "consumerGroup": "g"}
+        )
+        await client.send("u", b"creates the topic")
+        assert leader.store.consumer_offset("g", "u", 0) == 0
 
 
 async def test_a_late_report_of_a_subscription_does_not_restore_a_deleted_group(
