@@ -225,8 +225,7 @@ class TopicChanges:
         topic = self._context.store.topic(name)
         if topic is None or not topic.read_queue_goal:
             return
-        # Without the table, some consumer groups may be unknown, so only empty queues go.
-        groups = self._readers(name) if has_group_table(self._context.store) else ()
+        groups = self._readers(name)
         going = range(topic.read_queue_goal, topic.read_queue_count)
         if self._is_quiet(topic, going) and all(
             self._is_consumed(topic, queue_id, groups) for queue_id in going
@@ -246,6 +245,8 @@ class TopicChanges:
         """Return whether the queues were never written or have been idle for `QUIET_S`."""
         bounds = self._context.store.queue_bounds
         held = sum(bounds(topic.topic_id, queue_id)[1] for queue_id in queue_ids)
+        if not has_group_table(self._context.store):
+            return held == 0  # the table needs that time to learn of remote consumer groups
         now_s = self._context.clock.monotonic()
         before, since_s = self._quiet.get(topic.topic_id, (None, now_s))
         if before != held:
