@@ -70,8 +70,16 @@ async def _subscribers(
         for page in topic_groups.all_topics(rows, TOPICS_PER_ITERATION):
             names |= page
             await asyncio.sleep(0)
+    unrecorded = defaultdict[str, list[str]](list)
+    for (topic, group), exists in context.unrecorded_subscriptions.items():
+        if exists:
+            unrecorded[topic].append(group)
     for number, name in enumerate(sorted(names - existing), 1):
-        if groups := {*topic_groups.groups_of(rows, name), *deleted.get(name, ())}:
+        if groups := {
+            *topic_groups.groups_of(rows, name),
+            *unrecorded[name],
+            *deleted.get(name, ()),
+        }:
             found[name] = sorted(groups)
         if number % TOPICS_PER_ITERATION == 0:
             await asyncio.sleep(0)

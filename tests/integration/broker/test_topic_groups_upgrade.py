@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 
+from broker.admin.peer_reports import build_report
 from broker.replicated import commands, topic_groups
 from broker.replicated.feature_levels import NEWEST
 from broker.topics.automatic_attributes import keep_until_consumed
@@ -12,6 +13,7 @@ from broker.topics.subscribers import Subscribers
 from broker.topics.task_queues import TaskQueues
 from dledger.codes import TASK_PROPERTY, RequestCode
 from dledger.errors import StoreError
+from dledger.remoting.bodies.topic_groups import TopicQuery
 from store.state.write_batch import ConsumerOffset
 from tests.support.brokers import TestClient, broker_group, ready_leader
 from tests.support.waiting import until
@@ -110,6 +112,9 @@ async def test_offline_groups_get_offsets_in_new_queues_before_the_raise(tmp_pat
         await client.call(
             RequestCode.UNREGISTER_CLIENT, {"clientID": "member", "consumerGroup": "g"}
         )
+        query, services = TopicQuery("broker-b", ["u"]), leader._services
+        report = await build_report(services.context, query, services.peer_groups.creations)
+        assert report.subscribers == {"u": ["g"]}
         await client.send("u", b"creates the topic")
         assert leader.store.consumer_offset("g", "u", 0) == 0
 
