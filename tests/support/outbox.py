@@ -63,7 +63,7 @@ class Shop:
 
     def relay(self, store=None, **options):
         place = {"nameserver": self.cluster.nameserver}
-        return Relay(store or self.store, poll_s=0.01, **place, **options)
+        return Relay(store or self.store, **place, **{"poll_s": 0.01, **options})
 
     @contextlib.contextmanager
     def relaying(self, count=1, **options):

@@ -12,6 +12,7 @@ from dledger.testing import AsyncLocalCluster
 CYCLES = 20
 # Caches, buffers and sample windows that have a size limit, which these cycles do not reach.
 BOUNDED = {
+    "ChangedRows.values",  # one item per database
     "ChangedTopics._names",
     "MessageEncoder._templates",
     "StoredTemplate",

@@ -471,7 +471,7 @@ def test_damage_in_the_released_head_of_a_retained_segment_is_removed(
             cluster.restart(victim)
             cluster.restart()
             broker = cluster._host(victim)._broker
-            snapshots = broker._services.stores.snapshots
+            snapshots = wait_until(lambda: broker._services, "the repair is done").stores.snapshots
             wait_until(
                 lambda: (
                     snapshots.newest

@@ -377,7 +377,8 @@ def test_an_outcome_spares_the_row_that_a_restored_database_has_under_its_id(sho
 @on_sqlite
 def test_the_outcome_of_a_locked_row_spares_a_new_row_with_its_id(shop, monkeypatch):
     shop.commit(shop.insert(b"old"))
-    with shop.relay() as relay, monkeypatch.context() as locked:
+    # No poll may report the old outcome while the new row is still being sent.
+    with shop.relay(poll_s=60) as relay, monkeypatch.context() as locked:
         locked.setattr(shop.store, "finish", lambda *_, origins: {1})
         assert relay.run_once() == 0
         shop.commit(shop.table.delete(), shop.insert(b"new", delay=10**9).values(id=1))

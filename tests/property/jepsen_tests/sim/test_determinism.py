@@ -66,6 +66,7 @@ def test_the_seeds_cover_all_features() -> None:
 
 
 @pytest.mark.parametrize(("layer", "seeds"), SEEDS)
+@pytest.mark.timeout(600)  # three runs, each of which may take 200 s
 def test_a_seed_fully_determines_the_run(layer: Layer, seeds: tuple[int, ...]) -> None:
     """The digest of all deliveries and events is equal across processes and hash seeds."""
     here = {seed: run_seed(Job(layer=layer, seconds=SECONDS), seed).digest for seed in seeds}
