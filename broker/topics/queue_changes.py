@@ -196,6 +196,8 @@ class TopicChanges:
         queues, now_s = new_queues(store, config), self._context.clock.monotonic
         is_informed = copy_of is not None and now_s() < self._informed_s.get(config.name, -math.inf)
         looks_up = len(queues) == config.read_queue_count and not is_informed
+        # The table lacks the remote groups of a topic that an earlier release has extended.
+        looks_up |= copy_of is not None and config.write_queue_count > copy_of.write_queue_count
         if queues:
             groups = self._consumers(config.name).union(remote_groups)
             if store.topic(config.name) is None:

@@ -202,3 +202,14 @@ async def test_only_unacknowledged_pops_count_toward_a_backlog_limit(tmp_path, l
                     await popper.ack(handle)
         await until(is_accepted, "the third message is accepted")
         assert (await client.send("t", bytes(10_000))).code == ResponseCode.SYSTEM_BUSY
+
+
+async def test_the_groups_of_other_broker_groups_get_offsets_in_added_queues(tmp_path, monkeypatch):
+    async def remote(*_, here):
+        return {"remote"}
+
+    async with broker_with(tmp_path) as (broker, client, _):
+        await client.send("t", b"x")
+        monkeypatch.setattr("broker.topics.queue_changes.remote_consumer_groups", remote)
+        await client.create_topic("t", queues=9)
+        assert broker.store.consumer_offset("remote", "t", 8) == 0
