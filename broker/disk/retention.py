@@ -41,7 +41,7 @@ from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import commands
 from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import complete_by
-from broker.runtime.patient_reads import patient_reads
+from broker.runtime.background_reads import background_reads
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.topics.owed_rows import owed_by_all_parents
@@ -172,7 +172,7 @@ class Retention:
                         self._positions.forget_all()
                     self._checked = context.raft.term, self._stores.log.offset_end
                     await confirm_log_start(context, self._stores.log, self._budget)
-                    with patient_reads():
+                    with background_reads():
                         await self._expire_and_shrink()
                 else:
                     await self._reserve(await self._kept_bytes({}), self._policies())
@@ -350,7 +350,8 @@ class Retention:
         if any(allowed.get(q, store.queue_bounds(*q)[0]) < at for q, at in eviction.minimums):
             return False
         await self._trim(minimums, policies, reason)
-        self._reclaimer.charge(eviction)
+        if len(eviction.ends) <= len(ends):  # otherwise a later pass plans the rest again
+            self._reclaimer.charge(eviction)
         await self._release(eviction.ends[: len(ends)], reason, is_short=True)
         return True
 

@@ -250,7 +250,7 @@ class LiteSubscriptions(Service):
         def is_included(offset: int) -> bool:
             if option.type == "TAIL_N":
                 return topic is None or table.count_from(name, topic, offset) <= option.value
-            stored_ms = self._reader.search_key(table.topic_id, QUEUE_ID, offset)
+            stored_ms = self._reader.required_timestamp(table.topic_id, QUEUE_ID, offset)
             return stored_ms is not None and stored_ms >= option.value
 
         return low + bisect_left(range(low, high), True, key=is_included)

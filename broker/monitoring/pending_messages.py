@@ -13,7 +13,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import RETRY_REASON
 from broker.replicated.transaction_table import HalfRow, kept_message, transactions_before
-from broker.runtime.patient_reads import patient_reads
+from broker.runtime.background_reads import background_reads
 from dledger.codes import TASK_DUE_PROPERTY
 from dledger.codes import RequestCode as Code
 from dledger.errors import OffsetOutOfRangeError
@@ -83,7 +83,7 @@ class PendingMessagesHandlers:
         for part in _parts(candidates):
             for timer in part:
                 try:
-                    with patient_reads():
+                    with background_reads():
                         stored = self._pending_message(timer.key)
                 except DamagedTimerError:
                     if header.unique_key:
@@ -146,7 +146,7 @@ class PendingMessagesHandlers:
         stored: bytes | memoryview | None = kept_message(self._context.store.rows, half_offset)
         if stored is None:
             try:
-                with patient_reads():
+                with background_reads():
                     stored = self._context.log.read(half.physical_offset, half.size_bytes)
             except OffsetOutOfRangeError:
                 return None  # the transaction has ended in the meantime

@@ -42,6 +42,7 @@ SLOW_LOOKUP_S: Final = 0.5
 REUSE_S: Final = 30.0
 BEFORE_ALL_MS: Final = 1  # a time before every message
 _UNKNOWN: Final = "unknown"
+_UNLISTED_GROUPS: Final = ""  # stands for the broker groups that no name server has listed yet
 
 
 class _Report(NamedTuple):
@@ -163,7 +164,7 @@ class SubscriptionTimeHandlers:
         except TargetUnavailableError:
             names = self._others.last_known_names()
             if not self._owners.has_listed_groups:
-                found[""] = None  # there may be more
+                found[_UNLISTED_GROUPS] = None
         reports = await asyncio.gather(*(self._ask(name, key) for name in names))
         found.update(zip(names, reports, strict=True))
         if loop.time() - began_s < SLOW_LOOKUP_S:

@@ -18,7 +18,7 @@ from broker.disk.snapshot_scheduler import Snapshotter
 from broker.repair.exchange import GIVE_UP_AFTER_S, RETRY_S, Exchange, Outcome, write_entries
 from broker.repair.rules import Damage, Offer, proven_entries
 from broker.replicated.feature_levels import Level
-from broker.runtime.patient_reads import is_patient
+from broker.runtime.background_reads import is_background_read
 from broker.runtime.statistics import Counters
 from broker.task_health import TaskHealth
 from dledger.errors import CorruptRecordError, DiskFullError, RepairPendingError
@@ -119,7 +119,7 @@ class Repairer:
                     await asyncio.sleep(0)
 
     def _on_failed_read(self, error: CorruptRecordError) -> bool:
-        is_needed = not is_patient()
+        is_needed = not is_background_read()
         if is_needed and not self._raft.peer_ids():
             return False
         self.report(error, is_needed=is_needed)

@@ -51,7 +51,7 @@ class MessageReader:
         stored = None if place is None else self._log.read_optional(*place)
         return None if stored is None else stored_store_timestamp(stored)
 
-    def search_key(self, topic_id: int, queue_id: int, queue_offset: int) -> int | None:
+    def required_timestamp(self, topic_id: int, queue_id: int, queue_offset: int) -> int | None:
         """Like `store_timestamp`, but raise for damage, which would mislead a search."""
         stored = self.stored(topic_id, queue_id, queue_offset)
         return None if stored is None else stored_store_timestamp(stored)
@@ -81,7 +81,7 @@ class MessageReader:
         """
 
         def read(offset: int) -> int:
-            return self.search_key(topic.topic_id, queue_id, offset) or 0
+            return self.required_timestamp(topic.topic_id, queue_id, offset) or 0
 
         offset_min, offset_max = self._store.queue_bounds(topic.topic_id, queue_id)
         if not upper:

@@ -287,7 +287,7 @@ class TaskQueues:
         )
 
     async def _read_repaired(self, queue: Queue, offsets: range) -> tuple[bytes, int]:
-        """Wait for the peers' responses to damage, or compaction would need the message next."""
+        """Like `_read`, but wait briefly for a repair, so that this pass can still finish."""
         deadline_s = self._context.clock.monotonic() + REPAIR_WAIT_S
         while self._context.clock.monotonic() < deadline_s:
             try:

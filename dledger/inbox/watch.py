@@ -30,7 +30,11 @@ class Watch:
     @property
     def is_given_back(self) -> bool:
         """Whether the handler has asked for another delivery, or for a dead letter."""
-        return self._state.give_backs > 0 or self._state.is_unwanted or self._message.is_nacked
+        return (
+            self._state.give_backs > 0
+            or self._state.is_give_back_requested
+            or self._message.is_nacked
+        )
 
     def refusal(self) -> InvalidParameterError | None:
         """Return the error that keeps the record from being committed, if there is one."""

@@ -71,7 +71,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         is_uncounted: The broker no longer counts this delivery toward the retry limit.
         receipt_change: The receipt handles before and after the delivery was uncounted.
         was_given_back: The broker has stated that the previous delivery did not end in a crash.
-        is_unwanted: A method that gives it back was called, but may not have run.
+        is_give_back_requested: A method that gives it back was called, but may not have run.
         ignores_nack: Its leasing consumer has acknowledged it, or has left it to the application.
     """
 
@@ -86,7 +86,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     is_uncounted: bool = False
     receipt_change: tuple[str, str] | None = None
     was_given_back: bool = False
-    is_unwanted: bool = False
+    is_give_back_requested: bool = False
     ignores_nack: bool = False
 
     def __post_init__(self) -> None:

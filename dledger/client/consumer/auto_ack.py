@@ -80,7 +80,7 @@ class Unacked:
         self._deliveries.finish(delivery)
 
     def release(self, delivery: Delivered) -> None:
-        """Give back a message that its iterator does not return, without using up a retry."""
+        """Give back a message without using up a retry."""
         self._active.pop(delivery, None)
         self._deliveries.uncount(delivery)
         self._deliveries.requeue(delivery)
@@ -116,8 +116,7 @@ class Unacked:
         while self._interrupted:
             delivery = self._interrupted.pop(0)
             if is_cancelled:
-                self._deliveries.uncount(delivery)
-                self._deliveries.requeue(delivery)
+                self.release(delivery)
             else:
                 self._deliveries.fail_silently(delivery)
 

@@ -492,7 +492,7 @@ class DeliveryQueue:
         """
         self._retry(delivery, "its iterator ended without `break`; commit() would acknowledge it")
 
-    def note_exit(self) -> None:
+    def record_crash(self) -> None:
         """Have the brokers count the consumer's end as a crash."""
         self.is_crashing = True
 

@@ -67,7 +67,7 @@ class DeliverySource(WorkSource[Any], Protocol):
     async def wait_ready(self, timeout_s: float | None = None) -> bool:
         """Wait until a delivery may be available; return `False` on timeout or when stopping."""
 
-    def note_exit(self) -> None:
+    def record_crash(self) -> None:
         """Record that a handler is ending the process with an error status."""
 
     def uncount(self, work: Any, /) -> None:

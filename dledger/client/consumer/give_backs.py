@@ -20,7 +20,7 @@ def gives_back(method: _F) -> _F:
     @functools.wraps(method)
     def call(self: object, message: ReceivedMessage, *args: Any, **kwargs: Any) -> object:
         if message.delivery_state is not None and not kwargs.get("extend"):
-            message.delivery_state.is_unwanted = True
+            message.delivery_state.is_give_back_requested = True
         return method(self, message, *args, **kwargs)
 
     return cast("_F", returns_coroutine(call))

@@ -27,10 +27,10 @@ def interrupt(
     if isinstance(error, LocalProtocolError | asyncio.CancelledError | KeyboardInterrupt):
         deliveries.uncount(work)
         if is_exiting_unattributed():
-            deliveries.note_exit()
+            deliveries.record_crash()
     elif is_fatal(error):
         mark_attributed(error)
-        deliveries.note_exit()
+        deliveries.record_crash()
     source.requeue(work)
 
 

@@ -197,7 +197,7 @@ class LeaseOutcomes:
         call = self._unsent.state_of(delivery.message) or state
         if call.awaits_outputs:
             failure = failure or Rejection(reason=UNSENT_REASON)
-        if state.is_unwanted:
+        if state.is_give_back_requested:
             failure = failure or Rejection(reason=UNAWAITED_REASON)
         if state.give_backs:  # through another consumer
             self._leases.forget(lease)

@@ -218,7 +218,7 @@ class LeasedDeliveries:
         reason = "its iterator ended without `break`; ack() would acknowledge it"
         self._end(delivery, Rejection(reason=reason))
 
-    def note_exit(self) -> None:
+    def record_crash(self) -> None:
         """Do nothing: the broker counts the deliveries of leased messages."""
 
     def uncount(self, delivery: LeasedDelivery) -> None:

@@ -204,11 +204,11 @@ class LeasingConsumer(AsyncLifetime):
         await asyncio.sleep(DEFERRAL_S if timeout_s is None else timeout_s)
         if self._bodies.running:
             logger.warning("closing a consumer whose loop has not ended: group=%s", self.group)
-            self._bodies.running.clear()
+            self._bodies.abandon()
             await close()
 
     async def _loop_ends(self) -> None:
-        self._bodies.running.clear()
+        self._bodies.abandon()
         if self._closing is None:
             await self.close()
         else:
@@ -235,7 +235,7 @@ class LeasingConsumer(AsyncLifetime):
         """Close the consumer. Without an exception, first acknowledge a message left by `break`."""
         if kind is None:
             self._acks.on_consumer_exit()
-        self._bodies.running.clear()
+        self._bodies.abandon()
         await super().__aexit__(kind, error, trace)
 
     # --- handlers and iteration ---------------------------------------------------------------

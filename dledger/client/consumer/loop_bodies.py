@@ -41,6 +41,10 @@ class LoopBodies:
         """Whether the bodies for which `close` was deferred have ended."""
         return self._is_close_deferred and not self.running
 
+    def abandon(self) -> None:
+        """Stop waiting for the bodies that are running."""
+        self.running.clear()
+
     def defer_close(self) -> bool:
         """Return whether a body is running, in which case a loop will close the consumer."""
         if self.running:

@@ -64,16 +64,16 @@ class BlockingLeasingConsumer(BlockingConsumer[_C, LeasedDeliveries]):
     ) -> None:
         """Close the consumer. Without an exception, first acknowledge a message left by `break`."""
         self._deliveries.request_stop()
-        self._bodies.running.clear()
+        self._bodies.abandon()
         super().__exit__(kind, error, trace)
 
     def interpreter_ends(self) -> None:
         """Close the consumer at exit without waiting for loops. Called automatically."""
-        self._bodies.running.clear()
+        self._bodies.abandon()
         super().interpreter_ends()
 
     def _disconnect(self) -> None:
-        self._bodies.running.clear()  # a body that has begun meanwhile withdraws its message
+        self._bodies.abandon()  # a body that has begun meanwhile withdraws its message
         super()._disconnect()
 
     def _close_if_requested(self) -> None:

@@ -308,6 +308,20 @@ async def test_dead_bytes_that_wait_for_a_follower_cost_no_live_message(running,
         assert (group.lost("ticks"), group.lost("history")) == ([60], [0])
 
 
+async def test_moves_that_wait_for_a_follower_spend_no_credit(running, monkeypatch):
+    async with running(3, timing={"retention_wait_s": 3600}) as group:
+        await group.send("history", 14)
+        position = group.leader.log.segments()[-1].last_index + 1
+        report_lag(group, monkeypatch, group.followers()[0], lambda: position)
+        await group.send("clicks", 60)
+        reclaimer = group.leader._retention._retention._reclaimer
+        credit_bytes = reclaimer._credit_bytes
+        group.limit_log(20 * BODY)
+        await group.run_retention()
+        assert group.leader.store.retained_offset > 0
+        assert reclaimer._credit_bytes == credit_bytes
+
+
 async def test_dead_bytes_go_before_live_messages(running):
     async with running() as group:
         for _ in range(20):

@@ -14,7 +14,7 @@ _TASKS: Final[set[asyncio.Task[object] | None]] = set()
 
 
 @contextmanager
-def patient_reads() -> Iterator[None]:
+def background_reads() -> Iterator[None]:
     """Make damage fail this task's reads with `RepairPendingError`, even if no peer has a copy."""
     _TASKS.add(task := asyncio.current_task())
     try:
@@ -23,8 +23,8 @@ def patient_reads() -> Iterator[None]:
         _TASKS.discard(task)
 
 
-def is_patient() -> bool:
-    """Return whether the caller is within `patient_reads`."""
+def is_background_read() -> bool:
+    """Return whether the caller is within `background_reads`."""
     try:
         return asyncio.current_task() in _TASKS
     except RuntimeError:  # not on an event loop
