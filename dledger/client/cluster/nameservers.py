@@ -24,13 +24,17 @@ _ROUNDS_MAX = 5
 
 
 class Nameservers:
-    """Nameserver client that fails over to the next address and logs outages."""
+    """Nameserver client that fails over to the next address and logs outages.
+
+    Attributes:
+        is_unreachable: The last attempt to reach any of them has failed.
+    """
 
     def __init__(self, addresses: Sequence[str], remoting: RemotingClient) -> None:
         self.addresses = list(addresses)
         self._remoting = remoting
         self._at = 0
-        self._is_silent = False
+        self.is_unreachable = False
 
     def __repr__(self) -> str:
         return f"<Nameservers {' '.join(self.addresses)}>"
@@ -43,17 +47,18 @@ class Nameservers:
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responded.
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
+        first = self._at  # concurrent requests change it
         for attempt in range(_ROUNDS_MAX * len(self.addresses)):
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
             # always fail with a slow resolver.
             if attempt >= len(self.addresses) and not any(map(dns_timeout_reason, self.addresses)):
                 break
-            address = self.addresses[self._at % len(self.addresses)]
+            address = self.addresses[(first + attempt) % len(self.addresses)]
             try:
                 response = await self._remoting.request(address, code, ext, body)
             except (ConnectFailedError, ConnectionLostError, RequestTimeoutError) as error:
                 failure = error
-                self._at += 1
+                self._at = first + attempt + 1
                 continue
             self._record_reachable()
             if response.code != ResponseCode.SUCCESS:
@@ -87,15 +92,15 @@ class Nameservers:
         self._record_unreachable(failure)
 
     def _record_reachable(self) -> None:
-        if self._is_silent:
-            self._is_silent = False
+        if self.is_unreachable:
+            self.is_unreachable = False
             logger.warning(
                 "a nameserver is responding again: addresses=%s", " ".join(self.addresses)
             )
 
     def _record_unreachable(self, error: DLedgerError) -> None:
-        if not self._is_silent:
-            self._is_silent = True
+        if not self.is_unreachable:
+            self.is_unreachable = True
             logger.warning(
                 "no nameserver responds, trying again: addresses=%s error=%s",
                 " ".join(self.addresses),

@@ -245,6 +245,19 @@ class ClientSession:
             guess = len(known.publish_queues) if known is not None and known.guessed else 0
             self._tasks.spawn(self._refresh_quietly(topic, guess), f"refresh {topic}")
 
+    def routable(self, topics: Collection[str]) -> Collection[str]:
+        """Return the topics, but during a nameserver outage only those with a route, if any.
+
+        The others are then looked up in the background, so that they delay no caller.
+        """
+        if not self._nameservers.is_unreachable:
+            return topics
+        known = [topic for topic in topics if self.routes.route(topic) is not None]
+        for topic in topics:
+            if known and topic not in known:
+                self.refresh_soon(topic)
+        return known or topics
+
     def on_route_change(self, callback: Callable[[str], None]) -> None:
         """Register a callback that gets a topic's name when its queues or addresses change."""
         self._route_listeners.append(callback)

@@ -272,7 +272,8 @@ class Poller:
 
     async def _sources(self, rotation: int = 0) -> list[PopSource]:
         """Return the rotated sources, and then those of the retry topic."""
-        sources = await self._receiver.sources(self._receiver.subscriptions, must_exist=True)
+        topics = self._session.routable(self._receiver.subscriptions)
+        sources = await self._receiver.sources(topics, must_exist=True)
         at = rotation % max(1, len(sources))
         return sources[at:] + sources[:at] + await self._retry_sources()
 

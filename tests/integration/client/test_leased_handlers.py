@@ -144,6 +144,29 @@ async def long_job(*_):
     await asyncio.sleep(4 * LEASE_S)
 
 
+@only_plain
+def test_concurrent_lookups_all_reach_the_second_nameserver(simulated):
+    @simulated("")
+    async def _(rig):
+        down = NAMESERVER_ADDRESS.rpartition(":")[0] + ":1"
+        async with AsyncAdmin(**rig.place | {"nameserver": [down, NAMESERVER_ADDRESS]}) as admin:
+            assert all(await asyncio.gather(admin.queues("t"), admin.queues("out")))
+
+
+@only_plain
+def test_a_missing_topic_holds_up_no_job_while_the_nameserver_is_down(simulated):
+    @simulated("a b c")
+    async def _(rig):
+        subscriptions = {"t": "*", "later": "*"}
+        async with AsyncSimpleConsumer("g", subscriptions=subscriptions, **rig.place) as consumer:
+            async for job in consumer.messages(idle_timeout_s=30):
+                if not rig.done:
+                    rig.cluster._nameserver.kill()
+                    rig.cluster.network.process_died(rig.cluster._nameserver)
+                rig.done.append(id_of(job.body))
+        assert sorted(rig.done) == ["a", "b", "c"]
+
+
 def test_a_worker_leases_only_what_it_can_start_and_keeps_it(simulated):
     @simulated("a b c")
     async def _(rig):
