@@ -35,6 +35,7 @@ from store.state.index_buffer import Queue
 CREDIT_BYTES_MAX: Final = 1 << 30  # sends may have to wait while this much is moved
 WINDOW_SEGMENTS_MAX: Final = 256  # unless it takes more to free enough
 _AGES_PER_SEGMENT: Final = 4  # the resolution of the age of messages from deleted segments
+_GAP_RATIO_MAX: Final = 0.25  # of a gap to the deletable messages after it; see `survey_log`
 
 
 @dataclass(frozen=True)
@@ -68,15 +69,16 @@ async def survey_log(
 ) -> Survey:
     """Survey the retained segments that end at `ends`.
 
-    A queue loses its oldest messages first. A message is therefore deletable only if all earlier
-    ones of its queue are in these segments too; deleting those elsewhere would free nothing.
+    A queue loses its oldest messages first. Those that lie outside these segments are a *gap*, and
+    deleting them frees nothing. The messages after a large gap are therefore not deletable. A small
+    gap is deleted with them, or other queues would lose much newer messages in their place.
 
     Args:
         context: The replica.
         positions: Finds the messages.
         ends: The ends of the oldest retained segments.
         deletable_before: For each queue that has to be moved, the first offset that must stay.
-        skips_gaps: Whether messages are deletable even if earlier ones lie elsewhere.
+        skips_gaps: Whether messages are deletable even after a large gap.
     """
     store = context.store
     start = max(store.retained_offset, context.log.offset_min)
@@ -100,7 +102,8 @@ async def survey_log(
             expected, age = store.queue_bounds(*queue)[0], 0
             for number, run in positions.runs(queue, ends):
                 live[number] += moved_bytes(store.index, queue, [run])
-                if run.first < kept_from and (run.first == expected or skips_gaps):
+                is_gap_small = run.first - expected <= _GAP_RATIO_MAX * (kept_from - run.first)
+                if run.first < kept_from and (is_gap_small or skips_gaps):
                     part = run.within(run.first, kept_from)
                     age = max(age, age_of(positions.origin(queue, part.stop - 1)))
                     deletable[age][number] += moved_bytes(store.index, queue, [part])

@@ -308,6 +308,24 @@ async def test_dead_bytes_that_wait_for_a_follower_cost_no_live_message(running,
         assert (group.lost("ticks"), group.lost("history")) == ([60], [0])
 
 
+async def test_a_few_moved_messages_do_not_shield_their_queue(running, monkeypatch):
+    monkeypatch.setattr("broker.disk.space_reclaimer.WINDOW_SEGMENTS_MAX", 4)
+    async with running() as group:
+        await group.send("clicks", 1)
+        await group.send("ticks", 12)
+        for _ in range(20):
+            await group.send("clicks", 9)
+            await group.send("history", 1)
+        await group.skip(2 * HOUR)
+        group.limit_log(group.leader.log.size_bytes - BODY)
+        await group.run_retention()
+        assert group.leader.store.retained_offset > 0 and group.lost("clicks") == [0]
+        group.limit_log(200 * BODY)
+        await group.run_retention()
+        history, clicks = group.lost("history", "clicks")
+        assert history <= 3 and 0 < clicks <= 30
+
+
 async def test_moves_that_wait_for_a_follower_spend_no_credit(running, monkeypatch):
     async with running(3, timing={"retention_wait_s": 3600}) as group:
         await group.send("history", 14)
