@@ -343,6 +343,7 @@ class Retention:
             deletable_before,
             needed_bytes,
             may_delete=reason != _DISK or context.config.store.retention_free_bytes > 0,
+            is_disk_short=self._budget.measure().bytes_short() > 0,
             is_stuck=context.gate.is_disk_full and ends[-1] == log.segments()[-1].end,
         )
         minimums = await self._reviewed(eviction.minimums)

@@ -3,6 +3,7 @@
 `broker.disk.eviction` plans within a *window* of the oldest segments. A wider window finds older
 messages and more dead bytes, but may have to move everything before them. Its width follows a
 credit that freed bytes earn and moved bytes spend, which bounds the write amplification over time.
+The window is widened if its plan frees too little, or spares many older messages.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ from broker.replicated.feature_levels import Level
 from store.state.index_buffer import Queue
 
 CREDIT_BYTES_MAX: Final = 1 << 30  # sends may have to wait while this much is moved
-WINDOW_SEGMENTS_MAX: Final = 256  # unless it takes more to free enough
+WINDOW_SEGMENTS_MAX: Final = 256  # unless the window is widened
 _AGES_PER_SEGMENT: Final = 4  # the resolution of the age of messages from deleted segments
 _GAP_RATIO_MAX: Final = 0.25  # of a gap to the deletable messages after it; see `survey_log`
+_OLDER_SHARE_MAX: Final = 0.125  # of the log, for messages that outlive newer ones
 
 
 @dataclass(frozen=True)
@@ -143,6 +145,7 @@ class SpaceReclaimer:
         needed_bytes: int,
         *,
         may_delete: bool,
+        is_disk_short: bool,
         is_stuck: bool,
     ) -> Eviction:
         """Return how to free `needed_bytes`, or as much as possible.
@@ -152,6 +155,7 @@ class SpaceReclaimer:
             deletable_before: See `survey_log`.
             needed_bytes: The space to free.
             may_delete: Whether messages may be deleted, or only dead bytes.
+            is_disk_short: Whether sends may have to wait for the moves.
             is_stuck: Whether sends are refused, so that the active segment will not be sealed.
         """
         context = self._context
@@ -175,8 +179,16 @@ class SpaceReclaimer:
             )
             return survey, await self._maintenance.run(work)
 
+        async def is_too_narrow(survey: Survey, plan: Plan) -> bool:
+            if plan.freed_bytes < needed_bytes:
+                return True
+            if is_disk_short and 2 * (survey.ends[-1] - start) > CREDIT_BYTES_MAX:
+                return False
+            older_bytes = await self._older_bytes(survey, plan, deletable_before)
+            return older_bytes > _OLDER_SHARE_MAX * (ends[-1] - start)
+
         survey, plan = await plan_within(ends[:count], AMPLIFICATION)
-        while plan.freed_bytes < needed_bytes and count < len(ends):
+        while count < len(ends) and await is_too_narrow(survey, plan):
             count *= 2
             survey, plan = await plan_within(ends[:count], AMPLIFICATION)
         if not plan.freed_bytes and is_stuck:
@@ -191,6 +203,21 @@ class SpaceReclaimer:
         return Eviction(
             await survey.minimums(plan.cutoff), ends[: plan.segment_count], credit_bytes
         )
+
+    async def _older_bytes(
+        self, survey: Survey, plan: Plan, deletable_before: Mapping[Queue, int]
+    ) -> int:
+        """Return the size of the deletable messages that a plan leaves, although they are older."""
+        store, size_bytes = self._context.store, 0
+        minimums = dict(await survey.minimums(plan.cutoff))
+        async for queue, kept_from in paced(deletable_before.items() if minimums else ()):
+            with skipping_on_error(self._context.tasks.health, queue):
+                first = minimums.get(queue, store.queue_bounds(*queue)[0])
+                if first < kept_from:
+                    stop = min(kept_from, self._positions.first_from(queue, plan.cutoff))
+                    extents = store.index.extents(queue, first, max(first, stop))
+                    size_bytes += moved_bytes(store.index, queue, extents)
+        return size_bytes
 
     def charge(self, eviction: Eviction) -> None:
         """Update the credit for a plan that is being carried out."""
