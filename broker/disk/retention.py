@@ -332,14 +332,15 @@ class Retention:
             if reason == _DISK and target < log.offset_end:
                 raise _held_by_transactions(target)
             return True
-        # Segments that wait for a follower count toward the excess, so their dead bytes count too.
-        waiting = [
-            each.end
-            for each in log.segments()
-            if ends[-1] < each.end <= target and each.last_index < store.applied_index
-        ]
+        # Later segments wait for a follower or a transaction, and may hold only dead bytes. They
+        # count toward a short disk, whose plan therefore covers them, but not toward the limit.
+        applied = (each for each in log.segments() if each.last_index < store.applied_index)
+        waiting = [each.end for each in applied if each.end > ends[-1]]
+        needed_bytes, reason = self._excess(kept_bytes + max(ends + waiting) - ends[-1])
+        if needed_bytes <= 0:
+            return True
         eviction = await self._reclaimer.plan(
-            ends + waiting,
+            ends + [end for end in waiting if end <= target],
             deletable_before,
             needed_bytes,
             may_delete=reason != _DISK or context.config.store.retention_free_bytes > 0,

@@ -296,14 +296,22 @@ async def test_a_little_pressure_deletes_a_few_of_the_oldest_messages(
         assert log.size_bytes <= limit
 
 
-async def test_dead_bytes_that_wait_for_a_follower_cost_no_live_message(running, monkeypatch):
+@pytest.mark.parametrize(("pressure", "window"), [("size limit", 1), ("disk", 256)])
+async def test_dead_bytes_that_wait_for_a_follower_cost_no_live_message(
+    running, monkeypatch, pressure, window
+):
+    monkeypatch.setattr("broker.disk.space_reclaimer.WINDOW_SEGMENTS_MAX", window)
     async with running(3, timing={"retention_wait_s": 3600}) as group:
         await group.send("history", 14)
         position = group.leader.log.segments()[-1].last_index + 1
         report_lag(group, monkeypatch, group.followers()[0], lambda: position)
         await group.send("ticks", 60)
         await group.skip(2 * HOUR)
-        group.limit_log(40 * BODY)
+        if pressure == "disk":
+            group.leave_free(group.reserves().wanted - 40 * BODY)
+            await report_space(group)
+        else:
+            group.limit_log(70 * BODY)
         await group.run_retention()
         assert (group.lost("ticks"), group.lost("history")) == ([60], [0])
 
@@ -334,7 +342,9 @@ async def test_moves_that_wait_for_a_follower_spend_no_credit(running, monkeypat
         await group.send("clicks", 60)
         reclaimer = group.leader._retention._retention._reclaimer
         credit_bytes = reclaimer._credit_bytes
-        group.limit_log(20 * BODY)
+        await group.run_retention()
+        group.leave_free(group.reserves().wanted - 40 * BODY)
+        await report_space(group)
         await group.run_retention()
         assert group.leader.store.retained_offset > 0
         assert reclaimer._credit_bytes == credit_bytes
