@@ -352,6 +352,8 @@ class Retention:
         if any(allowed.get(q, store.queue_bounds(*q)[0]) < at for q, at in eviction.minimums):
             return False
         await self._trim(minimums, policies, reason)
+        if minimums and reason == _DISK:
+            context.counters.early_deletion_s = context.clock.monotonic()
         if len(eviction.ends) <= len(ends):  # otherwise a later pass plans the rest again
             self._reclaimer.charge(eviction)
         await self._release(eviction.ends[: len(ends)], reason, is_short=True)

@@ -203,6 +203,9 @@ class InfoHandlers:
             "retainedOffset": store.retained_offset,
             "diskFull": context.gate.is_disk_full or raft.is_apply_blocked,
             "diskFullAt": ";".join(context.gate.full_replicas),
+            "deletedEarlyLastHour": (
+                context.clock.monotonic() - context.counters.early_deletion_s < 3600
+            ),
             "roomToLead": context.gate.has_space_to_lead,
             "certificateDaysLeft": "" if certificate_days is None else certificate_days,
             "pid": context.pid,

@@ -13,6 +13,7 @@ UTC.
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Container, Iterator
@@ -209,6 +210,7 @@ class Counters:
         log_damaged: Damaged records that await repair now.
         scrubbed_bytes: Bytes of the log that the scrub has checked.
         scrub_passes: Completed passes of the scrub over the log.
+        early_deletion_s: The monotonic time at which it last deleted messages for a short disk.
         unread_deleted: Messages deleted before being consumed, by topic and consumer group.
         expired: Messages skipped or dead-lettered after their TTL, by topic and consumer group.
         backlog_refusals: Sends refused because of a topic's backlog, by topic.
@@ -223,6 +225,7 @@ class Counters:
     log_damaged: int = 0
     scrubbed_bytes: int = 0
     scrub_passes: int = 0
+    early_deletion_s: float = -math.inf
     unread_deleted: dict[tuple[str, str], int] = field(default_factory=dict)
     expired: dict[tuple[str, str], int] = field(default_factory=dict)
     backlog_refusals: dict[str, int] = field(default_factory=dict)

@@ -58,7 +58,8 @@ CHECKS: Final[Mapping[str, Check]] = {
     ),
     "lag": Check("", f"a replica is more than {ENTRIES_BEHIND_MAX:,} entries behind"),
     "disk": Check(
-        "a disk is full, so writes are refused", f"a disk is more than {DISK_USED_MAX:.0%} full"
+        "a disk is full, so writes are refused",
+        f"a disk is more than {DISK_USED_MAX:.0%} full, or recently caused early deletions",
     ),
     "tasks": Check("a background task of a replica, such as retention, keeps failing"),
     "clocks": Check("", f"replica clocks differ by more than {CLOCK_APART_MAX_MS} ms"),
@@ -320,6 +321,11 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         if used > DISK_USED_MAX:
             level = Level.WARNING
             text = f"{group}: the disk of {each.name} is {used:.0%} full"
+    if any((each.table or {}).get("deletedEarlyLastHour") == "true" for each in members):
+        level = Level.WARNING if level is Level.GOOD else level
+        text = f"{text}; " if text else f"{group}: "
+        text += "messages were deleted early for lack of space in the last hour; "
+        text += "if broker groups share a disk, limit each with store.retention_bytes"
     if text or known:
         text = text or f"{group}: no disk is more than {fullest:.1%} full"
         yield Finding(check="disk", level=level, text=text + _except(members, known))

@@ -294,6 +294,8 @@ async def test_a_little_pressure_deletes_a_few_of_the_oldest_messages(
         assert 0 < history <= 18 and clicks == 64
         assert bodies(group.leader, "history") == sent[history:]
         assert log.size_bytes <= limit
+        info = json.loads((await group.client.call(RequestCode.GET_BROKER_RUNTIME_INFO, {})).body)
+        assert json.loads(info["table"]["deletedEarlyLastHour"]) == (pressure == "disk")
 
 
 @pytest.mark.parametrize(("pressure", "window"), [("size limit", 1), ("disk", 256)])

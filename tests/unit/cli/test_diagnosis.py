@@ -110,6 +110,11 @@ def test_a_lagging_replica_is_a_warning():
     assert "broker-a-2 is 49993 entries behind" in found["lag", Level.WARNING]
 
 
+def test_early_deletions_are_reported_even_after_a_failover():
+    found = bad([replica(0, leader=True), replica(1, deletedEarlyLastHour="true"), replica(2)])
+    assert "broker-a: messages were deleted early" in found["disk", Level.WARNING]
+
+
 def test_full_and_nearly_full_disks_are_reported():
     found = bad([replica(0, leader=True), replica(1, diskFull="true"), replica(2)])
     assert "the disk of broker-a-1 is full" in found["disk", Level.PROBLEM]
