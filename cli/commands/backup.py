@@ -249,6 +249,7 @@ def restore(
     for name in (name for name, each in manifests.items() if each.retired_ms is not None):
         part = "part" if name in existing else "no longer part"
         print_notice(f"{name} has been retired: at the restored time it was {part} of the cluster")
+    _warn_of_shorter_retention(manifests, configs)
     print_notice("stop all consumers before the first start, or they can skip new messages")
     if json_output:
         print_json(
@@ -259,6 +260,19 @@ def restore(
         )
     elif data is not None:
         print_line(f"start it: {command_line('up', data=str(data))}")
+
+
+def _warn_of_shorter_retention(
+    manifests: Mapping[str, Manifest], configs: Sequence[BrokerConfig]
+) -> None:
+    for name, hours in sorted({(each.broker_name, each.store.retention_hours) for each in configs}):
+        former_hours = max(manifests[name].retentions, default=0) / 3_600_000
+        if hours < former_hours:
+            print_notice(
+                f"{name} had store.retention_hours={former_hours:g}, but the new settings have "
+                f"{hours:g}: unless `dledger config set` had set it, raise it before the first "
+                "start, or older messages are deleted"
+            )
 
 
 def _restore_all(

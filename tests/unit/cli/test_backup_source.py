@@ -173,6 +173,14 @@ def test_restore_names_the_broker_groups_that_the_plan_lacks(monkeypatch, tmp_pa
     ]
 
 
+@pytest.mark.parametrize("hours", [1, 72, 720])
+def test_restore_warns_of_a_shorter_retention(capsys, hours):
+    replica = SimpleNamespace(broker_name="g", store=SimpleNamespace(retention_hours=72))
+    manifest = SimpleNamespace(retentions={hours * 3_600_000: 1})
+    backup._warn_of_shorter_retention({"g": manifest}, [replica] * 3)
+    assert capsys.readouterr().err.count(f"g had store.retention_hours={hours},") == (hours > 72)
+
+
 def test_a_restore_is_undone_if_a_backup_updates_its_folder(monkeypatch, tmp_path):
     discarded, replica = [], settings("a")
     monkeypatch.setattr(restore, "restore_replica", lambda *_, **__: None)
