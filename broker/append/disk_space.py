@@ -37,6 +37,7 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
         preallocated_bytes: What the active segment can still take. None from a released version.
         released_bytes: The size of the segments that the replica has yet to delete.
         segment_bytes: The size of its largest sealed segment. 0 from a released version.
+        allows_early_deletion: Its `store.retention_free_bytes` is not 0.
     """
 
     free_bytes: int
@@ -45,6 +46,7 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
     preallocated_bytes: int | None = None
     released_bytes: int = 0
     segment_bytes: int = 0
+    allows_early_deletion: bool = True
 
     @property
     def allocated_end(self) -> int:
@@ -196,6 +198,10 @@ class GroupSpace:
             return True
         others = (self.own, *self.peers.values())
         return not any(each is not None and self._is_larger(each, report) for each in others)
+
+    def allows_early_deletion(self) -> bool:
+        """Return whether no voter objects. The setting is local, and a short leader hands over."""
+        return all(each.allows_early_deletion for each in (self.own, *self.peers.values()) if each)
 
     def bytes_short(self) -> int:
         """Return the number of bytes to free on all replicas, so that the group can keep writing.

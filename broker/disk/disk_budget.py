@@ -236,6 +236,7 @@ class DiskBudget:
             preallocated_bytes=log.preallocated_bytes,
             released_bytes=max(ends, default=log.offset_min) - log.offset_min,
             segment_bytes=max((each.end - each.base for each in log.segments()), default=0),
+            allows_early_deletion=self._context.config.store.retention_free_bytes > 0,
         )
 
     def _free_bytes(self) -> int:

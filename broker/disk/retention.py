@@ -302,13 +302,14 @@ class Retention:
     def _excess(self, kept_bytes: int) -> tuple[int, str]:
         """Return the number of bytes to free, if positive, and the reason."""
         log, store, section = self._stores.log, self._stores.store, self._context.config.store
-        bytes_short = self._budget.measure().bytes_short()
+        space = self._budget.measure()
+        bytes_short = space.bytes_short()
         size_bytes = self._facts.offset_end - max(store.retained_offset, log.offset_min)
         # Messages that cannot be deleted early do not count toward the size limit.
         kept_bytes += ENTRY_OVERHEAD_BYTES * self._facts.kept_count
         bytes_over = section.retention_bytes and size_bytes - kept_bytes - section.retention_bytes
         is_for_disk = bytes_short > max(0, bytes_over) and (
-            bytes_over <= 0 or section.retention_free_bytes > 0
+            bytes_over <= 0 or space.allows_early_deletion()
         )
         return (bytes_short, _DISK) if is_for_disk else (bytes_over, _AGE)
 
@@ -339,12 +340,13 @@ class Retention:
         needed_bytes, reason = self._excess(kept_bytes + max(ends + waiting) - ends[-1])
         if needed_bytes <= 0:
             return True
+        space = self._budget.measure()
         eviction = await self._reclaimer.plan(
             ends + [end for end in waiting if end <= target],
             deletable_before,
             needed_bytes,
-            may_delete=reason != _DISK or context.config.store.retention_free_bytes > 0,
-            is_disk_short=self._budget.measure().bytes_short() > 0,
+            may_delete=reason != _DISK or space.allows_early_deletion(),
+            is_disk_short=space.bytes_short() > 0,
             is_stuck=context.gate.is_disk_full and ends[-1] == log.segments()[-1].end,
         )
         minimums = await self._reviewed(eviction.minimums)

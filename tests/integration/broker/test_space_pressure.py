@@ -336,6 +336,24 @@ async def test_a_few_moved_messages_do_not_shield_their_queue(running, monkeypat
         assert history <= 3 and 0 < clicks <= 30
 
 
+async def test_one_voter_that_forbids_early_deletion_prevents_it(running):
+    async with running(3) as group:
+        await group.send("history", 30)
+        settings = group.brokers[group.followers()[0]]._services.context
+        allowing = settings.config
+        settings.config = replace(allowing, store=replace(allowing.store, retention_free_bytes=0))
+        await report_space(group)
+        await group.run_retention()
+        group.leave_free(group.reserves().wanted - 20 * KIB)
+        await report_space(group)
+        await group.run_retention()
+        assert group.lost("history") == [0]
+        settings.config = allowing
+        await report_space(group)
+        await group.run_retention()
+        assert group.lost("history") > [0]
+
+
 async def test_moves_that_wait_for_a_follower_spend_no_credit(running, monkeypatch):
     async with running(3, timing={"retention_wait_s": 3600}) as group:
         await group.send("history", 14)
