@@ -177,8 +177,8 @@ class StoreSection:
         retention_bytes: *group*. If the log is larger, the oldest messages are deleted; 0: no
             limit.
         retention_free_bytes: If a majority of the replicas, or a leader without a successor, has
-            less free space, the oldest messages are deleted regardless of age; 0: never. At least
-            four times `disk_free_min_bytes` is used.
+            less free space, the oldest messages are deleted regardless of age; 0 on any voter:
+            never. At least four times `disk_free_min_bytes` is used.
         snapshot_interval_s: Time between snapshots of the state; shorter if many entries are
             applied, longer if the broker is idle or the state is large. Snapshots are used after a
             machine crash and for replicas that are far behind.
