@@ -118,13 +118,13 @@ def check_filter(
     skipped for the members too.
 
     Raises:
-        SubscriptionDiffersError: The client is no member, and a member uses a different filter.
+        SubscriptionDiffersError: A member that joined earlier uses a different filter.
     """
     config, clients = context.store.group(group), context.clients
     is_guarded = config is not None and value_of(config.attributes, GUARD) == REFUSE
-    if is_guarded and not clients.client_id_of(group, connection_id):
+    if is_guarded:
         wanted = SubscriptionData(topic=topic, expression_type=filter_[0], expression=filter_[1])
-        clients.check_same_filter(group, "", wanted)
+        clients.check_same_filter(group, clients.client_id_of(group, connection_id), wanted)
 
 
 def read_limits(context: BrokerContext, group: str, count: int, size_bytes: int) -> tuple[int, int]:

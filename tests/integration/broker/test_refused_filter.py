@@ -42,3 +42,20 @@ async def test_a_refused_client_that_goes_on_reading_skips_nothing(tmp_path, way
             pulled = await member.pull("t", sys_flag=0, sub_version=1)
             assert [message.body for message in iter_stored(pulled.body)] == [b"A"]
             assert [message.body for message in await consumer.receive(expression="A")] == [b"A"]
+
+
+async def test_a_member_that_changes_its_filter_skips_nothing(tmp_path):
+    async with single_broker(tmp_path) as (broker, member):
+        await member.create_topic("t", queues=1)
+        group = json.dumps({"groupName": "g", "attributes": {"subscription.guard": "refuse"}})
+        await member.call(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, None, group.encode())
+        await member.heartbeat("one", "g", {"t": "A"})
+        await member.send("t", b"A", properties={"TAGS": "A"})
+        other = Client(broker._services.context.address)
+        try:
+            await other.heartbeat("two", "g", {"t": "A"})
+            response = await Popper(other, "t").ask(expression="B")
+            assert response.code == ResponseCode.ILLEGAL_OPERATION
+            assert len(await Popper(other, "t").pop(expression="A")) == 1
+        finally:
+            await other.close()
