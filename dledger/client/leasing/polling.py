@@ -22,7 +22,8 @@ from dledger.client.leasing.pop_requests import PopSource
 from dledger.client.leasing.receiver import Receiver
 from dledger.client.leasing.shared_pops import Demand, SharedPops
 from dledger.client.leasing.waiting_pops import WaitingPops
-from dledger.errors import DLedgerError, PermissionDeniedError
+from dledger.codes import ResponseCode
+from dledger.errors import BrokerResponseError, DLedgerError, PermissionDeniedError
 from dledger.message import ReceivedMessage
 from dledger.runtime.lifecycle import start_task
 
@@ -146,7 +147,7 @@ class Poller:
             self._leaderless.discard(source.broker_name)
             if found:
                 return found
-        denials = [each for each in errors if isinstance(each, PermissionDeniedError)]
+        denials = [each for each in errors if _is_denial(each)]
         if denials or (errors and len(errors) == len(sources)):
             raise (denials or errors)[-1]
         return []
@@ -302,3 +303,10 @@ class Poller:
         for name in down:
             self._session.seek_leader(name)
         return [source for source in sources if source.broker_name not in down] or sources
+
+
+def _is_denial(error: DLedgerError) -> bool:
+    """Return whether a pop was refused for the client's permissions or its filter."""
+    return isinstance(error, PermissionDeniedError) or (
+        isinstance(error, BrokerResponseError) and error.code == ResponseCode.ILLEGAL_OPERATION
+    )

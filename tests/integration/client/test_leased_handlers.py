@@ -167,6 +167,20 @@ def test_a_missing_topic_holds_up_no_job_while_the_nameserver_is_down(simulated)
         assert sorted(rig.done) == ["a", "b", "c"]
 
 
+@only_plain
+def test_receive_raises_if_the_group_refuses_a_changed_filter(simulated):
+    @simulated("a")
+    async def _(rig):
+        async with AsyncAdmin(**rig.place) as admin:
+            guarded = GroupConfig(name="g", attributes={"subscription.guard": "refuse"})
+            await admin.create_group(guarded)
+        async with rig.consumer(), rig.consumer() as second:
+            await second.subscribe("t", "other")
+            await asyncio.sleep(10)  # until the retry topic, which refuses nothing, has a route
+            with pytest.raises(DLedgerError, match="another filter"):
+                await second.receive(wait_s=1)
+
+
 def test_a_worker_leases_only_what_it_can_start_and_keeps_it(simulated):
     @simulated("a b c")
     async def _(rig):
