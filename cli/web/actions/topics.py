@@ -132,19 +132,26 @@ def _retention_texts(values: Values, current: Values) -> dict[str, str]:
     }
 
 
-def _retention_changes(values: Values, texts: Mapping[str, str]) -> TopicOptions:
+def _retention_changes(values: Values, current: Values) -> TopicOptions:
+    """Return the options to set. A switch that stays off is omitted, because false opts out."""
+    texts = _retention_texts(values, current)
     typed = {_TYPED[field].argument: text for field, text in texts.items()}
-    keeps, dead_letters = values["keep"] == "yes", values["expired"] == "dead-letter"
-    return parse_options(
-        {**typed, "keep_until_consumed": keeps, "dead_letter_expired": dead_letters}
-    )
+    switches = {
+        option: values[field] == on
+        for option, field, on in (
+            ("keep_until_consumed", "keep", "yes"),
+            ("dead_letter_expired", "expired", "dead-letter"),
+        )
+        if on in (values[field], current[field])
+    }
+    return parse_options({**typed, **switches})
 
 
 async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
     current = await _current_retention(admin, values)
     texts = _retention_texts(values, current)
-    changes = _retention_changes(values, texts)
-    keeps, dead_letters = bool(changes["keep_until_consumed"]), bool(changes["dead_letter_expired"])
+    changes = _retention_changes(values, current)
+    keeps, dead_letters = changes.get("keep_until_consumed"), changes.get("dead_letter_expired")
     age = texts["retention"] if changes.get("retention_s") else "the cluster's retention"
     effects = [
         f"Messages older than {age} are deleted, including those stored now, "
@@ -164,18 +171,18 @@ async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
         "topic update",
         values["topic"],
         stdin=None,
-        keep_until_consumed=keeps,
-        no_keep_until_consumed=not keeps,
-        dead_letter_expired=dead_letters,
-        no_dead_letter_expired=not dead_letters,
+        keep_until_consumed=keeps is True,
+        no_keep_until_consumed=keeps is False,
+        dead_letter_expired=dead_letters is True,
+        no_dead_letter_expired=dead_letters is False,
         **texts,
     )
     return Preview(effects=effects, command=command)
 
 
 async def _set_retention(admin: AsyncAdmin, values: Values) -> str:
-    texts = _retention_texts(values, await _current_retention(admin, values))
-    await admin.retention().set_options(values["topic"], _retention_changes(values, texts))
+    changes = _retention_changes(values, await _current_retention(admin, values))
+    await admin.retention().set_options(values["topic"], changes)
     return f"The retention of {values['topic']} was changed"
 
 

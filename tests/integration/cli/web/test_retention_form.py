@@ -21,9 +21,18 @@ async def test_the_form_resets_only_the_fields_that_were_emptied():
         "Time to live: 5s → default.",
         "Message size limit: default → 1 KiB.",
     ]
-    assert config.attributes == {
-        "dedup.window.ms": "60000",
-        "message.bytes.max": "1024",
-        "keep.until.consumed": "false",
-        "message.ttl.dead.letter": "false",
-    }
+    assert config.attributes == {"dedup.window.ms": "60000", "message.bytes.max": "1024"}
+    assert "--no-" not in preview.command
+
+
+async def test_the_form_opts_out_of_keeping_only_when_it_is_switched_off():
+    async with (
+        AsyncLocalCluster(replicas=1) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await admin.create_topic("t")
+        shown = await RETENTION.defaults(admin, {"topic": "t"})
+        for keep, stored in (("no", None), ("yes", "true"), ("no", "false")):
+            await RETENTION.apply(admin, {"topic": "t", **shown, "keep": keep})
+            config = (await admin.topic("t"))["broker-a"]
+            assert config.attributes.get("keep.until.consumed") == stored
