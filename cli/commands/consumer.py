@@ -200,7 +200,7 @@ def clone(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Copy the offsets of one consumer group to another."""
+    """Copy the offsets of one consumer group to another. Pending retries are not copied."""
 
     async def operation(admin: AsyncAdmin) -> None:
         if not await admin.consumer_progress(source, topic):
@@ -224,8 +224,8 @@ def delete(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Delete a consumer group and its offsets. Its dead letters are kept."""
-    if not yes and not confirm(f"Delete {group} with all its offsets?"):
+    """Delete a consumer group, its offsets and its pending retries. Its dead letters are kept."""
+    if not yes and not confirm(f"Delete {group} with all its offsets and pending retries?"):
         print_notice(f"{group} was not deleted")
         raise typer.Abort
 
