@@ -609,6 +609,8 @@ class PullHandlers(Service):
         wanted = group.subscription_of(connection_id, header.topic)
         if not isinstance(wanted, SubscriptionData):
             raise SubscriptionNotFoundError("the consumer's subscription not exist")
+        own = wanted.expression_type, wanted.expression
+        check_filter(self._context, connection_id, header.consumer_group, header.topic, own)
         by_sql = is_sql(wanted.expression_type)
         if wanted.version < header.sub_version:
             # Java 5.x bumps the version whenever its queues change and sometimes omits the

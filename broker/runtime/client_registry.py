@@ -322,10 +322,15 @@ class ClientRegistry:
         """
         entry = self._consumers.get(group)
         [wanted] = normalize_subscriptions([subscription])
-        for member in entry.members.values() if entry else ():
+        members = entry.members.values() if entry else ()
+        pullers = {m.identity.client_id for m in members if m.kind[0] == "CONSUME_ACTIVELY"}
+        may_be_puller = not client_id or client_id in pullers
+        for member in members:
             if member.identity.client_id == client_id:
                 return
             for other in member.wanted or ():
+                if other[2] == "*" and may_be_puller and member.identity.client_id in pullers:
+                    continue  # the heartbeat of a pull consumer does not state its filter
                 if other[0] == wanted[0] and other != wanted:
                     self.guard_counts.refused += 1
                     raise SubscriptionDiffersError(

@@ -4,9 +4,11 @@ import json
 
 import pytest
 
+from dledger import Admin, GroupConfig, Message, Producer, PullConsumer
 from dledger.codes import RequestCode, ResponseCode
 from dledger.grpc.codes import Code
 from dledger.message import iter_stored
+from dledger.testing import LocalCluster
 from tests.support.brokers import TestClient as Client
 from tests.support.brokers import single_broker
 from tests.support.grpc_consumer import grpc_consumer
@@ -57,5 +59,21 @@ async def test_a_member_that_changes_its_filter_skips_nothing(tmp_path):
             response = await Popper(other, "t").ask(expression="B")
             assert response.code == ResponseCode.ILLEGAL_OPERATION
             assert len(await Popper(other, "t").pop(expression="A")) == 1
+            await other.heartbeat("two", "g", {"t": "B"}, version=2)
+            response = await other.pull("t", sys_flag=0, sub_version=2)
+            assert response.code == ResponseCode.ILLEGAL_OPERATION
         finally:
             await other.close()
+
+
+def test_pull_consumers_with_the_same_filter_are_not_refused():
+    with LocalCluster(replicas=1) as cluster:
+        at = {"nameserver": cluster.nameserver}
+        with Admin(**at) as admin, Producer("p", **at) as producer:
+            admin.create_topic("t", queue_count=2)
+            admin.create_group(GroupConfig(name="g", attributes={"subscription.guard": "refuse"}))
+            for queue in (queues := admin.queues("t")):
+                producer.send(Message("t", b"x", tags="A"), queue=queue)
+        with PullConsumer("g", **at) as first, PullConsumer("g", **at) as second:
+            for consumer, queue in zip((first, second), queues, strict=True):
+                assert len(consumer.pull(queue, expression="A", timeout_s=10)) == 1
