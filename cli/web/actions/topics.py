@@ -115,7 +115,7 @@ async def _current_retention(admin: AsyncAdmin, values: Values) -> Values:
         "retention": _TYPED["retention"].type.show(policy.retention_ms)
         if policy.retention_ms
         else "",
-        "keep": "yes" if policy.keep_until_consumed else "no",
+        "keep": "yes" if policy.keep_until_consumed else "unchanged",
         "expired": "dead-letter" if policy.dead_letter_expired else "skip",
     }
 
@@ -133,17 +133,14 @@ def _retention_texts(values: Values, current: Values) -> dict[str, str]:
 
 
 def _retention_changes(values: Values, current: Values) -> TopicOptions:
-    """Return the options to set. A switch that stays off is omitted, because false opts out."""
+    """Return the options to set. "No" also keeps a task queue from being marked later."""
     texts = _retention_texts(values, current)
     typed = {_TYPED[field].argument: text for field, text in texts.items()}
-    switches = {
-        option: values[field] == on
-        for option, field, on in (
-            ("keep_until_consumed", "keep", "yes"),
-            ("dead_letter_expired", "expired", "dead-letter"),
-        )
-        if on in (values[field], current[field])
-    }
+    switches = {}
+    if values["keep"] != "unchanged":
+        switches["keep_until_consumed"] = values["keep"] == "yes"
+    if "dead-letter" in (values["expired"], current["expired"]):
+        switches["dead_letter_expired"] = values["expired"] == "dead-letter"
     return parse_options({**typed, **switches})
 
 
@@ -152,10 +149,11 @@ async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
     texts = _retention_texts(values, current)
     changes = _retention_changes(values, current)
     keeps, dead_letters = changes.get("keep_until_consumed"), changes.get("dead_letter_expired")
+    is_kept = current["keep"] == "yes" if keeps is None else keeps
     age = texts["retention"] if changes.get("retention_s") else "the cluster's retention"
     effects = [
         f"Messages older than {age} are deleted, including those stored now, "
-        + ("once all groups have consumed them." if keeps else "whether consumed or not.")
+        + ("once all groups have consumed them." if is_kept else "whether consumed or not.")
     ]
     if changes.get("backlog_messages_max") or changes.get("backlog_bytes_max"):
         effects.append("Sends are refused while the backlog is at its limit.")
@@ -268,7 +266,11 @@ RETENTION: Final = Action(
             Field(name=field, label=each.label, is_optional=True, hint=each.type.example)
             for field, each in _TYPED.items()
         ),
-        Field(name="keep", label="Keep until consumed", choices=(("no", "No"), ("yes", "Yes"))),
+        Field(
+            name="keep",
+            label="Keep until consumed",
+            choices=(("unchanged", "Unchanged"), ("no", "No"), ("yes", "Yes")),
+        ),
         Field(
             name="expired",
             label="Expired messages",

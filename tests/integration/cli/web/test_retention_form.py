@@ -32,7 +32,8 @@ async def test_the_form_opts_out_of_keeping_only_when_it_is_switched_off():
     ):
         await admin.create_topic("t")
         shown = await RETENTION.defaults(admin, {"topic": "t"})
-        for keep, stored in (("no", None), ("yes", "true"), ("no", "false")):
+        preset = shown["keep"]
+        for keep, stored in ((preset, None), ("yes", "true"), (preset, "true"), ("no", "false")):
             await RETENTION.apply(admin, {"topic": "t", **shown, "keep": keep})
             config = (await admin.topic("t"))["broker-a"]
             assert config.attributes.get("keep.until.consumed") == stored
