@@ -307,7 +307,9 @@ class PopHandlers(Service):
             raise InvalidParameterError(f"attemptId exceeds {_ATTEMPT_ID_MAX} characters")
         if isinstance(header, PopMessageHeader):
             own = header.expression_type, header.expression
-            check_filter(context, connection.id, header.consumer_group, topic.name, own)
+            check_filter(
+                context, connection.id, header.consumer_group, topic.name, own, is_pull=False
+            )
         codes: TagCodes = None
         test: Test | None = None
         if header.expression:

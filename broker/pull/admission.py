@@ -110,7 +110,13 @@ def check_not_lite(context: BrokerContext, topic: TopicConfig, group: str) -> No
 
 
 def check_filter(
-    context: BrokerContext, connection_id: int, group: str, topic: str, filter_: tuple[str, str]
+    context: BrokerContext,
+    connection_id: int,
+    group: str,
+    topic: str,
+    filter_: tuple[str, str],
+    *,
+    is_pull: bool = True,
 ) -> None:
     """Check the filter (type and text) that a request brings, if the group refuses differing ones.
 
@@ -124,7 +130,9 @@ def check_filter(
     is_guarded = config is not None and value_of(config.attributes, GUARD) == REFUSE
     if is_guarded:
         wanted = SubscriptionData(topic=topic, expression_type=filter_[0], expression=filter_[1])
-        clients.check_same_filter(group, clients.client_id_of(group, connection_id), wanted)
+        clients.check_same_filter(
+            group, clients.client_id_of(group, connection_id), wanted, is_pull=is_pull
+        )
 
 
 def read_limits(context: BrokerContext, group: str, count: int, size_bytes: int) -> tuple[int, int]:

@@ -311,7 +311,9 @@ class ClientRegistry:
             {m.identity.client_id for m in members if not topic or m.may_subscribe_to(topic)}
         )
 
-    def check_same_filter(self, group: str, client_id: str, subscription: Subscription) -> None:
+    def check_same_filter(
+        self, group: str, client_id: str, subscription: Subscription, *, is_pull: bool = False
+    ) -> None:
         """Check that no earlier member of a consumer group filters the topic differently.
 
         Members share queues and offsets, so a message that one member filters out is skipped for
@@ -324,7 +326,7 @@ class ClientRegistry:
         [wanted] = normalize_subscriptions([subscription])
         members = entry.members.values() if entry else ()
         pullers = {m.identity.client_id for m in members if m.kind[0] == "CONSUME_ACTIVELY"}
-        may_be_puller = not client_id or client_id in pullers
+        may_be_puller = is_pull and (not client_id or client_id in pullers)
         for member in members:
             if member.identity.client_id == client_id:
                 return

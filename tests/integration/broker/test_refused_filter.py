@@ -1,5 +1,6 @@
 """A client that is refused for its filter makes no member of the group skip a message."""
 
+import asyncio
 import json
 
 import pytest
@@ -66,14 +67,23 @@ async def test_a_member_that_changes_its_filter_skips_nothing(tmp_path):
             await other.close()
 
 
-def test_pull_consumers_with_the_same_filter_are_not_refused():
+def test_pull_consumers_admit_each_other_but_no_pop_with_a_filter():
+    async def pop_code(address):
+        client = Client(address)
+        try:
+            return (await Popper(client, "t").ask(expression="B")).code
+        finally:
+            await client.close()
+
     with LocalCluster(replicas=1) as cluster:
         at = {"nameserver": cluster.nameserver}
         with Admin(**at) as admin, Producer("p", **at) as producer:
             admin.create_topic("t", queue_count=2)
+            address = admin.cluster().brokers["broker-a"].addresses[0]
             admin.create_group(GroupConfig(name="g", attributes={"subscription.guard": "refuse"}))
             for queue in (queues := admin.queues("t")):
                 producer.send(Message("t", b"x", tags="A"), queue=queue)
         with PullConsumer("g", **at) as first, PullConsumer("g", **at) as second:
             for consumer, queue in zip((first, second), queues, strict=True):
                 assert len(consumer.pull(queue, expression="A", timeout_s=10)) == 1
+            assert asyncio.run(pop_code(address)) == ResponseCode.ILLEGAL_OPERATION
