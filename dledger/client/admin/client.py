@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import ClassVar, Unpack
@@ -102,6 +103,8 @@ def route_has_queues(route: TopicRoute, group: str, config: TopicConfig) -> bool
 _QUEUE_COUNT_FIELDS = ("read_queue_count", "write_queue_count")
 _ONE_QUEUE = dict.fromkeys(_QUEUE_COUNT_FIELDS, 1)
 _VISIBLE_TIMEOUT_S = 5.0  # how long to wait for a new topic to appear in the nameservers
+
+logger = logging.getLogger(__name__)
 
 
 class AsyncAdmin(AsyncLifetime):
@@ -712,7 +715,7 @@ class AsyncAdmin(AsyncLifetime):
         embedded = f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
         header = ViewMessageHeader(physical_offset=offset)
         error_to_raise: NotPermittedError | None = None
-        failures: list[DLedgerError] = []  # one for each replica that did not respond
+        failures: list[DLedgerError] = []  # one for each replica that is busy or did not respond
         groups = list((await self._session.cluster_info()).brokers.values())
         own = [data for data in groups if embedded in data.addresses.values()]
         for data in own or groups:
@@ -727,7 +730,8 @@ class AsyncAdmin(AsyncLifetime):
                     error_to_raise = error
                     continue
                 except DLedgerError as error:
-                    if classify_error(error).step is Step.FIND_LEADER:
+                    logger.debug("cannot get a message: address=%s error=%r", address, error)
+                    if classify_error(error).step in (Step.FIND_LEADER, Step.WAIT):
                         failures.append(error)
                     continue
                 if message.offset_message_id == message_id.upper():

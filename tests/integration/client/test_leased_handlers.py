@@ -181,6 +181,20 @@ def test_receive_raises_if_the_group_refuses_a_changed_filter(simulated):
                 await second.receive(wait_s=1)
 
 
+@only_plain
+def test_a_busy_broker_is_not_taken_for_a_missing_message(simulated, monkeypatch):
+    async def busy(*_):
+        raise FlowControlError("busy")
+
+    @simulated("a")
+    async def _(rig):
+        [job] = await rig.read("t")
+        monkeypatch.setattr(AsyncAdmin, "_view", busy)
+        async with AsyncAdmin(**rig.place) as admin:
+            with pytest.raises(FlowControlError):
+                await admin.message(job.offset_message_id)
+
+
 def test_a_worker_leases_only_what_it_can_start_and_keeps_it(simulated):
     @simulated("a b c")
     async def _(rig):

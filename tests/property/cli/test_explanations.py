@@ -238,7 +238,8 @@ async def run_histories():
     return findings
 
 
-def test_an_explanation_may_be_unknown_but_is_never_false():
+def test_an_explanation_may_be_unknown_but_is_never_false(caplog):
+    caplog.set_level("DEBUG", AsyncAdmin.message.__module__)
     print(f"SEED={SEED} HISTORIES={HISTORIES}")
     findings = asyncio.run(run_histories())
     total = findings.total()
