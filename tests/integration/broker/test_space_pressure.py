@@ -310,7 +310,7 @@ async def test_dead_bytes_that_wait_for_a_follower_cost_no_live_message(
         await group.send("ticks", 60)
         await group.skip(2 * HOUR)
         if pressure == "disk":
-            group.leave_free(group.reserves().wanted - 40 * BODY)
+            group.leave_free(group.reserves().wanted - 40 * BODY, *group.followers())
             await report_space(group)
         else:
             group.limit_log(70 * BODY)
@@ -344,7 +344,7 @@ async def test_one_voter_that_forbids_early_deletion_prevents_it(running):
         settings.config = replace(allowing, store=replace(allowing.store, retention_free_bytes=0))
         await report_space(group)
         await group.run_retention()
-        group.leave_free(group.reserves().wanted - 20 * KIB)
+        group.leave_free(group.reserves().wanted - 3 * SEGMENT, *group.followers())
         await report_space(group)
         await group.run_retention()
         assert group.lost("history") == [0]
@@ -363,7 +363,7 @@ async def test_moves_that_wait_for_a_follower_spend_no_credit(running, monkeypat
         reclaimer = group.leader._retention._retention._reclaimer
         credit_bytes = reclaimer._credit_bytes
         await group.run_retention()
-        group.leave_free(group.reserves().wanted - 40 * BODY)
+        group.leave_free(group.reserves().wanted - 40 * BODY, *group.followers())
         await report_space(group)
         await group.run_retention()
         assert group.leader.store.retained_offset > 0
