@@ -298,9 +298,12 @@ async def test_a_little_pressure_deletes_a_few_of_the_oldest_messages(
         assert json.loads(info["table"]["deletedEarlyLastHour"]) == (pressure == "disk")
 
 
-@pytest.mark.parametrize(("pressure", "window"), [("size limit", 1), ("disk", 256)])
+@pytest.mark.parametrize(
+    ("pressure", "window", "count"),
+    [("size limit", 256, 40), ("size limit", 1, 70), ("disk", 256, 40)],
+)
 async def test_dead_bytes_that_wait_for_a_follower_cost_no_live_message(
-    running, monkeypatch, pressure, window
+    running, monkeypatch, pressure, window, count
 ):
     monkeypatch.setattr("broker.disk.space_reclaimer.WINDOW_SEGMENTS_MAX", window)
     async with running(3, timing={"retention_wait_s": 3600}) as group:
@@ -310,10 +313,11 @@ async def test_dead_bytes_that_wait_for_a_follower_cost_no_live_message(
         await group.send("ticks", 60)
         await group.skip(2 * HOUR)
         if pressure == "disk":
-            group.leave_free(group.reserves().wanted - 40 * BODY, *group.followers())
-            await report_space(group)
+            await leave_free_and_report(
+                group, group.reserves().wanted - count * BODY, *group.followers()
+            )
         else:
-            group.limit_log(70 * BODY)
+            group.limit_log(count * BODY)
         await group.run_retention()
         assert (group.lost("ticks"), group.lost("history")) == ([60], [0])
 
@@ -344,8 +348,9 @@ async def test_one_voter_that_forbids_early_deletion_prevents_it(running):
         settings.config = replace(allowing, store=replace(allowing.store, retention_free_bytes=0))
         await report_space(group)
         await group.run_retention()
-        group.leave_free(group.reserves().wanted - 3 * SEGMENT, *group.followers())
-        await report_space(group)
+        await leave_free_and_report(
+            group, group.reserves().wanted - 3 * SEGMENT, *group.followers()
+        )
         await group.run_retention()
         assert group.lost("history") == [0]
         settings.config = allowing
@@ -363,8 +368,7 @@ async def test_moves_that_wait_for_a_follower_spend_no_credit(running, monkeypat
         reclaimer = group.leader._retention._retention._reclaimer
         credit_bytes = reclaimer._credit_bytes
         await group.run_retention()
-        group.leave_free(group.reserves().wanted - 40 * BODY, *group.followers())
-        await report_space(group)
+        await leave_free_and_report(group, group.reserves().wanted - 40 * BODY, *group.followers())
         await group.run_retention()
         assert group.leader.store.retained_offset > 0
         assert reclaimer._credit_bytes == credit_bytes
