@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from broker.context import BrokerContext
+from broker.messages.retention_policy import policy_of
 from broker.replicated.lite_table import LiteTable
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.quotas import PullQuotaExceededError
@@ -116,23 +117,31 @@ def check_filter(
     topic: str,
     filter_: tuple[str, str],
     *,
-    is_pull: bool = True,
+    is_pull: bool,
 ) -> None:
-    """Check the filter (type and text) that a request brings, if the group refuses differing ones.
+    """Check a read's filter (type and text), because what it rejects is skipped for all members.
 
-    A client may go on reading after its heartbeat was refused. What its filter rejects would be
-    skipped for the members too.
+    Unless the group has a guard setting, only reads that can skip kept messages are checked.
 
     Raises:
-        SubscriptionDiffersError: A member that joined earlier uses a different filter.
+        SubscriptionDiffersError: The member that joined first uses a different filter.
     """
     config, clients = context.store.group(group), context.clients
-    is_guarded = config is not None and value_of(config.attributes, GUARD) == REFUSE
-    if is_guarded:
+    guard = None if config is None else value_of(config.attributes, GUARD)
+    if guard == REFUSE or (guard is None and _can_skip_kept(context, group, topic, filter_[1])):
         wanted = SubscriptionData(topic=topic, expression_type=filter_[0], expression=filter_[1])
         clients.check_same_filter(
             group, clients.client_id_of(group, connection_id), wanted, is_pull=is_pull
         )
+
+
+def _can_skip_kept(context: BrokerContext, group: str, topic: str, expression: str) -> bool:
+    """Return whether a filter can make a group's members miss messages that are kept for them."""
+    if expression in ("", "*"):
+        return False
+    config, members = context.store.topic(topic), context.clients.consumer_group(group)
+    shares_offsets = members is not None and members.message_model != "BROADCASTING"
+    return shares_offsets and config is not None and policy_of(config).keep_until_consumed
 
 
 def read_limits(context: BrokerContext, group: str, count: int, size_bytes: int) -> tuple[int, int]:

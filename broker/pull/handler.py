@@ -591,7 +591,9 @@ class PullHandlers(Service):
     ) -> tuple[TagCodes, SqlFilter | None]:
         if header.sys_flag & _SUBSCRIPTION:
             own = header.expression_type, header.subscription
-            check_filter(self._context, connection_id, header.consumer_group, header.topic, own)
+            check_filter(
+                self._context, connection_id, header.consumer_group, header.topic, own, is_pull=True
+            )
             if is_sql(header.expression_type):
                 return None, compile_sql(header.subscription)
             return parse_tag_expression(header.subscription), None
@@ -610,7 +612,9 @@ class PullHandlers(Service):
         if not isinstance(wanted, SubscriptionData):
             raise SubscriptionNotFoundError("the consumer's subscription not exist")
         own = wanted.expression_type, wanted.expression
-        check_filter(self._context, connection_id, header.consumer_group, header.topic, own)
+        check_filter(
+            self._context, connection_id, header.consumer_group, header.topic, own, is_pull=True
+        )
         by_sql = is_sql(wanted.expression_type)
         if wanted.version < header.sub_version:
             # Java 5.x bumps the version whenever its queues change and sometimes omits the

@@ -30,7 +30,6 @@ SubscriptionSet = tuple[tuple[str, str, str], ...]
 
 GROUPS_PER_HEARTBEAT_MAX = 1024
 TOPICS_PER_GROUP_MAX = 4096
-# The consumer group attribute that sets the policy for inconsistent subscriptions.
 
 
 class Subscription(Protocol):
@@ -90,6 +89,11 @@ class Member:
     wanted: SubscriptionSet | None = None  # None: not reported yet
     subscriptions: dict[str, Subscription] = field(default_factory=dict)
     kind: tuple[str, str, str] = ("", "", "")
+
+    @property
+    def is_puller(self) -> bool:
+        """Whether it is a pull consumer, whose heartbeat may say `*` instead of its filter."""
+        return self.kind[0] == "CONSUME_ACTIVELY"
 
     def may_subscribe_to(self, topic: str) -> bool:
         """Return whether the member subscribes to a topic or has not reported its topics."""
@@ -314,33 +318,37 @@ class ClientRegistry:
     def check_same_filter(
         self, group: str, client_id: str, subscription: Subscription, *, is_pull: bool = False
     ) -> None:
-        """Check that no earlier member of a consumer group filters the topic differently.
+        """Check a filter against that of the consumer group's first member that reads the topic.
 
         Members share queues and offsets, so a message that one member filters out is skipped for
         the whole group.
 
         Raises:
-            SubscriptionDiffersError: An earlier member uses a different filter.
+            SubscriptionDiffersError: That member uses a different filter.
         """
         entry = self._consumers.get(group)
         [wanted] = normalize_subscriptions([subscription])
         members = entry.members.values() if entry else ()
-        pullers = {m.identity.client_id for m in members if m.kind[0] == "CONSUME_ACTIVELY"}
-        may_be_puller = is_pull and (not client_id or client_id in pullers)
+        may_be_puller = is_pull and (
+            not client_id or any(m.identity.client_id == client_id and m.is_puller for m in members)
+        )
         for member in members:
+            theirs = member.subscriptions.get(subscription.topic)
             if member.identity.client_id == client_id:
                 return
-            for other in member.wanted or ():
-                if other[2] == "*" and may_be_puller and member.identity.client_id in pullers:
-                    continue  # the heartbeat of a pull consumer does not state its filter
-                if other[0] == wanted[0] and other != wanted:
-                    self.guard_counts.refused += 1
-                    raise SubscriptionDiffersError(
-                        f"member {member.identity.client_id} of consumer group "
-                        f"{group} subscribes to {_describe((other,))}, not "
-                        f"{_describe((wanted,))}: members share offsets; another "
-                        f"filter needs another group ({GUARD}={WARN} allows it)"
-                    )
+            if theirs is None:
+                continue
+            [other] = normalize_subscriptions([theirs])
+            if other == wanted:
+                return
+            if not (other[2] == "*" and may_be_puller and member.is_puller):
+                self.guard_counts.refused += 1
+                raise SubscriptionDiffersError(
+                    f"member {member.identity.client_id} of consumer group "
+                    f"{group} subscribes to {_describe((other,))}, not "
+                    f"{_describe((wanted,))}: members share offsets; another "
+                    f"filter needs another group ({GUARD}={WARN} allows it)"
+                )
 
     def client_id_of(self, group: str, connection_id: int) -> str:
         """Return the client ID of a consumer group's member on a connection, or ""."""

@@ -109,5 +109,6 @@ def test_the_later_of_two_conflicting_filters_is_rejected():
         SubscriptionDiffersError, match="client-1 of consumer group g subscribes to a: x"
     ):
         check("g", "client-2", Subscribed("a", "y"))
+    check("g", "client-3", Subscribed("a", "x"))
     check("g", "client-2", Subscribed("b", "y"))
     check("unknown", "client-2", Subscribed("a", "y"))
