@@ -22,6 +22,7 @@ from cli.__main__ import app
 from cli.diagnosis import checks as diagnosis
 from cli.main import ALIASES
 from dledger.client import config as client_config
+from dledger.findings import CATALOG, Kind
 from docs import generators
 from docs.generators import api
 from jepsen_tests.controls import chosen
@@ -76,8 +77,12 @@ def test_named_workloads_and_faults_exist(document: Path) -> None:
 
 @pytest.mark.parametrize("document", [*DOCUMENTS, ALERTS], ids=lambda path: path.name)
 def test_named_commands_and_their_options_exist(document: Path) -> None:
+    check_commands(document.read_text())
+
+
+def check_commands(text: str) -> None:
     root = COMMANDS
-    for line in command_lines(document.read_text()):
+    for line in command_lines(text):
         words, command, options = line.split(), root, {"--help"}
         while words:
             options |= {name for each in command.params for name in each.opts + each.secondary_opts}
@@ -112,8 +117,16 @@ def test_the_generated_tables_are_current() -> None:
 
 
 def test_the_list_of_doctor_checks_is_complete() -> None:
-    source = "".join(path.read_text() for path in Path(diagnosis.__file__).parent.glob("*.py"))
-    assert set(re.findall(r'(?:check=|CHECK: Final = )"(\w+)"', source)) == set(diagnosis.CHECKS)
+    source = Path(diagnosis.__file__).read_text()
+    assert {Kind[name] for name in re.findall(r"\bKind\.(\w+)", source)} == set(diagnosis.CHECKS)
+
+
+@pytest.mark.parametrize("kind", Kind)
+def test_every_kind_of_finding_has_a_page_and_a_remedy(kind: Kind) -> None:
+    page, _, heading = CATALOG[kind].page.partition("#")
+    assert heading in {"", *headings((ROOT / "docs" / page).read_text())}
+    assert CATALOG[kind].remedy
+    check_commands(CATALOG[kind].remedy)
 
 
 def test_the_permission_table_matches_the_handlers() -> None:

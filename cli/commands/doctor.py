@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from cli.diagnosis.checks import Finding, Level, worst
 from cli.errors import CommandError, ExitCode
 from cli.options import (
     DEFAULT_DATA,
@@ -20,6 +19,7 @@ from cli.options import (
     nameserver_list,
 )
 from cli.output import print_json, print_line, print_table
+from dledger.findings import Finding, Level, worst
 
 if TYPE_CHECKING:
     from cli.diagnosis.cluster_status import ClusterStatus

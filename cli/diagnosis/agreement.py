@@ -13,13 +13,12 @@ import msgspec
 
 from broker.messages.expiry import HAS_MESSAGE_TTL
 from broker.replicated.interim_subscriptions import without_subscriptions
-from cli.diagnosis.checks import Finding, Level
 from cli.shell_quoting import command_line
 from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_DOUBTED, OWN_GROUP_DECIDED, Permission
+from dledger.findings import Finding, Kind, Level
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.migration import Metadata
 
-CHECK: Final = "agreement"
 FINDINGS_MAX: Final = 10  # for each kind
 
 Properties = Mapping[str, str]
@@ -53,13 +52,13 @@ def compare_groups(groups: Mapping[str, Metadata]) -> list[Finding]:
         texts = list(_differences(kind, groups))
         if len(texts) > FINDINGS_MAX:
             texts[FINDINGS_MAX:] = [f"{len(texts) - FINDINGS_MAX:,} more of this kind: {kind.noun}"]
-        findings += [Finding(check=CHECK, level=kind.level, text=text) for text in texts]
+        findings += [Finding(kind=Kind.AGREEMENT, level=kind.level, text=text) for text in texts]
     findings += [
-        Finding(check=CHECK, level=Level.PROBLEM, text=text)
+        Finding(kind=Kind.AGREEMENT, level=Level.PROBLEM, text=text)
         for text in split_parents(groups)[:FINDINGS_MAX]
     ]
     text = "the broker groups agree on users, settings, topics and consumer groups"
-    return findings or [Finding(check=CHECK, level=Level.GOOD, text=text)]
+    return findings or [Finding(kind=Kind.AGREEMENT, level=Level.GOOD, text=text)]
 
 
 def outdated(name: str, own: Metadata, others: Mapping[str, Metadata]) -> list[str]:
@@ -109,7 +108,7 @@ def compare_nameservers(order_topics: Mapping[str, Properties]) -> list[Finding]
     """Compare the pinned queues of order topics, given by nameserver address and topic."""
     text = _unequal(order_topics, FINDINGS_MAX)
     text = text and f"nameservers differ in order topics: {text}; repeat `dledger topic order`"
-    return [Finding(check=CHECK, level=Level.PROBLEM, text=text)] if text else []
+    return [Finding(kind=Kind.AGREEMENT, level=Level.PROBLEM, text=text)] if text else []
 
 
 def compare_unrouted(
@@ -128,7 +127,7 @@ def compare_unrouted(
                 f"run `{command_line('broker-group retire', name)}`, or stop it and run "
                 f"`{command_line('broker-group forget', name)}`"
             )
-            findings.append(Finding(check=CHECK, level=Level.PROBLEM, text=text))
+            findings.append(Finding(kind=Kind.AGREEMENT, level=Level.PROBLEM, text=text))
     return findings
 
 

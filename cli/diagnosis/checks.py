@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import IntEnum
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.output import duration
 from cli.shell_quoting import command_line
 from dledger.codes import DEAD_LETTER_PREFIX
+from dledger.findings import Finding, Kind, Level, unknown
 from dledger.tls.expiry import WARNING_DAYS
 
 if TYPE_CHECKING:
@@ -20,14 +20,6 @@ CLOCK_APART_MAX_MS = 500
 DISK_USED_MAX = 0.85
 
 
-class Level(IntEnum):
-    """The severity of a finding."""
-
-    GOOD = 0
-    WARNING = 1  # works, but needs attention
-    PROBLEM = 2  # broken, or would not survive one more failure
-
-
 class Check(NamedTuple):
     """A health check's documentation: when it reports a problem and when a warning."""
 
@@ -36,9 +28,9 @@ class Check(NamedTuple):
 
 
 CHECKS: Final[Mapping[str, Check]] = {
-    "nameserver": Check("a nameserver does not respond"),
-    "brokers": Check("no nameserver knows a broker"),
-    "quorum": Check(
+    Kind.NAMESERVER: Check("a nameserver does not respond"),
+    Kind.BROKERS: Check("no nameserver knows a broker"),
+    Kind.QUORUM: Check(
         (
             "no majority responds; a replica is unreachable or does not follow the "
             "leader, and one more failure would lose the majority; no replica is "
@@ -49,62 +41,47 @@ CHECKS: Final[Mapping[str, Check]] = {
             "survive another failure; the group has only two replicas"
         ),
     ),
-    "leader": Check(
+    Kind.LEADER: Check(
         "a broker group has no leader, so writes fail",
         ("your user lacks permission to check a replica"),
     ),
-    "route": Check(
+    Kind.ROUTE: Check(
         "a nameserver reports the wrong leader", "a nameserver does not know a follower"
     ),
-    "lag": Check("", f"a replica is more than {ENTRIES_BEHIND_MAX:,} entries behind"),
-    "disk": Check(
+    Kind.LAG: Check("", f"a replica is more than {ENTRIES_BEHIND_MAX:,} entries behind"),
+    Kind.DISK: Check(
         "a disk is full, so writes are refused",
         f"a disk is more than {DISK_USED_MAX:.0%} full, or recently caused early deletions",
     ),
-    "tasks": Check("a background task of a replica, such as retention, keeps failing"),
-    "clocks": Check("", f"replica clocks differ by more than {CLOCK_APART_MAX_MS} ms"),
-    "versions": Check("", "replicas run different versions, or a version is unknown"),
-    "level": Check(""),  # only reports whether an upgrade is complete
-    "certificates": Check("", f"a certificate expires in less than {WARNING_DAYS} days"),
-    "settings": Check(
+    Kind.TASKS: Check("a background task of a replica, such as retention, keeps failing"),
+    Kind.CLOCKS: Check("", f"replica clocks differ by more than {CLOCK_APART_MAX_MS} ms"),
+    Kind.VERSIONS: Check("", "replicas run different versions, or a version is unknown"),
+    Kind.LEVEL: Check(""),  # only reports whether an upgrade is complete
+    Kind.CERTIFICATES: Check("", f"a certificate expires in less than {WARNING_DAYS} days"),
+    Kind.SETTINGS: Check(
         "replicas of a broker group differ in a setting that must match",
         "the settings of a replica could not be read",
     ),
-    "agreement": Check(
+    Kind.AGREEMENT: Check(
         "broker groups differ in users or access control; nameservers differ in order topics",
         (
             "broker groups differ in a setting, a topic's attributes or a consumer group; a "
             "broker group is being retired or could not be compared"
         ),
     ),
-    "subscriptions": Check(
+    Kind.SUBSCRIPTIONS: Check(
         "members of a consumer group have different subscriptions",
         "not all consumer groups could be checked",
     ),
-    "retention": Check(
+    Kind.RETENTION: Check(
         (
             "unconsumed messages are in the last quarter of their retention; a topic refuses "
             "sends because of its backlog"
         ),
         "unconsumed messages are past half of their retention",
     ),
-    "rights": Check("", "your user lacks permission to check a nameserver or a replica"),
+    Kind.RIGHTS: Check("", "your user lacks permission to check a nameserver or a replica"),
 }
-
-
-@dataclass(frozen=True, kw_only=True)
-class Finding:
-    """One result of a check.
-
-    Attributes:
-        check: A key of `CHECKS`.
-        is_unknown: Whether the warning is only that the check lacked data.
-    """
-
-    check: str
-    level: Level
-    text: str
-    is_unknown: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -181,7 +158,7 @@ def diagnose(
     for group in sorted(set(remembered) - {each.group for each in replicas}):
         text = f"{group}: none of its replicas is registered; if it was shut down for good: "
         text += command_line("broker-group forget", group)
-        findings.append(Finding(check="quorum", level=Level.PROBLEM, text=text))
+        findings.append(Finding(kind=Kind.QUORUM, level=Level.PROBLEM, text=text))
     for group in sorted({each.group for each in replicas}):
         members = [each for each in replicas if each.group == group]
         findings += _quorum(group, members)
@@ -196,17 +173,8 @@ def diagnose(
     findings += _subscriptions(differences, subscription_errors, is_checked=bool(replicas))
     if not replicas and any(routes is not None for routes in nameservers.values()):
         text = "no nameserver knows a broker"
-        findings.append(Finding(check="brokers", level=Level.PROBLEM, text=text))
+        findings.append(Finding(kind=Kind.BROKERS, level=Level.PROBLEM, text=text))
     return findings
-
-
-def worst(findings: Iterable[Finding]) -> Level:
-    """Return the highest severity among the findings."""
-    return max((finding.level for finding in findings), default=Level.GOOD)
-
-
-def _unknown(text: str, *, check: str) -> Finding:
-    return Finding(check=check, level=Level.WARNING, text=text, is_unknown=True)
 
 
 def _nameservers(
@@ -215,7 +183,7 @@ def _nameservers(
     for address, routes in nameservers.items():
         if address in auth_errors:
             text = f"{address} denied access: {auth_errors[address]}"
-            yield _unknown(text, check="rights")
+            yield unknown(Kind.RIGHTS, text)
             continue
         if routes is None:
             level, text = Level.PROBLEM, f"{address} does not answer"
@@ -224,7 +192,7 @@ def _nameservers(
                 Level.GOOD,
                 f"{address} answers; broker groups: {', '.join(sorted(routes)) or 'none'}",
             )
-        yield Finding(check="nameserver", level=level, text=text)
+        yield Finding(kind=Kind.NAMESERVER, level=level, text=text)
 
 
 def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
@@ -253,20 +221,20 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     else:
         # Without a spare voter, the next failure loses the quorum.
         level = Level.PROBLEM if available == needed else Level.WARNING
-    yield Finding(check="quorum", level=level, text=text)
+    yield Finding(kind=Kind.QUORUM, level=level, text=text)
     refused = [each for each in members if each.denial]
     for each in refused:
         text = f"{group}: {each.name} was not checked: {each.denial}"
-        yield _unknown(text, check="rights")
+        yield unknown(Kind.RIGHTS, text)
     if leader is None and refused:
         text = f"{group}: the leader is unknown, since not all replicas could be checked"
-        yield _unknown(text, check="leader")
+        yield unknown(Kind.LEADER, text)
     elif leader is None:
         text = f"{group}: no replica serves as leader; writes fail"
-        yield Finding(check="leader", level=Level.PROBLEM, text=text)
+        yield Finding(kind=Kind.LEADER, level=Level.PROBLEM, text=text)
     else:
         text = f"{group}: {leader.name} leads in term {leader.number('raftTerm')}"
-        yield Finding(check="leader", level=Level.GOOD, text=text)
+        yield Finding(kind=Kind.LEADER, level=Level.GOOD, text=text)
 
 
 def _is_removed(replica: Observation, leader: Observation | None) -> bool:
@@ -299,11 +267,11 @@ def _lag(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     late = {name: count for name, count in behind.items() if count > ENTRIES_BEHIND_MAX}
     if late:
         text = f"{group}: " + ", ".join(f"{name} is {n} entries behind" for name, n in late.items())
-        yield Finding(check="lag", level=Level.WARNING, text=text)
+        yield Finding(kind=Kind.LAG, level=Level.WARNING, text=text)
     else:
         text = f"{group}: replicas are at most {max(behind.values())} entries behind"
         text += _except(members, answering)
-        yield Finding(check="lag", level=Level.GOOD, text=text)
+        yield Finding(kind=Kind.LAG, level=Level.GOOD, text=text)
 
 
 def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
@@ -328,7 +296,7 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         text += "if broker groups share a disk, limit each with store.retention_bytes"
     if text or known:
         text = text or f"{group}: no disk is more than {fullest:.1%} full"
-        yield Finding(check="disk", level=level, text=text + _except(members, known))
+        yield Finding(kind=Kind.DISK, level=level, text=text + _except(members, known))
 
 
 def _tasks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
@@ -340,10 +308,10 @@ def _tasks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         for task in filter(None, table["failingTasks"].split(";"))
     ]
     for text in failures:
-        yield Finding(check="tasks", level=Level.PROBLEM, text=text)
+        yield Finding(kind=Kind.TASKS, level=Level.PROBLEM, text=text)
     if known and not failures:
         text = f"{group}: no background task keeps failing{_except(members, known)}"
-        yield Finding(check="tasks", level=Level.GOOD, text=text)
+        yield Finding(kind=Kind.TASKS, level=Level.GOOD, text=text)
 
 
 def _except(members: Sequence[Observation], known: Sequence[Observation]) -> str:
@@ -367,13 +335,13 @@ def _routes(
         if known.get(0) != leader.address:
             text = f"{group}: {address} names {known.get(0) or 'nobody'} as the leader, "
             text += f"it is {leader.address}"
-            yield Finding(check="route", level=Level.PROBLEM, text=text)
+            yield Finding(kind=Kind.ROUTE, level=Level.PROBLEM, text=text)
         elif missing:
             text = f"{group}: {address} does not know {', '.join(missing)}"
-            yield Finding(check="route", level=Level.WARNING, text=text)
+            yield Finding(kind=Kind.ROUTE, level=Level.WARNING, text=text)
         else:
             text = f"{group}: {address} knows the leader and the followers"
-            yield Finding(check="route", level=Level.GOOD, text=text)
+            yield Finding(kind=Kind.ROUTE, level=Level.GOOD, text=text)
 
 
 def _clocks(replicas: Sequence[Observation]) -> Iterable[Finding]:
@@ -391,7 +359,7 @@ def _clocks(replicas: Sequence[Observation]) -> Iterable[Finding]:
     text = f"clocks are {apart_ms:.0f} ms apart (uncertainty {uncertainty_ms:.0f} ms)"
     if level is Level.WARNING:
         text += f": {first} is behind {last}; delayed messages may be late after a fail-over"
-    yield Finding(check="clocks", level=level, text=text)
+    yield Finding(kind=Kind.CLOCKS, level=level, text=text)
 
 
 def _versions(replicas: Sequence[Observation]) -> Iterable[Finding]:
@@ -403,10 +371,10 @@ def _versions(replicas: Sequence[Observation]) -> Iterable[Finding]:
         shown = "; ".join(f"{v}: {', '.join(names)}" for v, names in sorted(versions.items()))
         verb = "differ" if len(versions.keys() - {"unknown"}) > 1 else "are not all known"
         text, is_unknown = f"versions {verb}: {shown}", verb != "differ"
-        yield Finding(check="versions", level=Level.WARNING, text=text, is_unknown=is_unknown)
+        yield Finding(kind=Kind.VERSIONS, level=Level.WARNING, text=text, is_unknown=is_unknown)
     elif versions:
         text = f"all replicas run version {next(iter(versions))}"
-        yield Finding(check="versions", level=Level.GOOD, text=text)
+        yield Finding(kind=Kind.VERSIONS, level=Level.GOOD, text=text)
 
 
 def _certificates(replicas: Sequence[Observation]) -> Iterable[Finding]:
@@ -418,10 +386,10 @@ def _certificates(replicas: Sequence[Observation]) -> Iterable[Finding]:
     if soon:
         shown = ", ".join(f"{name}: {days} days" for name, days in sorted(soon.items()))
         text = f"certificates expire soon, after which connections fail: {shown}"
-        yield Finding(check="certificates", level=Level.WARNING, text=text)
+        yield Finding(kind=Kind.CERTIFICATES, level=Level.WARNING, text=text)
     else:
         text = f"certificates are valid for at least {min(left.values())} days"
-        yield Finding(check="certificates", level=Level.GOOD, text=text)
+        yield Finding(kind=Kind.CERTIFICATES, level=Level.GOOD, text=text)
 
 
 def _level(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
@@ -433,7 +401,7 @@ def _level(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     text = f"{group}: at feature level {reached}"
     if reached < known:
         text += f" of {known} until all its replicas run the new version; you can still go back"
-    yield Finding(check="level", level=Level.GOOD, text=text)
+    yield Finding(kind=Kind.LEVEL, level=Level.GOOD, text=text)
 
 
 def _settings(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
@@ -446,14 +414,14 @@ def _settings(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     for name, found in different.items():
         shown = "; ".join(f"{text} on {', '.join(names)}" for text, names in found.items())
         text = f"{group}: {name} must be the same on all replicas: {shown}"
-        yield Finding(check="settings", level=Level.PROBLEM, text=text)
+        yield Finding(kind=Kind.SETTINGS, level=Level.PROBLEM, text=text)
     unread = [each.name for each in members if each.table is not None and not each.settings]
     if values and unread:
         text = f"{group}: settings are unknown for {', '.join(unread)}"
-        yield _unknown(text, check="settings")
+        yield unknown(Kind.SETTINGS, text)
     elif values and not different:
         text = f"{group}: the replicas agree on all settings that must match"
-        yield Finding(check="settings", level=Level.GOOD, text=text)
+        yield Finding(kind=Kind.SETTINGS, level=Level.GOOD, text=text)
 
 
 def _subscriptions(
@@ -461,17 +429,17 @@ def _subscriptions(
 ) -> Iterable[Finding]:
     for why in subscription_errors:
         text = f"not all consumer groups could be checked: {why}"
-        yield _unknown(text, check="subscriptions")
+        yield unknown(Kind.SUBSCRIPTIONS, text)
     for group, members in sorted(differences.items()):
         shown = "; ".join(
             f"{client}: {', '.join(f'{topic} {text}' for topic, text in sorted(topics.items()))}"
             for client, topics in _kinds(members)
         )
         text = f"members of {group} have different subscriptions: {shown}"
-        yield Finding(check="subscriptions", level=Level.PROBLEM, text=text)
+        yield Finding(kind=Kind.SUBSCRIPTIONS, level=Level.PROBLEM, text=text)
     if not differences and not subscription_errors and is_checked:
         text = "in every consumer group, all members have the same subscriptions"
-        yield Finding(check="subscriptions", level=Level.GOOD, text=text)
+        yield Finding(kind=Kind.SUBSCRIPTIONS, level=Level.GOOD, text=text)
 
 
 def _kinds(members: Members) -> list[tuple[str, Mapping[str, str]]]:
@@ -497,7 +465,7 @@ def retention_findings(risks: Mapping[str, RetentionRisks]) -> Iterator[Finding]
             texts.append((Level.WARNING, f"{more:,} more backlogs are near their retention"))
         texts += [(Level.PROBLEM, text.removeprefix("[BACKLOG] ")) for text in found.refusals]
         for level, text in texts or [(Level.GOOD, "no unconsumed message is near its retention")]:
-            yield Finding(check="retention", level=level, text=f"{broker_group}: {text}")
+            yield Finding(kind=Kind.RETENTION, level=level, text=f"{broker_group}: {text}")
 
 
 def _loss_level(loss: PendingLoss) -> Level:

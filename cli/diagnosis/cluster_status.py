@@ -13,10 +13,8 @@ from typing import Final
 
 from broker.config import GROUP_SETTINGS
 from cli.cluster.probe import member_addresses, read_settings
-from cli.diagnosis.agreement import CHECK, compare_groups, compare_nameservers, compare_unrouted
+from cli.diagnosis.agreement import compare_groups, compare_nameservers, compare_unrouted
 from cli.diagnosis.checks import (
-    Finding,
-    Level,
     Members,
     Observation,
     Routes,
@@ -33,6 +31,7 @@ from dledger.codes import (
     ResponseCode,
 )
 from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
+from dledger.findings import Finding, Kind, Level
 from dledger.remoting.bodies.admin import decode_differences
 from dledger.remoting.bodies.backlogs import RetentionRisks, decode_retention_risks
 from dledger.remoting.bodies.lists import decode_kv_table
@@ -165,7 +164,7 @@ async def check_agreement(remoting: RemotingClient, status: ClusterStatus) -> li
         *compare_groups(found),
         *compare_nameservers(order_topics),
         *compare_unrouted(unrouted, names, [name for name in found if found[name].is_retired]),
-        *(Finding(check=CHECK, level=Level.WARNING, text=text) for text in warnings),
+        *(Finding(kind=Kind.AGREEMENT, level=Level.WARNING, text=text) for text in warnings),
     ]
 
 

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from broker.replicated.interim_subscriptions import without_subscriptions
 from broker.system_topics import is_system_group, is_system_topic
 from cli.diagnosis.agreement import FINDINGS_MAX, compare_groups, outdated, split_parents
-from cli.diagnosis.checks import Level
 from cli.errors import CommandError, UsageError
 from dledger.codes import (
     GROUP_TOPIC_PREFIXES,
@@ -24,6 +23,7 @@ from dledger.codes import (
     ResponseCode,
 )
 from dledger.errors import BrokerResponseError
+from dledger.findings import Level
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.migration import Metadata
 

@@ -9,9 +9,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.diagnosis.causes import LONG_MS, State, plural
-from cli.diagnosis.checks import Finding, Level, Observation
+from cli.diagnosis.checks import Observation
 from cli.diagnosis.pending_messages import REFUSAL_RECENT_MS
 from cli.web.charts import Sample
+from dledger.findings import Finding, Level
 
 if TYPE_CHECKING:
     from cli.diagnosis.cluster_status import ClusterStatus

@@ -7,12 +7,12 @@ from random import Random
 from typing import Final
 
 from cli.diagnosis.causes import Reason, moment
-from cli.diagnosis.checks import Level
 from cli.diagnosis.cluster_status import check_agreement, collect_status
 from cli.diagnosis.outcomes import outcome_of
 from cli.diagnosis.reasons import Reasons
 from dledger.client.admin.client import AsyncAdmin
 from dledger.errors import DLedgerError
+from dledger.findings import Level
 from dledger.model import MessageQueue
 from dledger.remoting.client import RemotingClient
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster

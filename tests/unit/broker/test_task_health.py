@@ -5,8 +5,9 @@ import logging
 import pytest
 
 from broker.task_health import FAILING_AFTER, INSTANCE_IDLE_S, TaskHealth
-from cli.diagnosis.checks import Level, Observation, diagnose
+from cli.diagnosis.checks import Observation, diagnose
 from dledger.errors import DiskFailureError, DiskFullError, NotLeaderError
+from dledger.findings import Level
 from tests.support.clocks import ManualClock
 
 

@@ -3,8 +3,9 @@
 from dataclasses import replace
 
 from cli.commands import doctor
-from cli.diagnosis.checks import Level, Observation, diagnose, worst
+from cli.diagnosis.checks import Observation, diagnose
 from cli.diagnosis.cluster_status import ClusterStatus
+from dledger.findings import Level, worst
 
 NS = "ns:1"
 

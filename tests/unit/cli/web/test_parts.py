@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from cli.diagnosis.checks import Level, Observation
+from cli.diagnosis.checks import Observation
 from cli.diagnosis.cluster_status import ClusterStatus
 from cli.diagnosis.reasons import At, Reason, State
 from cli.errors import ExitCode
@@ -21,6 +21,7 @@ from cli.web.overview import make_overview
 from cli.web.pages.login import local_path
 from cli.web.sessions import SESSIONS_MAX, Sessions
 from dledger.errors import InvalidParameterError
+from dledger.findings import Level
 from dledger.message import ReceivedMessage
 from dledger.remoting.bodies.backlogs import Backlogs, GroupBacklog
 

@@ -1,0 +1,252 @@
+"""The catalog of findings, which the brokers, the command line and the console share. No I/O.
+
+A *finding* describes the current state of a cluster. Its *kind* has a remedy and a manual page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from enum import IntEnum, StrEnum
+from typing import Final, NamedTuple
+from urllib.parse import urlencode
+
+import msgspec
+
+
+class Level(IntEnum):
+    """The severity of a finding."""
+
+    GOOD = 0
+    WARNING = 1  # works, but needs attention
+    PROBLEM = 2  # broken, or would not survive one more failure
+
+
+class Kind(StrEnum):
+    """The kinds of findings. A cause is listed before its possible effects."""
+
+    # Servers
+    BROKERS = "brokers"
+    LEADER = "leader"
+    QUORUM = "quorum"
+    NAMESERVER = "nameserver"
+    ROUTE = "route"
+    # Sends
+    FENCED = "fenced"
+    KEPT_DISK = "kept-disk"
+    DISK = "disk"
+    DEDUP_IDS = "dedup-ids"
+    DELAYED = "delayed"
+    TOPICS = "topics"
+    GROUPS = "groups"
+    OVERLOAD = "overload"
+    TEAM_QUOTA = "team-quota"
+    BACKLOG = "backlog"
+    LITE_TOPICS = "lite-topics"
+    DEDUP_LOOKUP = "dedup-lookup"
+    RATE_QUOTA = "rate-quota"
+    READ_ONLY = "read-only"
+    SENDS = "sends"
+    # Deliveries
+    RETENTION = "retention"
+    SUBSCRIPTIONS = "subscriptions"
+    # Maintenance
+    TASKS = "tasks"
+    LAG = "lag"
+    SETTINGS = "settings"
+    AGREEMENT = "agreement"
+    CERTIFICATES = "certificates"
+    CLOCKS = "clocks"
+    VERSIONS = "versions"
+    LEVEL = "level"
+    RIGHTS = "rights"
+
+
+class Advice(NamedTuple):
+    """What to do about a kind of finding.
+
+    Attributes:
+        page: The page of the manual, relative to `docs/`, with an optional anchor.
+        remedy: An instruction that fits every finding of the kind.
+    """
+
+    page: str
+    remedy: str
+
+
+_RUNBOOKS: Final = "operations/runbooks.md"
+
+CATALOG: Final[Mapping[str, Advice]] = {
+    Kind.BROKERS: Advice(
+        f"{_RUNBOOKS}#a-nameserver-is-unreachable",
+        "start the replicas, and check that they can reach the nameservers",
+    ),
+    Kind.LEADER: Advice(
+        f"{_RUNBOOKS}#a-broker-group-has-no-leader",
+        "start a majority of the replicas, and check that they can reach each other",
+    ),
+    Kind.QUORUM: Advice(
+        f"{_RUNBOOKS}#a-replica-is-down-or-behind", "start, reconnect or add the missing replicas"
+    ),
+    Kind.NAMESERVER: Advice(
+        f"{_RUNBOOKS}#a-nameserver-is-unreachable",
+        "start the nameserver, or repair the network path to it",
+    ),
+    Kind.ROUTE: Advice(
+        f"{_RUNBOOKS}#a-nameserver-is-unreachable",
+        "check that every replica can reach this nameserver",
+    ),
+    Kind.FENCED: Advice(
+        "operations/broker-groups.md#retire-a-broker-group",
+        "finish with `dledger broker-group retire` and stop it, or put it into service with "
+        "`dledger broker-group add`",
+    ),
+    Kind.KEPT_DISK: Advice(
+        f"{_RUNBOOKS}#unconsumed-messages-fill-the-disk",
+        "let the consumer group catch up, or run `dledger consumer release` if it no longer reads "
+        "the topic; otherwise enlarge the disk",
+    ),
+    Kind.DISK: Advice(
+        f"{_RUNBOOKS}#a-disk-is-full",
+        "enlarge the disk, delete unrelated files, or shorten the retention",
+    ),
+    Kind.DEDUP_IDS: Advice(
+        f"{_RUNBOOKS}#deduplication-ids-reach-their-limit",
+        "raise the limit, and let new ids expire sooner with `dledger topic update --dedup-window`",
+    ),
+    Kind.DELAYED: Advice(
+        f"{_RUNBOOKS}#delayed-messages-reach-their-limit",
+        "cancel delayed messages that are no longer needed, or raise the limit",
+    ),
+    Kind.TOPICS: Advice(
+        f"{_RUNBOOKS}#topics-or-consumer-groups-reach-their-limit",
+        "remove unused topics with `dledger topic delete`, or raise the limit",
+    ),
+    Kind.GROUPS: Advice(
+        f"{_RUNBOOKS}#topics-or-consumer-groups-reach-their-limit",
+        "remove unused consumer groups with `dledger consumer delete`, or raise the limit",
+    ),
+    Kind.OVERLOAD: Advice(
+        f"{_RUNBOOKS}#sends-are-slow",
+        "check the replicas' disks and network, or limit the producers with `dledger topic quota`",
+    ),
+    Kind.TEAM_QUOTA: Advice(
+        "operations/quotas.md", "use less, or ask an administrator to raise the team's quota"
+    ),
+    Kind.BACKLOG: Advice(
+        f"{_RUNBOOKS}#sends-fail-at-a-backlog-limit",
+        "let the consumer group catch up, or run `dledger consumer release` if it no longer reads "
+        "the topic",
+    ),
+    Kind.LITE_TOPICS: Advice(
+        "how-to/lite-topics.md#let-lite-topics-expire",
+        "let lite topics expire sooner, or raise the limit",
+    ),
+    Kind.DEDUP_LOOKUP: Advice(
+        f"{_RUNBOOKS}#deduplication-ids-cannot-be-looked-up",
+        "start the broker groups that are down, or wait until the index of ids is loaded",
+    ),
+    Kind.RATE_QUOTA: Advice(
+        "operations/quotas.md", "send less, or raise the quota with `dledger topic quota`"
+    ),
+    Kind.READ_ONLY: Advice(
+        f"{_RUNBOOKS}#a-topic-is-read-only",
+        "if that is not intended, run `dledger topic update --permission rw`",
+    ),
+    Kind.SENDS: Advice(
+        "operations/monitoring.md#checks", "check again when the broker group's leader responds"
+    ),
+    Kind.RETENTION: Advice(
+        f"{_RUNBOOKS}#retention-deletes-unconsumed-messages",
+        "start the consumers, or keep the messages longer",
+    ),
+    Kind.SUBSCRIPTIONS: Advice(
+        f"{_RUNBOOKS}#a-consumer-group-lags",
+        "give all members of a consumer group the same topics and filters",
+    ),
+    Kind.TASKS: Advice(
+        f"{_RUNBOOKS}#a-background-task-keeps-failing", "remove the cause that the error names"
+    ),
+    Kind.LAG: Advice(
+        f"{_RUNBOOKS}#a-replica-is-down-or-behind", "check the replica's disk and network"
+    ),
+    Kind.SETTINGS: Advice(
+        "operations/settings.md#change-a-setting-with-a-restart",
+        "give all replicas the same value, and restart them one at a time",
+    ),
+    Kind.AGREEMENT: Advice(
+        "operations/broker-groups.md", "complete the change while every broker group has a leader"
+    ),
+    Kind.CERTIFICATES: Advice("security/tls.md#renew-certificates", "renew the certificates"),
+    Kind.CLOCKS: Advice(
+        f"{_RUNBOOKS}#a-clock-is-wrong", "run chrony or systemd-timesyncd on every host"
+    ),
+    Kind.VERSIONS: Advice("operations/upgrade.md#upgrade", "run one version on all replicas"),
+    Kind.LEVEL: Advice("operations/upgrade.md#feature-levels", "upgrade all replicas"),
+    Kind.RIGHTS: Advice("security/users.md#roles", "ask a user who may inspect the cluster"),
+}
+_OF_NEWER_BROKER: Final = Advice(_RUNBOOKS, "see the manual of the broker's version")
+_RANKS: Final[Mapping[str, int]] = {kind: rank for rank, kind in enumerate(Kind)}
+# Scripts know these kinds by the name of a broader check.
+_CHECKS: Final[Mapping[str, str]] = {Kind.KEPT_DISK: Kind.RETENTION, Kind.BACKLOG: Kind.RETENTION}
+
+
+class Finding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One statement about the current state of a cluster.
+
+    Attributes:
+        kind: A `Kind`, or one that only a newer broker knows.
+        level: The severity.
+        text: The statement.
+        topic, group, team: Whom it is about, or "". `group` is a consumer group.
+        is_unknown: Whether it only says that a check lacked data.
+        is_effect: Whether it is about those who suffer from what someone else does.
+    """
+
+    kind: str
+    level: Level
+    text: str
+    topic: str = ""
+    group: str = ""
+    team: str = ""
+    is_unknown: bool = False
+    is_effect: bool = False
+
+    @property
+    def check(self) -> str:
+        """The name of the check in the JSON output of `dledger doctor`."""
+        return _CHECKS.get(self.kind, self.kind)
+
+    @property
+    def advice(self) -> Advice | None:
+        """The remedy and the manual page, or None if nothing is known to be wrong."""
+        if self.level is Level.GOOD or self.is_unknown:
+            return None
+        return CATALOG.get(self.kind, _OF_NEWER_BROKER)
+
+    @property
+    def links(self) -> dict[str, str]:
+        """The paths of the console's pages about the finding's subjects, by their titles."""
+        subjects = (("group", self.group), ("topic", self.topic))
+        return {
+            f"{page} {name}": f"/{page}?{urlencode({'name': name})}"
+            for page, name in subjects
+            if name
+        }
+
+
+def unknown(kind: Kind, text: str) -> Finding:
+    """Return the finding that a check lacked data; `text` says why."""
+    return Finding(kind=kind, level=Level.WARNING, text=text, is_unknown=True)
+
+
+def by_importance(findings: Iterable[Finding]) -> list[Finding]:
+    """Sort by severity, and causes before effects. Equal findings keep their order."""
+    return sorted(
+        findings,
+        key=lambda f: (-f.level, f.is_unknown, f.is_effect, _RANKS.get(f.kind, len(_RANKS))),
+    )
+
+
+def worst(findings: Iterable[Finding]) -> Level:
+    """Return the highest severity among the findings."""
+    return max((finding.level for finding in findings), default=Level.GOOD)
