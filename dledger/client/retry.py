@@ -13,6 +13,7 @@ Source:
 
 from __future__ import annotations
 
+import copy
 from dataclasses import dataclass
 from enum import Enum
 
@@ -92,6 +93,15 @@ def classify_error(error: DLedgerError) -> RetryDecision:
             return RetryDecision(Step.ELSEWHERE, definite=True)
         case _:
             return RetryDecision(Step.GIVE_UP, error.definite)
+
+
+def with_reason(error: DLedgerError, reason: str) -> DLedgerError:
+    """Return a call's final error with the `reason` that a broker gave for an earlier attempt."""
+    if reason in str(error):
+        return error
+    explained = copy.copy(error)  # other calls may have failed with the same object
+    explained.args = (f"{error}; the broker's last reason was: {reason}",)
+    return explained
 
 
 def backoff_s(failures: int, first_s: float = 0.01, most_s: float = 0.5) -> float:

@@ -28,7 +28,7 @@ from dledger.client.cluster.replica_monitor import ReplicaMonitor
 from dledger.client.cluster.routes import RouteCache, TopicRoute, topic_route
 from dledger.client.cluster.topic_owners import possible_owners
 from dledger.client.config import SessionConfig
-from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, backoff_s, classify_error
+from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, backoff_s, classify_error, with_reason
 from dledger.client.tasks import TaskSet
 from dledger.clock import Clock
 from dledger.codes import (
@@ -581,6 +581,7 @@ class ClientSession:
         failures = hints = 0
         has_unknown_outcome = False  # an attempt had an unknown outcome
         silent = ""  # address that has not responded since an attempt timed out
+        reason = ""  # the leader's last error response
         try:
             while True:
                 address = await self.leader(broker_name, deadline, confirm=hints >= 2)
@@ -625,6 +626,7 @@ class ClientSession:
                     0.0 if has_moved and failures <= IMMEDIATE_RETRIES_MAX else backoff_s(failures)
                 )
                 is_refusal = isinstance(error, BrokerResponseError)
+                reason = str(error) if is_refusal and not has_moved else reason
                 if is_refusal and not has_moved and loop.time() + pause_s >= began + patience_s:
                     raise error
                 # An attempt without enough time would replace this error with a timeout.
@@ -637,6 +639,8 @@ class ClientSession:
         except DLedgerError as last:
             if has_unknown_outcome:
                 last.definite = False  # type: ignore[misc]
+            if reason and not isinstance(last, BrokerResponseError):
+                raise with_reason(last, reason) from last
             raise
 
     # --- consumer groups ----------------------------------------------------------------------

@@ -90,6 +90,8 @@ class Pending(msgspec.Struct):
         dedup_ids: The deduplication id of each message, or none. Items with and without ids do not
             share a request.
         is_delayed: Whether the message is sent with `EXT_DELAYED`.
+        error: The error of its last attempt, in any queue.
+        reason: The last error with which a leader responded to it, or "".
     """
 
     future: asyncio.Future[Any]
@@ -109,6 +111,8 @@ class Pending(msgspec.Struct):
     shard_key: str | None = None
     dedup_ids: tuple[str, ...] = ()
     is_delayed: bool = False
+    error: DLedgerError | None = None
+    reason: str = ""
 
     @property
     def may_change_group(self) -> bool:

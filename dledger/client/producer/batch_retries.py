@@ -17,9 +17,9 @@ from typing import Final, NamedTuple, TypeAlias
 
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.accumulator import Pending, total_messages
-from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, classify_error
+from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, classify_error, with_reason
 from dledger.codes import Refusal
-from dledger.errors import BrokerResponseError, DLedgerError, SendFailedError
+from dledger.errors import BrokerResponseError, DLedgerError, RequestTimeoutError, SendFailedError
 
 HINTS_MAX: Final = 2  # consecutive hints at a leader to follow before probing all replicas
 STALE_ROUTE_ATTEMPTS_MAX: Final = 8  # with backoff, over a second for the nameservers to catch up
@@ -31,6 +31,10 @@ _OF_THE_BATCH: Final = frozenset(
 
 # Chooses further refusals, by their reason and the batch's message count, that are not retried.
 IsFinal: TypeAlias = Callable[[Refusal | None, int], bool]
+
+
+class NoTimeLeftError(RequestTimeoutError):
+    """A batch reached its deadline before its first attempt in the current queue."""
 
 
 class Action(Enum):
@@ -137,6 +141,9 @@ class BatchRetries:
             deduplicates: Whether the broker group recognizes a retry.
         """
         batch = self._batch
+        if isinstance(error, BrokerResponseError) and leader == address:
+            for item in batch:
+                item.reason = str(error)
         if error.advised_count and len(batch) > 1 and not self.is_bound:
             return Decision(Action.SHRINK)
         if error.refusal in _OF_THE_BATCH and len(batch) > 1 and batch[0].is_delayed:
@@ -144,6 +151,8 @@ class BatchRetries:
         kind = classify_error(error)
         self.error = error
         self.failures += 1
+        for item in batch:
+            item.error = error
         count_attempt(batch, definite=kind.definite)
         self.is_bound = self.is_bound or (deduplicates and not kind.definite)
         self._hints = self._hints + 1 if kind.step is Step.FIND_LEADER and leader != address else 0
@@ -193,6 +202,8 @@ def count_attempt(batch: list[Pending], *, definite: bool) -> None:
 
 def final_error(item: Pending, error: DLedgerError) -> DLedgerError:
     """Return the exception for a message whose last attempt failed with `error`."""
+    if isinstance(error, NoTimeLeftError):
+        error = item.error or error
     if item.attempts == 0 and error.definite:
         return error
     refused = classify_error(error).step in (Step.GIVE_UP, Step.ELSEWHERE)
@@ -200,7 +211,9 @@ def final_error(item: Pending, error: DLedgerError) -> DLedgerError:
         copy = type(error)(error.code, error.remark, address=error.address)
         return copy.because(error.refusal, error.advised_count)
     failed = SendFailedError(
-        str(error), attempts=item.attempts, outcome_unknown_attempts=item.unknown
+        str(with_reason(error, item.reason)),
+        attempts=item.attempts,
+        outcome_unknown_attempts=item.unknown,
     )
     failed.__cause__ = error
     return failed

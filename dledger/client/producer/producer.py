@@ -60,7 +60,7 @@ from dledger.client.producer.sender import (
     send_header,
 )
 from dledger.client.results import ProducerStatistics, SendResult
-from dledger.client.retry import backoff_s
+from dledger.client.retry import backoff_s, with_reason
 from dledger.client.tasks import TaskSet, finish_closing
 from dledger.client.tracing import Tracer
 from dledger.clock import Clock, SystemClock
@@ -530,7 +530,11 @@ class AsyncProducer(AsyncLifetime):
         refuse_dedup_id(message, "request")  # a duplicate would get no reply
         exchange = RequestExchange(self._session, message, timeout_s)
         send = functools.partial(self.send, queue=queue, shard_key=shard_key, priority=priority)
-        return await exchange.run(send, guess_queues=self.config.default_topic_queue_count)
+        return await exchange.run(
+            send,
+            guess_queues=self.config.default_topic_queue_count,
+            last_failure=self._sender.last_failure,
+        )
 
     async def reply(
         self, request: ReceivedMessage, body: bytes, *, properties: dict[str, str] | None = None
@@ -681,10 +685,11 @@ class AsyncProducer(AsyncLifetime):
             self._admit(topic, pending, queue, shard_key)
             return
         if len(self._overflow) >= self.config.waiting_max:
-            raise FlowControlError(
+            full = FlowControlError(
                 f"the send buffer is full: waiting_max = {self.config.waiting_max} "
                 "messages already wait to be sent"
             )
+            raise with_reason(full, self._sender.hindrance)
         self._overflow.append((topic, pending, queue, shard_key))
 
     def _admit(

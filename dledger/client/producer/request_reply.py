@@ -93,14 +93,21 @@ class RequestExchange:
         self._name, self._message = self._requests.open(message, timeout_s)
 
     async def run(
-        self, send: Callable[[Message], Awaitable[SendResult]], *, guess_queues: int
+        self,
+        send: Callable[[Message], Awaitable[SendResult]],
+        *,
+        guess_queues: int,
+        last_failure: Callable[[str, float], str],
     ) -> ReceivedMessage:
         """Send the request and return the reply. Call this only once.
+
+        `last_failure` is `BatchSender.last_failure`.
 
         Raises:
             RequestTimeoutError: No reply arrived in time.
             DLedgerError: As for `AsyncProducer.send`.
         """
+        began_s, result = asyncio.get_running_loop().time(), None
         try:
             async with asyncio.timeout(self._timeout_s):
                 # The broker group that stores the request pushes the reply, so this client must be
@@ -113,6 +120,8 @@ class RequestExchange:
         except TimeoutError:
             topic = self._message.topic
             text = f"no reply to request {self._name} in topic {topic} within {self._timeout_s} s"
+            if result is None and (failure := last_failure(topic, began_s)):
+                text += f"; its send is not acknowledged yet: {failure}"
             raise RequestTimeoutError(text) from None
         finally:
             self._requests.close(self._name)

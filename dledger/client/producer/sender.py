@@ -48,12 +48,13 @@ from dledger.client.producer.batch_retries import (
     Action,
     BatchRetries,
     IsFinal,
+    NoTimeLeftError,
     Remedy,
     count_attempt,
     final_error,
 )
 from dledger.client.results import SendResult
-from dledger.client.retry import Step, backoff_s, classify_error
+from dledger.client.retry import Step, backoff_s, classify_error, with_reason
 from dledger.clock import Clock
 from dledger.codes import (
     AUTO_CREATE_TOPIC,
@@ -361,7 +362,7 @@ class BatchSender:
         self.requests = 0
         self.retries = 0
         self.hindrance = ""  # the last attempt's error, cleared on success
-        self._last_failure: tuple[MessageQueue | None, float, str] = None, 0.0, ""  # and its time
+        self._last_failures: dict[str, tuple[float, str]] = {}  # by topic, with the time
         self.is_final: IsFinal | None = None
         # The topics of the outputs in flight, by a token. Other threads change it.
         self.outputs: dict[object, str] = {}
@@ -544,7 +545,7 @@ class BatchSender:
             return _unbatched(batch)
         self.hindrance = str(error)
         if classify_error(error).step is not Step.GIVE_UP:  # which holds up no other send
-            self._last_failure = queue, now, self.hindrance
+            self._last_failures[queue.topic] = now, str(with_reason(error, batch[0].reason))
         if remedy is Remedy.SEEK_LEADER:
             session.seek_leader(name)
         elif remedy is Remedy.AVOID_GROUP:
@@ -560,13 +561,17 @@ class BatchSender:
             return self._fail(batch, error)
         return Outcome(again=batch, moves=True) if action is Action.MOVE else None
 
-    def _unattempted_error(self, queue: MessageQueue, item: Pending) -> RequestTimeoutError:
+    def last_failure(self, topic: str, since_s: float) -> str:
+        """Return the last error that has held up a send to a topic since a loop time, or ""."""
+        failed_s, failure = self._last_failures.get(topic, (since_s, ""))
+        return failure if failed_s >= since_s else ""
+
+    def _unattempted_error(self, queue: MessageQueue, item: Pending) -> NoTimeLeftError:
         """Return the error of a send that times out while it waits for earlier ones."""
         text = "the send timed out before any attempt could be made"
-        failed_queue, failed_at, failure = self._last_failure
-        if failed_queue == queue and failed_at >= item.deadline - self._config.send_timeout_s:
-            text += f", behind an earlier send to its queue that got: {failure}"
-        return RequestTimeoutError(text)
+        if failure := self.last_failure(queue.topic, item.deadline - self._config.send_timeout_s):
+            text += f", behind an earlier send to its topic that got: {failure}"
+        return NoTimeLeftError(text)
 
     def _make_request(
         self, queue: MessageQueue, batch: list[Pending], sequence: int | None = None
@@ -664,6 +669,8 @@ class BatchSender:
         """
         for queue in [queue for queue in self._sequences if queue.topic in topics]:
             self._first_sequence = max(self._first_sequence, self._sequences.pop(queue))
+        for topic in [topic for topic in self._last_failures if topic in topics]:
+            del self._last_failures[topic]
 
     def _take_sequence(self, queue: MessageQueue, count: int) -> int:
         first = self._sequences.get(queue, self._first_sequence)

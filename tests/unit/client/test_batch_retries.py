@@ -12,6 +12,7 @@ from dledger.client.producer.batch_retries import (
     Action,
     BatchRetries,
     Decision,
+    NoTimeLeftError,
     Remedy,
     final_error,
 )
@@ -135,3 +136,26 @@ def test_a_failed_search_for_the_leader_does_not_hide_the_error_of_an_attempt():
     fail(retries, BUSY)
     retries.record_no_leader(no_leader)
     assert retries.error is BUSY
+
+
+DISK_FULL = BrokerResponseError(ResponseCode.SERVICE_NOT_AVAILABLE, "disk full")
+
+
+def test_a_message_that_moved_just_before_its_deadline_fails_with_its_last_error():
+    [item] = batch = items(1)
+    assert fail(retries_of(batch), DISK_FULL).action is Action.MOVE
+    raised = final_error(item, NoTimeLeftError("timed out"))
+    assert raised.__cause__ is DISK_FULL
+    assert raised.definite
+    assert str(raised).endswith(f"it was not stored: {DISK_FULL}")
+
+
+@pytest.mark.parametrize("last", [TIMEOUT, ConnectFailedError("down"), UNAVAILABLE])
+def test_a_later_failure_decides_the_outcome_but_keeps_the_reason_of_the_leader(last):
+    [item] = batch = items(1)
+    fail(retries_of(batch), DISK_FULL)
+    fail(retries_of(batch), last, leader=None)
+    raised = final_error(item, last)
+    assert "disk full" in str(raised)
+    assert "disk full" not in str(last)
+    assert raised.definite == (last is not TIMEOUT)
