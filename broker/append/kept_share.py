@@ -57,6 +57,8 @@ class KeptShare:
 
     def accepts(self, holder: str, *, is_output: bool = False, added_bytes: int = 0) -> bool:
         """Return whether a holder may grow, after it has by `added_bytes` since the measurement."""
+        if self.usable_bytes <= 0 and not is_output:  # an allowance of zero bytes holds no send
+            return not self._exceeds(SHARE, added_bytes)
         return self._may_grow(holder, OUTPUT_SHARE if is_output else SHARE, added_bytes)
 
     def accepts_copies(self, holders: Sequence[str], copied_bytes: int) -> bool:

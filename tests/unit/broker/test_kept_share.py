@@ -22,7 +22,10 @@ def test_what_a_topic_accepts(total, own, takes_sends, takes_outputs):
     assert kept.accepts("own", is_output=True) == takes_outputs
 
 
-def test_a_topic_without_a_backlog_accepts_sends_on_any_disk():
+def test_without_usable_space_an_empty_topic_takes_only_outputs_and_copies():
     kept = KeptShare(-5, 10, {"full": 10})
-    assert kept.accepts("new")
-    assert not kept.accepts("full")
+    assert not kept.accepts("new")
+    assert kept.accepts("new", is_output=True)
+    assert kept.accepts_copies(["new"], 0)
+    assert not kept.accepts("full", is_output=True)
+    assert KeptShare(-5).accepts("new")
