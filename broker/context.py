@@ -22,6 +22,7 @@ from broker.runtime.recent_releases import RecentReleases
 from broker.runtime.statistics import Counters, Statistics
 from broker.runtime.timer_bodies import TimerBodies
 from broker.runtime.topic_orders import TopicOrders
+from broker.runtime.usage import Usage
 from broker.system_topics import is_system_topic
 from broker.tasks import Tasks
 from dledger.access.policies import RequiredPermission
@@ -48,6 +49,7 @@ class BrokerContext:
         raft: Proposals and leadership.
         appender: Batches messages into proposals.
         gate: Decides whether writes are accepted.
+        usage: How much of each shared resource each topic holds.
         clients: The connected clients, by producer or consumer group.
         tasks: The owner of background tasks.
         on_fatal: Stops the broker after a fatal error.
@@ -81,6 +83,7 @@ class BrokerContext:
     raft: RaftView
     appender: Appender
     gate: WriteGate
+    usage: Usage
     clients: ClientRegistry
     tasks: Tasks
     on_fatal: Callable[[BaseException], None]

@@ -669,6 +669,7 @@ class Broker:
         self._tasks.spawn(budget.watch_disk(), "watch-disk")
         self._tasks.spawn(expire_clients(services.clients), "expire-clients")
         self._tasks.spawn(sample_statistics(services.context), "statistics")
+        self._tasks.spawn(services.context.usage.run(self._tasks.health), "usage")
         self._tasks.spawn(services.topics.run(), "topics")
         self._tasks.spawn(services.ids.run(), "dedup-ids")
         id_indexer = IdIndexer(services.context, services.ids, self._maintenance)

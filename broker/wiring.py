@@ -87,8 +87,10 @@ from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import SAMPLE_S, Statistics
 from broker.runtime.timer_bodies import TimerBodies
+from broker.runtime.usage import Usage
 from broker.send.handler import SendHandlers
 from broker.send.reply import ReplyHandlers
+from broker.send.resource_limits import limit_of
 from broker.send.send_back import SendBackHandlers
 from broker.service import Service
 from broker.tasks import Tasks
@@ -236,6 +238,7 @@ def make_context(
             raft, stores.store, appender_config, clock, message_ids, group_clock.now_ms
         ),
         gate=gate,
+        usage=Usage(stores.store, stores.log, lambda resource: limit_of(context, resource)),
         clients=ClientRegistry(
             expiry_ms=int(timing.client_expiry_s * 1000),
             groups_max=lambda: context.config.limits.groups_max,
@@ -381,6 +384,7 @@ def make_services(
     registrar = Registrar(context, catalog, client, config.nameservers, shared_address)
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
     listeners = (
+        context.usage,
         peers,
         admission,
         ids,

@@ -13,7 +13,7 @@ a new leader has it at once. After a start or a snapshot, it is rebuilt from the
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from struct import Struct
 from typing import Final
 
@@ -34,7 +34,11 @@ class StateRowIndex:
         is_complete: Whether all rows are indexed.
     """
 
-    def __init__(self, rows: RowReader) -> None:
+    def __init__(
+        self, rows: RowReader, count: Callable[[int, int], None] = lambda _id, _added: None
+    ) -> None:
+        """`count` receives a topic ID, and the change in the number of its indexed ids."""
+        self._count = count
         self._rows = rows
         self.reset()
 
@@ -53,6 +57,7 @@ class StateRowIndex:
         buckets = self._buckets
         for self._newest, row in found:
             number = pack_number(self._newest)
+            self._count(row.topic_id, row.count)
             for bucket, mark in _DIGEST.iter_unpack(row.digests):
                 buckets[bucket] += mark + number
         self.is_complete = len(found) < ROWS_PER_STEP
@@ -64,12 +69,15 @@ class StateRowIndex:
             while not self.is_complete:
                 self.step()
 
-    def row_deleted(self, number: bytes, digests: bytes) -> None:
+    def row_deleted(self, number: bytes, topic_id: int, digests: bytes) -> None:
         """Remove the slots of a deleted row."""
+        removed = 0
         for bucket, mark in _DIGEST.iter_unpack(digests) if self._buckets else ():
             slots = self._buckets[bucket]
             if (at := next(_positions(slots, mark + number), None)) is not None:
                 del slots[at : at + _SLOT_BYTES]
+                removed += 1
+        self._count(topic_id, -removed)
 
     def candidates(self, digests: Sequence[bytes]) -> Iterator[tuple[bytes, bytes]]:
         """Yield (digest, packed row number) for the rows that may have one of the digests."""

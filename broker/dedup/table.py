@@ -83,7 +83,7 @@ class IdTable(Service):
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
         self._rows = context.store.rows
-        self._index = StateRowIndex(self._rows)
+        self._index = StateRowIndex(self._rows, context.usage.add_state_ids)
         self._rows.on_replaced(self._index.reset)
         # A producer that repeats its messages one by one hits the same large entry each time.
         self._rows_at = lru_cache(ENTRIES_CACHED)(partial(rows_at, context))
@@ -103,8 +103,8 @@ class IdTable(Service):
         """Update the index of the state rows after log entries were applied."""
         if effects.ids_added:
             self._index.rows_added()
-        for number, digests in effects.ids_deleted:
-            self._index.row_deleted(number, digests)
+        for number, topic_id, digests in effects.ids_deleted:
+            self._index.row_deleted(number, topic_id, digests)
 
     def first_gap(self) -> tuple[int, int] | None:
         """Return the first and last of the oldest entries with ids that the id index lacks."""

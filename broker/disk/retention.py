@@ -234,6 +234,7 @@ class Retention:
         unconsumed = await self._unconsumed(policies)
         context.gate.held_topics = frozenset(self._held_topics())
         first_kept, store = unconsumed | self._held_queues(), self._stores.store
+        context.usage.observe_kept(first_kept)
         sizes = await self._sizes(first_kept)
         counts = [store.queue_bounds(*q)[1] - at async for q, at in paced(first_kept.items())]
         kept_count = store.timers.count() + sum(n for n in counts if n > 0)  # or it was deleted

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -41,7 +42,7 @@ class AppliedEffects:
         entry_index: The log index of the latest entry.
         ids_logged: The digests of the deduplication ids that stay in the log, by log index.
         ids_added: Whether state rows of deduplication ids were added.
-        ids_deleted: The packed number and the digests of each deleted state row.
+        ids_deleted: The packed number, the topic ID and the digests of each deleted state row.
         lite_topics: (topic ID, name) of lite topics whose messages, subscribers or positions
             have changed.
         lite_deliveries: (topic ID, lite topic, consumer group, count) of first deliveries.
@@ -49,6 +50,10 @@ class AppliedEffects:
         lite_runs: (topic ID, consumer group, offset) of the messages of lite topics that were
             delivered, acknowledged or given a new visibility time.
         lite_evictions: (topic ID, consumer group, client, name) of the lost subscriptions.
+        trimmed_queues: (topic ID, queue ID) of the queues whose minimum offset may have risen.
+        timer_topics: Names of the topics whose timers have changed.
+        counted_topic_ids: IDs of the topics whose number of ids or lite topics may have changed.
+        half_offsets: The queue offsets of the half messages whose transactions have changed.
     """
 
     queues: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -68,12 +73,23 @@ class AppliedEffects:
     entry_index: int = 0
     ids_logged: dict[int, list[bytes]] = field(default_factory=dict)
     ids_added: bool = False
-    ids_deleted: list[tuple[bytes, bytes]] = field(default_factory=list)
+    ids_deleted: list[tuple[bytes, int, bytes]] = field(default_factory=list)
     lite_topics: dict[tuple[int, str], None] = field(default_factory=dict)
     lite_deliveries: list[tuple[int, str, str, int]] = field(default_factory=list)
     lite_subscriptions: list[int] = field(default_factory=list)
     lite_runs: list[tuple[int, str, int]] = field(default_factory=list)
     lite_evictions: list[tuple[int, str, bytes, str]] = field(default_factory=list)
+    trimmed_queues: Sequence[tuple[int, int]] = ()
+    timer_topics: Sequence[bytes] = ()
+    counted_topic_ids: Sequence[int] = ()
+    half_offsets: Sequence[int] = ()
+
+    @property
+    def changes_usage(self) -> bool:
+        """Whether topics hold more or less than before, other than by new messages in queues."""
+        return bool(
+            self.trimmed_queues or self.timer_topics or self.counted_topic_ids or self.half_offsets
+        )
 
     def clock_moved(self, now_ms: int) -> None:
         """Record the new value of the broker group's replicated clock."""

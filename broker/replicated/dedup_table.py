@@ -266,7 +266,7 @@ def apply_expire(batch: WriteBatch, command: ExpireIds, effects: AppliedEffects)
         number = key[-NUMBER_BYTES:]
         if (row := id_row(rows, number)) is not None:
             deleted += row.count
-            effects.ids_deleted.append((number, row.digests))
+            effects.ids_deleted.append((number, row.topic_id, row.digests))
         rows.delete(DEDUP_IDS, key)
         rows.delete(DEDUP_IDS, b"r" + number)
     newest, count = counts(rows)

@@ -13,6 +13,7 @@ Rows in `dedup_ids`, beside those of `dedup_table`:
     "g", range u64                            -> msgpack IdRange; the number is its first entry
     "h"                                       -> the newest range, all ids, their bytes: u64 each
     "t", range u64, topic id u32, expiry u64  -> ids u64, bytes u64
+    "u", topic id u32                         -> the ids of all the topic's tallies u64
     "v", entry u64, topic id u32              -> empty: the entry's rows for this topic are void
     "x", expiry u64, key of a "t" or "v" row  -> empty: index by expiry, on the group clock
 """
@@ -86,6 +87,16 @@ def totals(rows: RowReader | RowChanges) -> Totals:
     return Totals() if raw is None else Totals(*_TOTALS.unpack(raw))
 
 
+def count_of(rows: RowReader | RowChanges, topic_id: int) -> int:
+    """Return one topic's part of the ids in `totals`."""
+    return int.from_bytes(rows.get(DEDUP_IDS, _count_key(topic_id)) or b"")
+
+
+def changed_topics(rows: RowChanges) -> list[int]:
+    """Return the IDs of the topics whose `count_of` a write batch has changed."""
+    return [int.from_bytes(key[1:]) for key in rows.changed_keys(DEDUP_IDS, b"u")]
+
+
 def ranges(rows: RowReader | RowChanges, limit: int = _ALL) -> list[IdRange]:
     """Return the oldest ranges, in log order."""
     return [_decode(raw) for _, raw in rows.scan(DEDUP_IDS, b"g", limit=limit)]
@@ -131,6 +142,7 @@ def add(rows: RowChanges, index: int, now_ms: int, ids: Ids) -> None:
     )
     new = _TOTALS.pack(range_.number, id_count + ids.id_count, size_bytes + ids.size_bytes)
     rows.put(DEDUP_IDS, b"h", new)
+    _count(rows, ids.topic_id, ids.id_count)
     expires_ms = _rounded_up(ids.expires_ms, now_ms)
     key = _TALLY_KEY.pack(b"t", range_.number, ids.topic_id, expires_ms)
     if (raw := rows.get(DEDUP_IDS, key)) is None:
@@ -163,7 +175,7 @@ def release(rows: RowChanges, first: int, stop: int, moved: Sequence[Ids]) -> No
             id_count, size_bytes = _TALLY.unpack(raw)
             fewer, smaller = min(id_count, ids.id_count), min(size_bytes, ids.size_bytes)
             rows.put(DEDUP_IDS, key, _TALLY.pack(id_count - fewer, size_bytes - smaller))
-            _subtract(rows, oldest.number, fewer, smaller)
+            _subtract(rows, oldest.number, ids.topic_id, fewer, smaller)
 
 
 def expire(rows: RowChanges, now_ms: int) -> int:
@@ -203,15 +215,27 @@ def _rounded_up(expires_ms: int, now_ms: int) -> int:
 def _delete_tallies(rows: RowChanges, prefix: bytes) -> None:
     """Delete the tallies of one range that have a key prefix, and the range if none is left."""
     for key, raw in rows.scan(DEDUP_IDS, prefix, limit=_ALL):
-        _, number, _, expires_ms = _TALLY_KEY.unpack(key)
+        _, number, topic_id, expires_ms = _TALLY_KEY.unpack(key)
         rows.delete(DEDUP_IDS, key)
         rows.delete(DEDUP_IDS, _expiry_key(expires_ms, key))
-        _subtract(rows, number, *_TALLY.unpack(raw))
+        _subtract(rows, number, topic_id, *_TALLY.unpack(raw))
     if not rows.scan(DEDUP_IDS, prefix[:9], limit=1):
         rows.delete(DEDUP_IDS, b"g" + prefix[1:9])
 
 
-def _subtract(rows: RowChanges, number: int, id_count: int, size_bytes: int) -> None:
+def _count(rows: RowChanges, topic_id: int, added: int) -> None:
+    if (count := count_of(rows, topic_id) + added) > 0:
+        rows.put(DEDUP_IDS, _count_key(topic_id), count.to_bytes(8))
+    else:
+        rows.delete(DEDUP_IDS, _count_key(topic_id))
+
+
+def _count_key(topic_id: int) -> bytes:
+    return b"u" + topic_id.to_bytes(4)
+
+
+def _subtract(rows: RowChanges, number: int, topic_id: int, id_count: int, size_bytes: int) -> None:
+    _count(rows, topic_id, -id_count)
     old = totals(rows)
     new = _TOTALS.pack(old.newest, old.id_count - id_count, old.size_bytes - size_bytes)
     rows.put(DEDUP_IDS, b"h", new)

@@ -377,3 +377,8 @@ def parent_ids(rows: RowReader) -> list[int]:
     while found := rows.scan(LITE, b"", start=TOPIC_ID.pack(ids[-1] + 1 if ids else 0), limit=1):
         ids.append(TOPIC_ID.unpack_from(found[0][0])[0])
     return ids
+
+
+def changed_parents(rows: RowChanges) -> list[int]:
+    """Return the ids of the topics whose `ParentRow` a write batch has changed."""
+    return [int.from_bytes(key[:4]) for key in rows.pending.values[LITE] if key[4:] == b"t"]

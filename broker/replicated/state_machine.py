@@ -22,7 +22,9 @@ from broker.replicated import (
     dedup_table,
     fence,
     group_clock,
+    id_ranges,
     lite_commands,
+    lite_table,
     live_settings,
     offset_resets,
     pending_outputs,
@@ -270,6 +272,7 @@ class BrokerStateMachine:
             while len(results) < len(entries):
                 results += self._apply_some(batch, entries, len(results), effects)
             effects.lite_runs = lite_commands.changed_runs(batch)
+            _record_usage_changes(batch, effects)
             # Same transaction as the effects: after a crash, replay resumes at the right entry.
             batch.set_applied(entries[-1].index, entries[-1].term)
         # Update memory only after the commit, so that a retry after DiskFullError starts from the
@@ -292,6 +295,7 @@ class BrokerStateMachine:
             or effects.lite_runs
             or effects.lite_deliveries
             or effects.lite_subscriptions
+            or effects.changes_usage
             or effects.group_ms is not None
         ):
             self._on_applied(effects)
@@ -336,6 +340,15 @@ class BrokerStateMachine:
             batch.checkpoint(index)
             effects.checkpoint = (index, batch.digest)
         return results
+
+
+def _record_usage_changes(batch: WriteBatch, effects: AppliedEffects) -> None:
+    effects.timer_topics, rows = batch.timers.topics, batch.rows
+    if any(rows.pending.values.values()):
+        effects.counted_topic_ids = id_ranges.changed_topics(rows) + lite_table.changed_parents(
+            rows
+        )
+        effects.half_offsets = transaction_table.changed_halves(rows)
 
 
 def _check_digest(batch: WriteBatch, index: int, digest: bytes) -> None:
@@ -473,6 +486,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
         case TrimQueues(minimums):
             for topic_id, queue_id, minimum in minimums:
                 batch.trim_queue(topic_id, queue_id, minimum)
+            effects.trimmed_queues = [*effects.trimmed_queues, *(each[:2] for each in minimums)]
             return None
         case CheckDigest(index, digest):
             _check_digest(batch, index, digest)

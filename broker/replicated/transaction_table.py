@@ -34,6 +34,8 @@ from store.state.feature_tables import TRANSACTIONS, RowChanges, RowReader
 HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 GIVEN_UP_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 ENDS_KEPT_MS: Final = 3_600_000
+# A copied half message is in the log, the state, its snapshot, and the next snapshot's reserve.
+COPY_AMPLIFICATION: Final = 4
 _ENDS_PRUNED_MAX: Final = 8
 
 _OFFSET: Final = Struct(">cQ")
@@ -229,6 +231,11 @@ def due_transactions(rows: RowReader, now_ms: int, limit: int) -> list[tuple[int
         if half is not None:
             found.append((half_offset, half))
     return found
+
+
+def changed_halves(rows: RowChanges) -> list[int]:
+    """Return the queue offsets of the transactions that a write batch opens, checks or ends."""
+    return [_OFFSET.unpack(key)[1] for key in rows.changed_keys(TRANSACTIONS, b"h")]
 
 
 def _put_half(rows: RowChanges, half_offset: int, half: HalfRow) -> None:

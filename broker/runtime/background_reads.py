@@ -16,7 +16,10 @@ _TASKS: Final[set[asyncio.Task[object] | None]] = set()
 @contextmanager
 def background_reads() -> Iterator[None]:
     """Make damage fail this task's reads with `RepairPendingError`, even if no peer has a copy."""
-    _TASKS.add(task := asyncio.current_task())
+    if (task := asyncio.current_task()) in _TASKS:
+        yield
+        return
+    _TASKS.add(task)
     try:
         yield
     finally:

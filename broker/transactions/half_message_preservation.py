@@ -16,6 +16,7 @@ from broker.context import BrokerContext
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.transaction_table import (
+    COPY_AMPLIFICATION,
     HalfRow,
     KeepHalfMessages,
     kept_message,
@@ -25,7 +26,6 @@ from dledger.errors import DiskFullError, OffsetOutOfRangeError
 
 _SCAN_BATCH_SIZE = 200
 _COMMAND_BYTES = 1 << 20
-COPY_AMPLIFICATION = 4  # the log, the state, its snapshot, and the reserve for the next snapshot
 
 
 async def owed_half_bytes(context: BrokerContext) -> int:

@@ -28,12 +28,17 @@ from broker.messages.half_messages import target_queue
 from broker.replicated import transaction_table
 from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.commands import encode_entry
-from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HALF_TOPIC, HalfRow, Outcome
+from broker.replicated.transaction_table import (
+    COPY_AMPLIFICATION,
+    GIVEN_UP_TOPIC,
+    HALF_TOPIC,
+    HalfRow,
+    Outcome,
+)
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog, await_created, definite_failure
 from broker.transactions.check_answers import CheckAnswers
-from broker.transactions.half_message_preservation import COPY_AMPLIFICATION
 from dledger.codes import MessageFlag, Permission, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (

@@ -82,6 +82,7 @@ DATABASE_NAMES: Final = (
 
 _GENERATION: Final = Struct(">I")
 _TOPIC_ROW: Final = Struct(">IQQ16s")
+_LOCATED: Final = Struct(">QQ")
 _ORPHANS_HEAD: Final = bytes(TIMER_KEY_BYTES)
 _UNIQUE_KEY_BYTES_MAX: Final = 64  # longer keys are hashed
 _FOUND_MAX: Final = 64  # maximum timers returned for one unique key
@@ -96,12 +97,22 @@ class _TopicRow:
     Attributes:
         generation: The generation of the timers that are no orphans.
         head: The key in `timer_heads`: zeros if there are orphans, else that of the first timer.
+        located_count, located_bytes: Those of the timers whose messages are in the log. They are
+            stored only if there are any, so versions without such timers can read the row.
     """
 
     generation: int = 0
     timer_count: int = 0
     orphan_count: int = 0
     head: bytes = _ORPHANS_HEAD
+    located_count: int = 0
+    located_bytes: int = 0
+
+    def count_location(self, timer: StoredTimer, sign: int) -> None:
+        """Add a timer to the located ones, or subtract it, unless it is inline or an orphan."""
+        if timer.location is not None and timer.generation == self.generation:
+            self.located_count += sign
+            self.located_bytes += sign * timer.location.size_bytes
 
 
 class StoredTimer(NamedTuple):
@@ -197,7 +208,10 @@ class _Tables:
 
     def row(self, topic: bytes) -> _TopicRow:
         value = self.get(TIMER_TOPICS, _name(topic))
-        return _TopicRow() if value is None else _TopicRow(*_TOPIC_ROW.unpack(value))
+        if value is None:
+            return _TopicRow()
+        located = value[_TOPIC_ROW.size :] or bytes(_LOCATED.size)
+        return _TopicRow(*_TOPIC_ROW.unpack_from(value), *_LOCATED.unpack(located))
 
     def topics(self, until_ms: int) -> Iterator[tuple[int, bytes]]:
         """Yield the time and name of each topic whose head is due by `until_ms`, in order."""
@@ -223,6 +237,11 @@ class TimerChanges:
         self._rows: dict[bytes, _TopicRow] = {}
         self.bytes_estimate = 0
         self.added_bytes = 0  # an upper bound of the rows that are written
+
+    @property
+    def topics(self) -> list[bytes]:
+        """The topics whose timers may have changed."""
+        return list(self._rows)
 
     def add(
         self,
@@ -257,11 +276,13 @@ class TimerChanges:
             return
         if key not in self._added:
             self._removed[key] = timer
+        self._row(timer.topic).count_location(timer, -1)
         location = Location(position, len(stored))
         self._put(key, timer._replace(row=reference(key, location, *names), location=location))
 
     def _put(self, key: bytes, timer: StoredTimer) -> None:
         self._added[key] = timer
+        self._row(timer.topic).count_location(timer, 1)
         # A row larger than half a page needs overflow pages.
         self.bytes_estimate += 2 * len(timer.row) + _CHANGE_ESTIMATE_BYTES
         self.added_bytes += len(timer.row) + _INDEX_ROWS_BYTES_MAX
@@ -299,6 +320,7 @@ class TimerChanges:
             self._removed[key] = timer
             self.bytes_estimate += _CHANGE_ESTIMATE_BYTES
         row = self._row(timer.topic)
+        row.count_location(timer, -1)
         was_waiting = timer.generation == row.generation
         if was_waiting:
             row.timer_count -= 1
@@ -314,6 +336,7 @@ class TimerChanges:
         if not row.timer_count:
             return
         row.generation += 1
+        row.located_count = row.located_bytes = 0
         row.timer_count, row.orphan_count = 0, row.orphan_count + row.timer_count
         self.bytes_estimate += _CHANGE_ESTIMATE_BYTES
 
@@ -349,6 +372,8 @@ class TimerChanges:
             head = next(_Tables(self._environment, transaction).timer_keys(topic, row.generation))
         transaction.put(head + name, b"", db=heads)
         value = _TOPIC_ROW.pack(row.generation, row.timer_count, row.orphan_count, head)
+        if row.located_count > 0 and row.located_bytes > 0:
+            value += _LOCATED.pack(row.located_count, row.located_bytes)
         transaction.put(name, value, db=topics)
 
 
@@ -372,6 +397,16 @@ class TimerReader:
         """Return the number of undelivered delayed messages of one target topic."""
         with self._environment.read() as transaction:
             return _Tables(self._environment, transaction).row(topic).timer_count
+
+    def usage_of(self, topic: bytes) -> tuple[int, int]:
+        """Return `count_of` and the size of these messages. Inline ones count with an average."""
+        with self._environment.read() as transaction:
+            tables = _Tables(self._environment, transaction)
+            row = tables.row(topic)
+            size_bytes = row.located_bytes
+            if inline_count := row.timer_count - row.located_count:
+                size_bytes += inline_count * tables.size_bytes(TIMERS) // tables.count(TIMERS)
+            return row.timer_count, size_bytes
 
     def inline_count(self) -> int:
         """Return the number of timers, including orphans, whose message is in the state."""

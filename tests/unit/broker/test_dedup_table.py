@@ -50,8 +50,8 @@ def test_the_index_finds_exactly_the_stored_ids_while_it_is_rebuilt(tmp_path, mo
             gone = [digest for digest, at_ms in expiries.items() if at_ms <= now_ms]
             expiries = {digest: at_ms for digest, at_ms in expiries.items() if at_ms > now_ms}
             index.rows_added()
-            for number, digests in effects.ids_deleted:
-                index.row_deleted(number, digests)
+            for number, topic_id, digests in effects.ids_deleted:
+                index.row_deleted(number, topic_id, digests)
             if rng.random() < 0.03:
                 index.reset()
             while not index.is_complete and rng.random() < 0.8:

@@ -30,6 +30,7 @@ from broker.replicated.group_clock import GroupClock, apply_time
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.timer_commands import deliver_prefix
 from broker.runtime.statistics import Counters
+from broker.runtime.usage import Usage
 from broker.task_health import TaskHealth
 from dledger.errors import DiskFullError, OffsetOutOfRangeError
 from dledger.model import TopicConfig
@@ -275,6 +276,7 @@ class Leader:
             log=self.log,
             clients=SimpleNamespace(has_left=lambda _group, _topic: False),
             counters=Counters(),
+            usage=Usage(self.store, self.log, lambda _resource: None),
             tasks=SimpleNamespace(health=self.health),
             gate=WriteGate(self, disk_free_min_bytes=0, pending_bytes_max=1),
         )
