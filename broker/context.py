@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Sized
 from dataclasses import dataclass, field
 
-from broker.access.authorizer import Authorizer
+from broker.access.authorizer import Authorizer, principal_of
 from broker.access.permissions import SEE_ALL
 from broker.append.appender import Appender
 from broker.append.write_gate import WriteGate
@@ -146,6 +146,11 @@ class BrokerContext:
         """
         if self.authorizer is not None:
             self.authorizer.require(command, *required, named=named)
+
+    def audit(self, command: Command, what: str, *, series: str = "") -> None:
+        """Record a request's committed change, as `Audit.changed` does. Pass no secrets."""
+        if self.authorizer is not None:
+            self.authorizer.audit.changed(*principal_of(command), what, series=series)
 
     def check_room_for_outputs(self, size_bytes: int, *, is_forwarded: bool = False) -> None:
         """Raise `DiskFullError` if a consumer's outputs would take the room that consumers need.

@@ -26,7 +26,7 @@ from dledger.access.policies import Action, Kind, RequiredPermission
 from dledger.access.signing import ACCESS_KEY, NONCE, SIGNATURE, is_signed, verify_login
 from dledger.access.user_sync import SharedUser, decode_users
 from dledger.clock import Clock
-from dledger.codes import RequestCode
+from dledger.codes import ORDER_TOPIC_NAMESPACE, RequestCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, FlowControlError, PermissionDeniedError
 from dledger.remoting.commands import Command
@@ -107,6 +107,7 @@ REQUIREMENTS: Final[Mapping[int, Requirement]] = {
 
 Access = Literal["changes", "report", "reads"]
 
+_AUDITED_FIELDS: Final = ("topic", "brokerName", "brokerAddr", "namespace", "key")
 _IS_OWN: Final = "is the cluster's own user"
 _LOGIN: Final = "login"
 _NEEDS_OWN: Final = "it needs the cluster's own user"
@@ -336,7 +337,13 @@ class Authorizer:
         self._deny(principal.name, connection, command, why)
 
     def _allowed(self, name: str, connection: Connection, command: Command, text: str) -> None:
-        self.audit.allowed(name, connection.peer_host, RequestCode(command.code).name, [text])
+        ext, request = command.ext, RequestCode(command.code).name
+        details = {field: ext[field] for field in _AUDITED_FIELDS if field in ext}
+        if (
+            "value" in ext and ext.get("namespace") == ORDER_TOPIC_NAMESPACE
+        ):  # others may hold secrets
+            details["value"] = ext["value"]
+        self.audit.allowed(name, connection.peer_host, request, [text], details)
 
     def _deny(
         self, name: str, connection: Connection, command: Command, why: str, text: str = ""

@@ -93,7 +93,7 @@ class CachedUser:
         return is_allowed
 
     def may_send(self, topic: str, source: str) -> bool:
-        """Return whether the user may send to a topic from a source address."""
+        """Return whether the user may send plain messages to a topic from a source address."""
         if self.is_super:
             return True
         is_allowed = self.decisions.get((topic, source))

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from broker.access.plain_sends import is_plain_send
 from broker.system_topics import CARRIER_TOPICS
 from dledger.access.policies import Action, Kind, RequiredPermission
 from dledger.codes import (
@@ -48,10 +49,12 @@ USE: Final = (Action.PUB, Action.SUB, Action.GET)
 GET: Final = (Action.GET,)
 CREATE: Final = (Action.CREATE,)
 MAKE: Final = (Action.CREATE, Action.UPDATE)
+PIN: Final = (*SUB, *MAKE)  # make a topic keep messages for a consumer group
 UPDATE: Final = (Action.UPDATE,)
 DELETE: Final = (Action.DELETE,)
 Actions = tuple[Action, ...]
 SEE_ALL: Final = RequiredPermission(Kind.CLUSTER, "*", GET)
+_TRACING: Final = RequiredPermission(Kind.TOPIC, TRACE_TOPIC, PUB, is_implicit=True)
 # Consumer groups that tools share between all users. No messages are load-balanced by them.
 _TOOLS: Final = frozenset({"TOOLS_CONSUMER", REPLAY_GROUP})
 _READING: Final = frozenset(
@@ -96,10 +99,13 @@ def on_topic(actions: Actions, field: str = "topic") -> Requirement:
 
 
 def published() -> Requirement:
-    """Require Pub on the target topic of a send. Any user may send to the trace topic."""
+    """Require Pub on the target topic of a send. See `needs_to_send` for plain messages."""
 
     def requires(command: Command) -> Iterable[RequiredPermission]:
-        return needs_to_send(command.ext.get(_TOPIC_OF_SENDS.get(command.code, "b"), ""))
+        name = command.ext.get(_TOPIC_OF_SENDS.get(command.code, "b"), "")
+        if name == TRACE_TOPIC and is_plain_send(command):
+            return needs_to_send(name)
+        return (of_topic(name, PUB),)
 
     return Requirement(requires, f"{_names(PUB)} on the topic")
 
@@ -109,17 +115,17 @@ def on_group(
 ) -> Requirement:
     """Require one of `actions` on the consumer group named in a header field.
 
-    With `is_optional`, a request that names no consumer group requires nothing. No permission is
-    required for the built-in consumer group that clients use to find the leader, or for reading as
-    a consumer group of the admin tools.
+    With `is_optional`, a request that names no consumer group requires nothing. Neither does the
+    request by which clients find the leader. Reading as a consumer group of the admin tools is an
+    implicit permission.
     """
 
     def requires(command: Command) -> Iterable[RequiredPermission]:
         name = command.ext.get(field, "")
-        if name == PROBE_GROUP and actions == SEE:
+        if name == PROBE_GROUP and command.code == Code.GET_CONSUMER_LIST_BY_GROUP:
             return ()
         if name in _TOOLS and command.code in _READING:
-            return ()
+            return [RequiredPermission(Kind.GROUP, name, actions, is_implicit=True)]
         return [_named(Kind.GROUP, name, actions)] if name or not is_optional else ()
 
     text = f"{_names(actions)} on the group" + ", if one is named" * is_optional
@@ -199,8 +205,8 @@ def of_user(name: str, actions: Actions) -> RequiredPermission:
 
 
 def needs_to_send(name: str) -> Sequence[RequiredPermission]:
-    """Return the permissions required to send to a topic. The trace topic requires none."""
-    return () if name == TRACE_TOPIC else (of_topic(name, PUB),)
+    """Return the permissions to send plain messages. For the trace topic, they are implicit."""
+    return (_TRACING if name == TRACE_TOPIC else of_topic(name, PUB),)
 
 
 def needs_to_end(name: str, opener: str, user: str) -> Sequence[RequiredPermission]:

@@ -12,11 +12,12 @@ from msgspec.structs import replace
 
 from broker.access.permissions import (
     GET,
+    PUB,
     SERVERS,
     SUB,
     UPDATE,
     checks,
-    needs_to_send,
+    of_topic,
     on_cluster,
     on_group,
     on_topic,
@@ -190,7 +191,9 @@ class AckAndSendHandlers:
         """
         number = decode_body(command.body, int)
         await self._context.raft.read_barrier()
-        connection.reply(command, body=encode_body(await self._forwarder.drop(number)))
+        if is_dropped := await self._forwarder.drop(number):
+            self._context.audit(command, f"dropped the blocked outputs with number {number}")
+        connection.reply(command, body=encode_body(is_dropped))
 
     def _start(
         self, connection: Connection, command: Command, work: Callable[[], Awaitable[object]]
@@ -233,7 +236,7 @@ class AckAndSendHandlers:
             for output in request.outputs:
                 if output.topic not in permitted:
                     validate_topic(output.topic)
-                    self._context.require(command, *needs_to_send(output.topic), named=output.topic)
+                    self._context.require(command, of_topic(output.topic, PUB), named=output.topic)
                     permitted.add(output.topic)
             topic = self._context.existing_topic(name)
             [mark] = digests_of(scope, [check_dedup_id(request.input_id).encode()])

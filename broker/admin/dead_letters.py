@@ -48,6 +48,11 @@ class DeadLetterHandlers:
         await context.raft.submit(commands.encode_trim_queues([minimum]))
         history.deleted(events)
         count = max(0, header.offset - low)
+        context.audit(
+            command,
+            f"deleted dead letters of group {header.group}: count={count} "
+            f"queue={header.queue_id} before_offset={header.offset}",
+        )
         logger.info("dead letters deleted: group=%s count=%d", header.group, count)
         await context.raft.apply_barrier()
         connection.reply(command)

@@ -170,6 +170,7 @@ class PeerGroups:
             report = await fetch_report(self._others, source, query, TIMEOUT_S)
             await self._store(source, report, wanted, creates_now=True)
             self._check_adopted(report.topics)
+        context.audit(command, f"adopted the consumer groups of broker group {source}")
         connection.reply(command)
 
     def _check_adopted(self, answer: Answer) -> None:

@@ -48,6 +48,7 @@ class ReplicaHandlers:
         if leader == config.replica_id:
             # A deposed leader may still believe that it leads, so confirm with a majority.
             await self._context.raft.read_barrier()
+        self._context.audit(command, f"transferred leadership to {leader or 'another replica'}")
         response = TransferLeaderResponse(replica_id=leader or "")
         connection.reply(command, 0, to_ext(response))
 
@@ -58,6 +59,7 @@ class ReplicaHandlers:
         if not 0 <= hold_ms <= HOLD_MAX_MS:
             raise InvalidParameterError(f"holdMs must be from 0 to {HOLD_MAX_MS}, not {hold_ms}")
         commit_index = await self._context.raft.hold_commits(hold_ms / 1000)
+        self._context.audit(command, f"held commits: hold_ms={hold_ms} index={commit_index}")
         connection.reply(command, body=encode_body(commit_index))
 
     @handles(Code.ADD_REPLICA, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
@@ -71,6 +73,11 @@ class ReplicaHandlers:
                 raise InvalidParameterError(str(error)) from error
         changes = self._context.raft.changes
         changed = await changes.add(header.replica_id, header.address, header.raft_address)
+        self._context.audit(
+            command,
+            f"added replica {header.replica_id}: address={header.address} "
+            f"raft_address={header.raft_address}",
+        )
         self._respond(connection, command, changed)
 
     @handles(Code.REMOVE_REPLICA, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
@@ -78,6 +85,7 @@ class ReplicaHandlers:
         """Remove a replica permanently. A leader transfers leadership before its removal."""
         header = command.header(RemoveReplicaHeader)
         changed = await self._context.raft.changes.remove(header.replica_id)
+        self._context.audit(command, f"removed replica {header.replica_id}")
         self._respond(connection, command, changed)
 
     @handles(Code.GET_REPLICAS, at=HandledBy.LEADER, requires=[ANY_USER])

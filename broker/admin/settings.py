@@ -6,7 +6,6 @@ import logging
 
 from msgspec.structs import replace
 
-from broker.access.authorizer import principal_of
 from broker.access.permissions import GET, UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -73,8 +72,7 @@ class SettingsHandlers:
                 logging.getLogger().setLevel(self._context.config.log_level)
         text = " ".join(f"{name}={value}" for name, value in changes.items())
         logger.info("broker settings changed at run time: %s", text)
-        if self._context.authorizer is not None:
-            self._context.authorizer.audit.changed(*principal_of(command), f"set {text}")
+        self._context.audit(command, f"set {text}")
         connection.reply(command)
 
     async def _change_template(self) -> None:

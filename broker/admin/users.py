@@ -109,7 +109,7 @@ class AccessHandlers:
             user = User(secrets, _is_super(requested, False), _is_enabled(requested, True))
             self._require_grantable(command, (), is_super=user.is_super)
             await self._put([user_row(name, user)])
-            self._audit(command, f"created user {name}{' (super)' * user.is_super}")
+            self._context.audit(command, f"created user {name}{' (super)' * user.is_super}")
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -141,7 +141,7 @@ class AccessHandlers:
             held = read_rules(self._context.store.rows).get(name, ())
             self._require_grantable(command, held, is_super=user.is_super or changed.is_super)
             await self._put([user_row(name, changed)])
-            self._audit(command, f"changed user {name}: {_differences(user, changed)}")
+            self._context.audit(command, f"changed user {name}: {_differences(user, changed)}")
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -163,7 +163,7 @@ class AccessHandlers:
             else:
                 self._require_grantable(command, (), is_super=user.is_super)
                 await self._put([user_row(name, None), rules_row(name, ())])
-                self._audit(command, f"deleted user {name}")
+                self._context.audit(command, f"deleted user {name}")
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -219,7 +219,7 @@ class AccessHandlers:
                     for row in (user_row(name, user), rules_row(name, rules))
                 )
             for name in new:
-                self._audit(command, f"copied user {name} from another broker group")
+                self._context.audit(command, f"copied user {name} from another broker group")
         await self._context.raft.apply_barrier()
         connection.reply(command, body=encode_body(list(new)))
 
@@ -262,7 +262,7 @@ class AccessHandlers:
                 raise FlowControlError(f"a user can have at most {RULES_MAX} rules")
             self._require_grantable(command, gains(held, rules))
             await self._put([rules_row(name, rules)])
-            self._audit(command, f"granted {name}: {'; '.join(map(str, new))}")
+            self._context.audit(command, f"granted {name}: {'; '.join(map(str, new))}")
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -288,7 +288,7 @@ class AccessHandlers:
                 self._require_grantable(command, gains(held, kept))
                 await self._put([rules_row(name, kept)])
                 gone = (str(rule) for rule in held if rule not in kept)
-                self._audit(command, f"took from {name}: {'; '.join(gone)}")
+                self._context.audit(command, f"took from {name}: {'; '.join(gone)}")
             elif not _may_be_done(command):
                 raise NotFoundError(f"user {name} has no rule on {resource or 'anything'}")
         await self._context.raft.apply_barrier()
@@ -338,10 +338,6 @@ class AccessHandlers:
 
     def _may_see(self, command: Command, name: str) -> bool:
         return principal_of(command)[0] == name or self._context.may(command, of_user(name, GET))
-
-    def _audit(self, command: Command, what: str) -> None:
-        if self._authorizer is not None:
-            self._authorizer.audit.changed(*principal_of(command), what)
 
     def _is_as_requested(self, name: str, user: User, requested: UserInfo) -> bool:
         wanted = _is_super(requested, False), _is_enabled(requested, True)

@@ -127,6 +127,11 @@ class AssignmentHandlers:
         )
         if not is_set:
             raise TopicNotFoundError(f"topic {body.topic} does not exist")
+        self._context.audit(
+            command,
+            f"set the request mode of group {body.group} in topic {body.topic}: "
+            f"mode={body.mode} share_queue_count={body.share_queue_count}",
+        )
         self._on_mode_set(body.group)
         connection.reply(command)
 

@@ -94,6 +94,7 @@ class FenceHandlers:
                 await context.raft.submit(encode_entry(SetFenced(False)))
             else:
                 context.fence.reload()
+            context.audit(command, "unfenced this broker group")
             logger.info("broker group unfenced: broker_name=%s", context.config.broker_name)
         connection.reply(command)
 
@@ -106,6 +107,7 @@ class FenceHandlers:
         context, is_retired = self._context, decode_body(command.body, bool)
         await replicate_fence(context)  # the next entry would supersede a nameserver's notice
         await context.raft.submit(encode_entry(SetRetired(is_retired)))
+        context.audit(command, f"set retired={is_retired} of this broker group")
         await context.raft.apply_barrier()
         logger.info(
             "retirement changed: broker_name=%s retired=%s", context.config.broker_name, is_retired

@@ -89,6 +89,7 @@ class DedupHandlers:
             is_own = name == self._context.config.broker_name
             removal = RemovePeer("" if is_own else name, EXT_RETIRED in command.ext)
             await self._context.raft.submit(encode_entry(removal))
+            self._context.audit(command, f"stopped looking up deduplication ids in {name}")
         connection.reply(command)
 
     @handles(Code.COPY_DEDUP_IDS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
@@ -122,6 +123,10 @@ class DedupHandlers:
             count += row.count
         for target, rows in by_target.items():
             await self._others.call(target, Code.IMPORT_DEDUP_IDS, rows)
+        if count:
+            context.audit(
+                command, f"copied deduplication ids to {','.join(by_target)}: count={count}"
+            )
         connection.reply(command, body=encode_body(CopiedIds(position, count)))
 
     async def _rows_after(self, position: int) -> tuple[list[IdRow], int]:

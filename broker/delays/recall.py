@@ -12,6 +12,7 @@ from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.recalls import was_recalled
 from broker.runtime.message_reader import MessageReader
+from dledger.access.audit import EXT_OPERATION
 from dledger.codes import LANGUAGE, RETRY_PREFIX, Permission
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -76,6 +77,11 @@ class RecallHandlers:
             await self._context.raft.read_barrier()
             if not await self._cancel_timers(handle):
                 await self._check_gone(handle, is_rocketmq_client=is_rocketmq_client)
+        self._context.audit(
+            command,
+            f"cancelled delayed message {handle.unique_key} of topic {handle.topic}",
+            series="" if EXT_OPERATION in command.ext else f"recalls in {handle.topic}",
+        )
         response = {"msgId": handle.unique_key}
         if is_rocketmq_client:
             response[Property.REGION] = REGION  # RocketMQ's clients need it to write a trace

@@ -226,6 +226,14 @@ class BindingHandlers:
             source.name, queue, change.add, change.remove, first_offsets
         )
         await context.raft.submit(encode_entry(entry))
+        old, new = set(known or ()), set(rules)
+        for verb, changed in (("removed", old - new), ("added", new - old)):
+            for rule in sorted(changed, key=msgspec.structs.astuple):
+                context.audit(
+                    command,
+                    f"{verb} a binding of queue {queue} to topic {source.name}: "
+                    f"type={rule.kind} routing_key={rule.routing_key}",
+                )
 
     def _bounds(self, topic: TopicConfig) -> list[tuple[int, int]]:
         bounds = self._context.store.queue_bounds

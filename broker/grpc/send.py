@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, cast
 
-from broker.access.permissions import needs_to_send
+from broker.access.permissions import PUB, needs_to_send, of_topic
 from broker.context import BrokerContext
 from broker.grpc.authorization import as_request
 from broker.grpc.heartbeats import OK
@@ -319,7 +319,7 @@ class GrpcSendHandlers:
         if handle.broker_name == self._context.config.broker_name:
             await call.request(RequestCode.RECALL_MESSAGE, header)
         else:
-            call.check(*needs_to_send(handle.topic))
+            call.check(of_topic(handle.topic, PUB))
             await self._groups.request(
                 handle.broker_name, handle.topic, RequestCode.RECALL_MESSAGE, header
             )

@@ -51,5 +51,6 @@ class LitePurgeHandlers:
         is_complete = False
         while not is_complete:
             is_complete = bool(await context.raft.submit(entry))
+        context.audit(command, f"purged lite topic {name} of topic {parent.name}: count={count}")
         logger.info("lite topic purged: topic=%s name=%s count=%d", parent.name, name, count)
         connection.reply(command, 0, {EXT_PURGED: str(count)})

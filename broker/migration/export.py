@@ -127,6 +127,10 @@ class ExportHandlers:
             await self._context.raft.read_barrier()
             move = self._move_unread if request.unread else self._move_timers
             count = await move(request)
+        if count:
+            kind = "unread" if request.unread else "delayed"
+            targets = ",".join(sorted({request.target, *request.topic_targets.values()}))
+            self._context.audit(command, f"moved {kind} messages to {targets}: count={count}")
         connection.reply(command, body=encode_body(count))
 
     async def _move_timers(self, request: MoveMessages) -> int:

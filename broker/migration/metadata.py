@@ -170,4 +170,5 @@ class UserCopyHandlers:
             batch = users[start : start + USERS_PER_REQUEST]
             response = await self._others.call(target, Code.IMPORT_USERS, batch)
             created += decode_body(response, list[str])
+        self._context.audit(command, f"copied users to {target}: {','.join(created) or 'none'}")
         connection.reply(command, body=encode_body(created))

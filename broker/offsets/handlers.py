@@ -166,8 +166,8 @@ class OffsetHandlers:
             raise self._beyond_end_error(topic, header.queue_id, offset)
 
         def committed(error: DLedgerError | None) -> None:
-            if error is None and offset != header.commit_offset:
-                connection.reply(command, 0, {EXT_KEPT: offset})
+            if error is None:
+                self._confirm(connection, command, header, offset)
             else:
                 respond(connection, command, error, self._redirect)
 
@@ -200,6 +200,25 @@ class OffsetHandlers:
         if self._context.store.group(name) is None and not self._catalog.may_create_group(name):
             raise _unknown_group(name)
         self._catalog.ensure_group(name, with_group)
+
+    def _confirm(
+        self,
+        connection: Connection,
+        command: Command,
+        header: UpdateConsumerOffsetHeader,
+        offset: int,
+    ) -> None:
+        """Respond to a commit that has stored `offset`, and audit it if a tool made it."""
+        if EXT_BY_HAND in command.ext:
+            self._context.audit(
+                command,
+                f"committed an offset of group {header.consumer_group} in topic {header.topic}: "
+                f"queue={header.queue_id} offset={offset}",
+            )
+        if offset == header.commit_offset:
+            connection.reply(command)
+        else:
+            connection.reply(command, 0, {EXT_KEPT: offset})
 
     def _record_start(self, group: str, topic: TopicConfig, queue_id: int, offset: int) -> None:
         """Propose what precedes an initial offset in the log. Its commit reports the outcome."""

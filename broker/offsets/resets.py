@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 
-from broker.access.permissions import MAKE, SEE, USE, on_group, on_topic
+from broker.access.permissions import MAKE, PIN, SEE, USE, checks, of_topic, on_group, on_topic
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
+from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.replicated.commands import encode_entry
 from broker.replicated.lite_table import LiteTable
@@ -27,6 +28,7 @@ from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
+from broker.topics.consumption import Consumption, awaited_groups, implicit_groups
 from broker.topics.history_recorder import HistoryRecorder, is_skip
 from dledger.access.audit import EXT_OPERATION, Operation
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
@@ -48,6 +50,7 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 LATEST = -1
+_PINS = checks("Sub or Create or Update on a topic whose messages this would pin")
 
 
 class ResetHandlers:
@@ -70,7 +73,7 @@ class ResetHandlers:
     @handles(
         Code.INVOKE_BROKER_TO_RESET_OFFSET,
         at=HandledBy.LEADER,
-        requires=[on_group(MAKE, "group"), on_topic(USE)],
+        requires=[on_group(MAKE, "group"), on_topic(USE), _PINS],
     )
     async def reset(self, connection: Connection, command: Command) -> None:
         """Reset a consumer group in one or all queues of a topic and respond with the offsets.
@@ -106,11 +109,12 @@ class ResetHandlers:
             (queue_id, self._target(topic, queue_id, header.timestamp_ms, explicit))
             for queue_id in queue_ids
         ]
+        self._authorize(command, header.group, topic.name, targets)
         skips = command.ext.get(EXT_OPERATION) in (Operation.SKIP, Operation.GIVE_UP)
         if skips and explicit:
-            await self._skip(header.group, topic, queue_ids[0], explicit - 1)
+            await self._skip(command, header.group, topic, queue_ids[0], explicit - 1)
         else:
-            await self._propose(header.group, topic.name, targets)
+            await self._propose(command, header.group, topic.name, targets)
             if explicit is not None:
                 self._check_still_stored(topic, queue_ids[0], explicit)
         name = self._context.config.broker_name
@@ -121,7 +125,7 @@ class ResetHandlers:
     @handles(
         Code.CLONE_GROUP_OFFSET,
         at=HandledBy.LEADER,
-        requires=[on_group(SEE, "srcGroup"), on_group(MAKE, "destGroup")],
+        requires=[on_group(SEE, "srcGroup"), on_group(MAKE, "destGroup"), _PINS],
     )
     async def clone(self, connection: Connection, command: Command) -> None:
         """Copy one consumer group's offsets to another consumer group, for one topic or all.
@@ -143,26 +147,61 @@ class ResetHandlers:
             is_consumed = header.offline or online is None or topic in online.subscriptions
             if is_consumed and header.topic in (None, "", topic):
                 by_topic.setdefault(topic, []).append((queue_id, offset))
-        await change_each(by_topic, lambda topic: self._clone(header, topic, by_topic[topic]))
+        for topic, targets in list(by_topic.items()):
+            if not self._stays_released(header, topic):
+                self._authorize(command, header.target_group, topic, targets)
+            elif not self._context.may(command, of_topic(topic, PIN)):
+                del by_topic[topic]  # it would stay pinned if the release failed
+        await change_each(
+            by_topic, lambda topic: self._clone(command, header, topic, by_topic[topic])
+        )
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    async def _clone(
-        self, header: CloneGroupOffsetHeader, topic: str, targets: list[tuple[int, int]]
+    def _authorize(
+        self, command: Command, group: str, topic: str, targets: list[tuple[int, int]]
     ) -> None:
+        """Raise `PermissionDeniedError` if offsets would pin a topic that the user may not pin."""
+        context = self._context
+        if context.authorizer is not None and self._pins(group, topic, targets):
+            is_visible = context.may(command, of_topic(topic, USE + MAKE))
+            need = of_topic(topic if is_visible else "", PIN)
+            context.require(command, need, named=need.name)
+
+    def _pins(self, group: str, name: str, targets: list[tuple[int, int]]) -> bool:
+        """Return whether offsets add a group to a topic, or enlarge a kept or limited backlog."""
+        context, topic = self._context, self._context.store.topic(name)
+        if topic is None or group not in {*awaited_groups(context, name), *implicit_groups(name)}:
+            return True
+        policy, position = policy_of(topic), Consumption(context.store, {}).position
+        limits = policy.keep_until_consumed, policy.backlog_messages_max, policy.backlog_bytes_max
+        return any(limits) and any(offset < position(group, topic, at) for at, offset in targets)
+
+    def _stays_released(self, header: CloneGroupOffsetHeader, topic: str) -> bool:
+        """Return whether a clone must not make a topic begin to wait for its target."""
         store, source, target = self._context.store, header.source_group, header.target_group
         is_own = topic in (RETRY_PREFIX + source, DEAD_LETTER_PREFIX + source)
-        if is_own and not header.topic and not has_group_table(store):
-            return  # without the table, a topic waits for every group that has offsets in it
         is_released = store.group(source) is not None and not waits_for(store, topic, source)
-        stays_released = (
-            not header.topic and (is_own or is_released) and not waits_for(store, topic, target)
-        )
-        await self._propose(target, topic, targets)
+        is_listed = has_group_table(store) and waits_for(store, topic, target)
+        return not header.topic and (is_own or is_released) and not is_listed
+
+    async def _clone(
+        self,
+        command: Command,
+        header: CloneGroupOffsetHeader,
+        topic: str,
+        targets: list[tuple[int, int]],
+    ) -> None:
+        target, stays_released = header.target_group, self._stays_released(header, topic)
+        if stays_released and not has_group_table(self._context.store):
+            return  # without the table, a topic waits for every group that has offsets in it
+        await self._propose(command, target, topic, targets)
         if stays_released:
             await self._context.raft.submit(encode_entry(ReleaseTopic(topic, target)))
 
-    async def _skip(self, group: str, topic: TopicConfig, queue_id: int, offset: int) -> None:
+    async def _skip(
+        self, command: Command, group: str, topic: TopicConfig, queue_id: int, offset: int
+    ) -> None:
         """Pass one message, unless the consumer group is past it already."""
         context, store = self._context, self._context.store
         await context.raft.read_barrier()
@@ -176,6 +215,11 @@ class ResetHandlers:
             if run is not None:
                 ack = Ack(group, topic.name, queue_id, run, pack_bits(1 << offset - run.start))
                 await self._acknowledge(ack, event)
+                context.audit(
+                    command,
+                    f"skipped a message for group {group} in topic {topic.name}: "
+                    f"queue={queue_id} offset={offset}",
+                )
             elif is_lite:  # moving the offset would void the positions in all lite topics
                 raise InvalidParameterError(
                     f"the message at {offset} is not in flight for consumer group {group}: in a "
@@ -195,7 +239,7 @@ class ResetHandlers:
                 context, group, topic.topic_id, queue_id, pending
             )
             await self._propose(
-                group, topic.name, [(queue_id, offset + 1)], None if is_reset else event
+                command, group, topic.name, [(queue_id, offset + 1)], None if is_reset else event
             )
 
     async def _acknowledge(self, ack: Ack, event: OffsetEvent) -> None:
@@ -207,6 +251,7 @@ class ResetHandlers:
 
     async def _propose(
         self,
+        command: Command,
         group: str,
         topic: str,
         targets: list[tuple[int, int]],
@@ -219,7 +264,15 @@ class ResetHandlers:
         for queue_id, offset in targets if self._history.is_enabled else ():
             events.append((queue_id, skip or self._reset_event(group, topic, queue_id, offset)))
             self._context.activity.period_ended(GroupQueue(group, topic, queue_id))
+        store = self._context.store
+        moves = " ".join(
+            f"queue{at}={self._commits.latest(store, group, topic, at)}->{offset}"
+            for at, offset in targets
+        )
         await self._context.raft.submit(encode_entry(ResetOffsets(group, topic, targets, events)))
+        self._context.audit(
+            command, f"moved the offsets of group {group} in topic {topic}: {moves}"
+        )
         logger.info(
             "consumer offsets reset: group=%s topic=%s new_offsets=%s", group, topic, targets[:64]
         )

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from broker.access.authorizer import principal_of
 from broker.access.permissions import of_topic
 from broker.context import BrokerContext
 from broker.replicated.feature_levels import Level, LevelTooLowError
@@ -81,12 +80,11 @@ class AttributeChange(NamedTuple):
         context.require(command, *needs, named=self.name)
 
     def audit(self, context: BrokerContext, command: Command) -> None:
-        """Record the committed change. Attributes outside the table could hold secrets."""
-        if context.authorizer is not None:
-            for name in (attribute.name for attribute in self._attributes()):
-                change = f"set {name}={self.after[name]}" if name in self.after else f"unset {name}"
-                what = f"{change} of {self.kind.lower()} {self.name}"
-                context.authorizer.audit.changed(*principal_of(command), what)
+        """Record the committed change. The values of unknown attributes could be secrets."""
+        for name in sorted({name for name, _ in self.before.items() ^ self.after.items()}):
+            value = self.after.get(name) if name in ATTRIBUTES else "(hidden)"
+            change = f"set {name}={value}" if name in self.after else f"unset {name}"
+            context.audit(command, f"{change} of {self.kind.lower()} {self.name}")
 
     def _attributes(self) -> list[Attribute]:
         owner = Owner.GROUP if self.kind is Kind.GROUP else Owner.TOPIC

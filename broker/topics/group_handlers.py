@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Set
 import msgspec
 
 from broker import system_topics
+from broker.access.config_changes import describe_change
 from broker.access.permissions import (
     DELETE,
     DELETED_GROUPS_IN_BODY,
@@ -109,7 +110,7 @@ class GroupHandlers:
         """
         header = command.header(DeleteGroupHeader)
         _check_deletable(header.group)
-        await self._delete(header.group, with_offsets=header.clean_offset)
+        await self._delete(command, header.group, with_offsets=header.clean_offset)
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -122,18 +123,20 @@ class GroupHandlers:
         for name in groups:
             _check_deletable(name)
         await change_each(
-            dict.fromkeys(groups), lambda name: self._delete(name, with_offsets=with_offsets)
+            dict.fromkeys(groups),
+            lambda name: self._delete(command, name, with_offsets=with_offsets),
         )
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
-    async def _delete(self, name: str, *, with_offsets: bool) -> None:
+    async def _delete(self, command: Command, name: str, *, with_offsets: bool) -> None:
         self._context.gate.check()
         self._on_deleted(name)
         self._context.releases.record(ALL_TOPICS, name, self._context.clock.monotonic())
         await self._context.raft.submit(
             commands.encode_delete_group(name, delete_offsets=with_offsets)
         )
+        self._context.audit(command, f"deleted group {name}: with_offsets={with_offsets}")
         retries = system_topics.retry_topic(name)
         if self._context.store.topic(retries) is not None:
             try:
@@ -194,7 +197,7 @@ class GroupHandlers:
 
     def _stored_attributes(self, name: str) -> Mapping[str, str]:
         known = self._context.store.group(name)
-        return {} if known is None else known.attributes
+        return {} if known is None else without_subscriptions(known).attributes
 
     async def _put(self, command: Command, groups: list[GroupConfig]) -> None:
         for group in groups:
@@ -212,7 +215,10 @@ class GroupHandlers:
         self._context.gate.check()
         self._check_capacity({group.name})
         group = with_subscriptions(group, subscriptions_of(latest_group(self._context, group.name)))
+        what = describe_change(self._context.store.group(group.name), group)
         await self._context.raft.submit(commands.encode_put_group(group))
+        if what:
+            self._context.audit(command, what)
         change.audit(self._context, command)
         logger.info("consumer group created or updated: group=%s", group.name)
 

@@ -84,6 +84,7 @@ class ReleaseHandlers:
         context.releases.record(topic, group, context.clock.monotonic())
         was_listed = await context.raft.submit(encode_entry(ReleaseTopic(topic, group)))
         if was_listed:
+            context.audit(command, f"released topic {topic} from group {group}")
             logger.info("topic released from a consumer group: topic=%s group=%s", topic, group)
         await context.raft.apply_barrier()
         connection.reply(command, 0, {EXT_RELEASED: "1" if was_listed else "0"})

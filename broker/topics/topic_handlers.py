@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from broker import system_topics as names
+from broker.access.config_changes import describe_change
 from broker.access.permissions import (
     ANY_USER,
     DELETE,
@@ -155,7 +156,7 @@ class TopicHandlers:
         name = command.header(DeleteTopicHeader).topic
         self._check_deletable(name)
         async with self._turn({name}):
-            await self._delete(name)
+            await self._delete(command, name)
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -168,7 +169,7 @@ class TopicHandlers:
         for name in topics:
             self._check_deletable(name)
         async with self._turn(set(topics)):
-            await change_each(dict.fromkeys(topics), self._delete)
+            await change_each(dict.fromkeys(topics), lambda name: self._delete(command, name))
         await self._context.raft.apply_barrier()
         connection.reply(command)
 
@@ -178,13 +179,17 @@ class TopicHandlers:
         if self._context.is_system_topic(name):
             raise InvalidParameterError(f"the topic[{name}] is a system topic")
 
-    async def _delete(self, name: str) -> None:
+    async def _delete(self, command: Command, name: str) -> None:
         self._context.gate.check()
         if self._context.store.topic(name) is None:
             # A deposed leader might not know that the topic exists.
             await self._context.raft.read_barrier()
-        if self._context.store.topic(name) is not None:
+        store = self._context.store
+        if (topic := store.topic(name)) is not None:
+            bounds = (store.queue_bounds(topic.topic_id, at) for at in range(topic.queue_count))
+            count = sum(high - low for low, high in bounds)
             await self._context.raft.submit(commands.encode_delete_topic(name))
+            self._context.audit(command, f"deleted topic {name}: messages={count}")
             logger.info("topic deleted: topic=%s", name)
 
     @handles(Code.GET_TOPIC_CONFIG, at=HandledBy.HERE_THEN_LEADER, requires=[on_topic(USE)])
@@ -326,6 +331,8 @@ class TopicHandlers:
         self._context.gate.check()
         self._check_capacity({config.name})
         await self._changes.put(config, groups)
+        if what := describe_change(existing, config):
+            self._context.audit(command, what)
         change.audit(self._context, command)
         logger.info(
             "topic created or updated: topic=%s queues=%d", config.name, config.write_queue_count

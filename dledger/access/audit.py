@@ -39,6 +39,7 @@ class Operation(StrEnum):
     SEND = "send"
     RESEND = "resend"
     RESET = "reset"
+    CANCEL = "cancel"
 
     def fields(self, message_id: str = "") -> dict[str, str]:
         """Return the extension fields that name this operation and the message it concerns."""
@@ -51,6 +52,7 @@ FILES_KEPT: Final = 4
 SILENCE_S: Final = 60.0
 _REPEATS_MAX: Final = 1000
 _TEXT_MAX: Final = 300
+_CHANGE_MAX: Final = 2000
 _NAME_MAX: Final = 64
 
 
@@ -106,9 +108,21 @@ class Audit:
         else:
             logger.info("%s", line)
 
-    def changed(self, user: str, source: str, what: str) -> None:
-        """Record a committed change to users, permissions or settings."""
-        logger.info("%s", _line("changed", user, source, _shown(what, _TEXT_MAX)))
+    def changed(self, user: str, source: str, what: str, *, series: str = "") -> None:
+        """Record a committed change. A long description continues in further records.
+
+        A user's changes with the same `series` are suppressed and counted, as denials are. That is
+        for changes that applications make at a high rate.
+        """
+        for at in range(0, len(what), _CHANGE_MAX):
+            text = "... " * bool(at) + _shown(what[at:], _CHANGE_MAX)
+            line = _line("changed", user, source, text)
+            if series:
+                self._write_throttled(
+                    logging.INFO, line, key=_line("changed", user, source, series)
+                )
+            else:
+                logger.info("%s", line)
 
     def flush(self) -> None:
         """Write the counts of all suppressed lines. Call this when the server stops."""

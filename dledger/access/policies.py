@@ -3,7 +3,7 @@
 The rules follow RocketMQ. A resource is `Topic:name`, `Group:name` or `Cluster:name`. A trailing
 `*` matches a prefix, and `*` alone matches everything. `User:name` is a dledger extension for user
 management. The most specific matching rule decides, and Deny wins a tie. If no rule matches, the
-request is denied.
+request is denied, unless the permission is implicit.
 """
 
 from __future__ import annotations
@@ -71,11 +71,15 @@ class Rule(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RequiredPermission(NamedTuple):
-    """Permission that a request requires: any one of `actions` on a resource."""
+    """Permission that a request requires: any one of `actions` on a resource.
+
+    Every user has an implicit permission, unless a rule denies it.
+    """
 
     kind: Kind
     name: str
     actions: tuple[Action, ...]
+    is_implicit: bool = False
 
     def __str__(self) -> str:
         return f"{' or '.join(self.actions)} on {self.kind}:{self.name}"
@@ -145,7 +149,7 @@ def _allows(
         rank = (exactness, not rule.allow)
         if best is None or rank > best:
             best = rank
-    return best is not None and not best[1]
+    return required.is_implicit if best is None else not best[1]
 
 
 def applies_to_source(rule: Rule, source: str) -> bool:

@@ -6,3 +6,4 @@ from pathlib import Path
 _SCRIPT = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "rights.py"))
 every_answer = _SCRIPT["every_answer"]
 every_call = _SCRIPT["every_call"]
+broker_classes = _SCRIPT["_classes"]

@@ -268,7 +268,8 @@ class Interventions:
             topic=handle.topic,
             recall_handle=handle.encode(),
         )
-        await self._session.call_leader(handle.broker_name, RequestCode.RECALL_MESSAGE, header)
+        ext = {**to_ext(header), **Operation.CANCEL.fields()}
+        await self._session.call_leader(handle.broker_name, RequestCode.RECALL_MESSAGE, ext)
 
 
 def _origin_id(message: ReceivedMessage) -> str:

@@ -170,7 +170,10 @@ def test_a_retry_topic_requires_permission_on_its_group():
 
 
 def test_the_trace_topic_is_open_but_reply_topic_lookalikes_are_not():
-    assert needs_to_send("RMQ_SYS_TRACE_TOPIC") == ()
+    [tracing] = needs_to_send("RMQ_SYS_TRACE_TOPIC")
+    assert decide([], tracing, "")
+    assert decide([rule_of("-Topic:RMQ_SYS_TRACE_TOPIC Sub")], tracing, "")
+    assert not decide([rule_of("-Topic:* Pub")], tracing, "")
     assert needs_to_send("bills_REPLY_TOPIC") == (
         RequiredPermission(Kind.TOPIC, "bills_REPLY_TOPIC", PUB_ONLY),
     )
@@ -226,7 +229,8 @@ def test_tool_groups_need_permission_only_on_the_topic_to_pull():
         fields = {"consumerGroup": group, "topic": "orders"}
         for code in (RequestCode.PULL_MESSAGE, RequestCode.QUERY_CONSUMER_OFFSET):
             assert needs_of(touches, Command(code, 1, ext_cache=fields, raw_ext=None)) == [
-                RequiredPermission(Kind.TOPIC, "orders", SUB)
+                RequiredPermission(Kind.GROUP, group, SUB, is_implicit=True),
+                RequiredPermission(Kind.TOPIC, "orders", SUB),
             ]
         # A pop takes messages from other members, so it needs permission on the group.
         assert RequiredPermission(Kind.GROUP, group, SUB) in needs_of(
