@@ -13,6 +13,7 @@ from broker.append.write_gate import WriteGate
 from broker.config import BrokerConfig
 from broker.interfaces import LogView, RaftView
 from broker.replicated.group_clock import GroupClock
+from broker.replicated.teams import read_teams
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.consumer_activity import Activity
 from broker.runtime.fence import Fence, RetiredError
@@ -20,6 +21,7 @@ from broker.runtime.message_ages import MessageAges
 from broker.runtime.quotas import Quotas
 from broker.runtime.recent_releases import RecentReleases
 from broker.runtime.statistics import Counters, Statistics
+from broker.runtime.team_usage import TeamUsage
 from broker.runtime.timer_bodies import TimerBodies
 from broker.runtime.topic_orders import TopicOrders
 from broker.runtime.usage import Usage
@@ -32,6 +34,7 @@ from dledger.model import TopicConfig
 from dledger.net.addresses import join_address
 from dledger.raft.member_configuration import Member
 from dledger.remoting.commands import Command
+from dledger.teams import TeamDirectory
 from store.state.state_store import StateStore
 
 
@@ -63,7 +66,6 @@ class BrokerContext:
             topic. Only `Subscribers` changes it.
         releases: The consumer groups that were recently released or deleted.
         activity: Recent consumer activity, for diagnostics.
-        quotas: Rate limits of topics and consumer groups.
         topic_orders: The fixed queue counts of order topics.
         authorizer: The authorizer; None if access control is off.
         pid: The process ID shown to operators.
@@ -73,6 +75,9 @@ class BrokerContext:
         message_ages: The ages of stored messages, for their time to live.
         timer_bodies: The messages of pending timers.
         fence: Whether the broker group refuses sends, because it was forgotten.
+        teams: The teams, and the owner of each name.
+        team_usage: What counts toward the teams' quotas.
+        quotas: Rate limits of topics, consumer groups and teams.
     """
 
     config: BrokerConfig
@@ -96,7 +101,6 @@ class BrokerContext:
     unrecorded_subscriptions: dict[str, set[str]] = field(default_factory=dict)
     releases: RecentReleases = field(default_factory=RecentReleases)
     activity: Activity = field(default_factory=Activity)
-    quotas: Quotas = field(default_factory=Quotas)
     topic_orders: TopicOrders = field(default_factory=TopicOrders)
     authorizer: Authorizer | None = None
     pid: int = field(default_factory=os.getpid)
@@ -106,11 +110,17 @@ class BrokerContext:
     message_ages: MessageAges = field(init=False)
     timer_bodies: TimerBodies = field(init=False)
     fence: Fence = field(init=False)
+    teams: TeamDirectory = field(init=False)
+    team_usage: TeamUsage = field(init=False)
+    quotas: Quotas = field(init=False)
 
     def __post_init__(self) -> None:
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
         self.fence = Fence(self.store.rows)
+        self.teams = TeamDirectory(read_teams(self.store.rows))
+        self.team_usage = TeamUsage(self.teams, self.store, self.usage, self.is_system_topic)
+        self.quotas = Quotas(self.teams)
 
     def check_not_retired(self) -> None:
         """Raise `RetiredError` if this broker group is retired."""

@@ -41,6 +41,7 @@ from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.command_levels import check_proposal
 from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
+from broker.replicated.teams import read_teams
 from broker.runtime.statistics import Counters
 from broker.task_health import TaskHealth
 from broker.tasks import Tasks
@@ -482,6 +483,7 @@ class Broker:
             stores.store,
             raft,
             context.gate,
+            context.team_usage,
             lambda topic: awaited_groups(context, topic),
         )
         commits = OffsetCommits(raft, context.gate, linger_ms=config.timing.offset_gather_ms)
@@ -611,6 +613,7 @@ class Broker:
     @staticmethod
     def _settings_changed(services: Services) -> None:
         services.context.config = services.live.current()
+        services.context.team_usage.load(read_teams(services.store.rows))
         if services.context.authorizer is not None:
             services.context.authorizer.users_changed()
             for service in services.listeners:

@@ -94,6 +94,7 @@ from broker.send.resource_limits import limit_of
 from broker.send.send_back import SendBackHandlers
 from broker.service import Service
 from broker.tasks import Tasks
+from broker.teams.handlers import TeamHandlers
 from broker.topics.catalog import Catalog
 from broker.topics.deletion_cleanup import DeletionCleanup
 from broker.topics.group_handlers import GroupHandlers
@@ -385,6 +386,7 @@ def make_services(
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
     listeners = (
         context.usage,
+        context.team_usage,
         peers,
         admission,
         ids,
@@ -448,6 +450,7 @@ def make_services(
         ConnectionLists(context, others),
         SettingsHandlers(context, live),
         AccessHandlers(context),
+        TeamHandlers(context),
         MetadataHandlers(context),
         FenceHandlers(context),
         UserCopyHandlers(context, other_groups),

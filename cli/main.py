@@ -27,6 +27,7 @@ from cli.commands import (
     quota,
     replica,
     service,
+    team,
     topic,
     up,
     user,
@@ -154,6 +155,7 @@ add_commands("outbox", outbox.app)
 add_commands("nameserver", nameserver_app)
 add_commands("broker", broker_app)
 add_commands("cert", cert.app)
+add_commands("team", team.app)
 add_commands("user", user.app)
 add_commands("acl", acl.app)
 

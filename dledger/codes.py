@@ -183,6 +183,9 @@ class RequestCode(IntEnum):
     MOVE_RETRIES = 30_186
     BATCH_ACK_AND_SEND = 30_195
     TRACK_ISOLATED_DELIVERY = 30_230
+    SET_TEAM = 30_245
+    DELETE_TEAM = 30_246
+    GET_TEAMS = 30_247
 
 
 class ResponseCode(IntEnum):
@@ -295,6 +298,8 @@ class Refusal(StrEnum):
 # EXT_ONLY: makes an offset commit conditional. ONLY_FIRST requires that there is no committed
 # offset; ONLY_HIGHER also accepts a lower committed offset.
 # EXT_BY_HAND: an operator sends this commit, so it is refused instead of ignored during a reset.
+# EXT_COPY: the topic or consumer group comes from another broker group. If an administrator says
+# so, no team quota refuses it.
 # EXT_KEPT: the offset that remains committed when a conditional commit has no effect.
 # EXT_OFFSET_EPOCH: rises with each reset of a group's offset in a queue. A client reads it with the
 # offset and repeats it in its pulls and commits, which a later reset then fences.
@@ -323,6 +328,7 @@ EXT_UNFINISHED = "dlUnfinished"
 EXT_ONLY = "dlOnly"
 ONLY_FIRST, ONLY_HIGHER = "first", "higher"
 EXT_BY_HAND = "dlByHand"
+EXT_COPY = "dlCopy"
 EXT_KEPT = "dlKept"
 EXT_CLAIM = "dlClaim"  # a push consumer queries an offset because it now owns the queue
 EXT_OFFSET_EPOCH = "dlOffsetEpoch"

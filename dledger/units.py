@@ -1,4 +1,4 @@
-"""Parsing of sizes and durations with units, such as `72h`, `1 GB` and `64 MiB`.
+"""Parsing and formatting of sizes and durations with units, such as `72h`, `1 GB` and `64 MiB`.
 
 The suffix of a field's name gives its unit, so the same text can set `retention_hours` or
 `idle_timeout_s`. A size needs a complete unit, because `1 G` could mean GB or GiB.
@@ -52,6 +52,28 @@ def parse_quantity(field: str, text: str) -> float | None:
             unit = units.get(found[2].lower())
             return None if unit is None else round(float(found[1]) * unit / one, 9)
     return None
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in its two largest units, such as `2 d 5 h`."""
+    left = int(seconds)
+    parts: list[str] = []
+    for name, size in (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)):
+        if left >= size or (name == "s" and not parts):
+            parts.append(f"{left // size} {name}")
+            left %= size
+        elif parts:
+            break
+    return " ".join(parts[:2])
+
+
+def format_size(size_bytes: float) -> str:
+    """Format a byte count in binary units, such as `1.5 GiB`."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size_bytes < 1024:
+            return f"{size_bytes:.0f} B" if unit == "B" else f"{size_bytes:.1f} {unit}"
+        size_bytes /= 1024
+    return f"{size_bytes:.1f} TiB"
 
 
 def _ends(field: str, end: str) -> bool:

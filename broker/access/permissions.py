@@ -54,6 +54,7 @@ UPDATE: Final = (Action.UPDATE,)
 DELETE: Final = (Action.DELETE,)
 Actions = tuple[Action, ...]
 SEE_ALL: Final = RequiredPermission(Kind.CLUSTER, "*", GET)
+ADMINISTER: Final = RequiredPermission(Kind.CLUSTER, "*", UPDATE)
 _TRACING: Final = RequiredPermission(Kind.TOPIC, TRACE_TOPIC, PUB, is_implicit=True)
 # Consumer groups that tools share between all users. No messages are load-balanced by them.
 _TOOLS: Final = frozenset({"TOOLS_CONSUMER", REPLAY_GROUP})

@@ -350,6 +350,11 @@ class MessageIdDeduplicator:
         self._in_flight.clear()
         self._overdue.clear()
 
+    def has_seen(self, message_id: MessageId) -> bool:
+        """Return what `deduplicate` would, without responding."""
+        is_in_flight = (message_id.topic_id, message_id.key) in self._in_flight
+        return is_in_flight or self._stored(message_id) is not None
+
     def deduplicate(self, message_id: MessageId, callback: AppendCallback) -> bool:
         """Return whether a message with this ID is already stored or being appended.
 

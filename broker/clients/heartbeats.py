@@ -53,6 +53,7 @@ from dledger.remoting.headers import (
 )
 from dledger.remoting.lenient_json import parse_lenient_json
 from dledger.remoting.server import Connection
+from dledger.teams import Quota
 from store.state.feature_tables import LOCKS
 from store.state.keys import group_prefix
 
@@ -365,6 +366,8 @@ class ClientHandlers(Service):
         group = store.group(consumer.group)
         if group is None:
             if not self._catalog.may_create_group(consumer.group):
+                return False
+            if self._context.team_usage.creation_refusal(Quota.GROUPS, [consumer.group]):
                 return False
             self._catalog.ensure_group_soon(consumer.group)
             group = GroupConfig(name=consumer.group)

@@ -91,6 +91,7 @@ class MetadataHandlers:
             settings=settings,
             live_settings=stored_settings(store.rows),
             users=users,
+            teams=self._context.teams.by_name,
             kept_room_bytes=room_bytes(self._context.gate.kept_and_owed),
             id_count=id_count(store.rows),
             id_room=expected_import_room(self._context),

@@ -43,7 +43,9 @@ from broker.runtime.statistics import (
     Statistics,
 )
 from broker.task_health import FAILING_AFTER
+from broker.teams.reports import usage_of
 from dledger.model import Role
+from dledger.teams import Quota
 from dledger.tls.config import TlsSection
 from dledger.tls.expiry import days_left
 
@@ -240,6 +242,7 @@ class BrokerMetrics(Collector):
         config = self._context.config
         yield from host_metrics(config.tls, self._context.counters, config.replica_id)
         yield from self._consumers()
+        yield from self._teams()
 
     # --- internals --------------------------------------------------------------------------
 
@@ -460,6 +463,24 @@ class BrokerMetrics(Collector):
         yield from self._lite_topics()
         yield from self._dead_letters(found)
         yield from self._retention(found)
+
+    def _teams(self) -> Iterator[Family]:
+        context, labels = self._context, ["team", "resource"]
+        teams = list(context.teams.by_name.values()) if context.raft.is_serving else []
+        for quota in Quota:
+            family = GaugeMetricFamily(
+                "dledger_team_usage", "On the leader: a team's use of a resource.", labels=labels
+            )
+            for team, usage in zip(teams, usage_of(context, teams, quota), strict=True):
+                family.add_metric([team.name, quota.value], usage.used)
+            yield family
+        for part in _parts([(team.name, *each) for team in teams for each in team.quotas.items()]):
+            family = GaugeMetricFamily(
+                "dledger_team_quota", "On the leader: a team's quota of a resource.", labels=labels
+            )
+            for name, key, limit in part:
+                family.add_metric([name, key], limit)
+            yield family
 
     def _by_queues(self, backlogs: Iterable[Backlog]) -> Iterator[list[Backlog]]:
         """Yield the backlogs in parts of about `QUEUES_AT_ONCE` queues; at least one part."""

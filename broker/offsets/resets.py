@@ -46,6 +46,7 @@ from dledger.remoting.admin_headers import CloneGroupOffsetHeader, ResetOffsetHe
 from dledger.remoting.bodies.queue_stats import encode_offset_table
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
+from dledger.teams import Quota
 
 logger = logging.getLogger(__name__)
 
@@ -305,6 +306,7 @@ class ResetHandlers:
         validate_group(name)
         if self._context.store.group(name) is None and not self._catalog.may_create_group(name):
             raise GroupNotFoundError(f"subscription group [{name}] does not exist")
+        self._context.team_usage.check_creation(Quota.GROUPS, [name])
         online = self._context.clients.consumer_group(name)
         if online is not None and online.message_model == "BROADCASTING":
             raise InvalidParameterError(

@@ -20,6 +20,7 @@ from dledger.errors import (
 from dledger.message import validate_group
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.clients import SubscriptionData
+from dledger.teams import Quota
 
 _READ = int(Permission.READ)
 
@@ -86,7 +87,7 @@ def check_group_may_consume(
     """Return a consumer group that may consume, or None if it is being created.
 
     Raises:
-        PermissionDeniedError: Consumption is disabled for the group.
+        PermissionDeniedError: Consumption is disabled for the group, or its team has too many.
         GroupNotFoundError: The group does not exist and may not be created automatically.
         InvalidParameterError: The group name is invalid.
     """
@@ -95,6 +96,7 @@ def check_group_may_consume(
         validate_group(name)
         if not catalog.may_create_group(name):
             raise GroupNotFoundError(f"subscription group [{name}] does not exist")
+        context.team_usage.check_creation(Quota.GROUPS, [name])
         catalog.ensure_group_soon(name)
     else:
         check_may_consume(group)

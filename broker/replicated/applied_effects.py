@@ -37,7 +37,7 @@ class AppliedEffects:
         clock_ms: The broker group's replicated clock (the group clock), or None if it has not
             started.
         group_ms: The value to which this call set the group clock, if it did.
-        settings: Whether replicated settings or users changed.
+        settings: Whether replicated settings, users or teams changed.
         fence: Whether the broker group was fenced or unfenced.
         entry_index: The log index of the latest entry.
         ids_logged: The digests of the deduplication ids that stay in the log, by log index.

@@ -1,7 +1,7 @@
-"""The command that changes users and their access rules.
+"""The command that changes users, their access rules, and teams.
 
-The leader validates the rows, and `broker.access` interprets them. Replicas apply them as opaque
-bytes.
+The leader validates the rows, and `broker.access` and `teams` interpret them. Replicas apply them
+as opaque bytes.
 """
 
 from __future__ import annotations

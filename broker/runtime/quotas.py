@@ -1,6 +1,6 @@
-"""Quotas in messages and bytes per second, for topics and consumer groups. No I/O.
+"""Quotas in messages and bytes per second, for topics, consumer groups and teams. No I/O.
 
-Quotas are attributes of the topic or group, so they are replicated. There are none by default.
+Quotas are settings of the topic, group or team, so they are replicated. There are none by default.
 Usage is not replicated: the leader counts sends, each replica counts its own deliveries, and a new
 leader starts with full buckets.
 
@@ -14,6 +14,7 @@ Pulls and pops are trimmed to the tokens that are left.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Final
 
@@ -21,21 +22,27 @@ from dledger.attributes import QUOTA_BYTES, QUOTA_MESSAGES, value_of
 from dledger.codes import Refusal, ResponseCode
 from dledger.errors import FlowControlError, MessageRejectedError
 from dledger.model import GroupConfig, TopicConfig
+from dledger.teams import DELIVERY_RATES, SEND_RATES, Quota, Team, TeamDirectory
 
 BATCH_MAX_S: Final = 2.0
 _SHARE_S: Final = 0.5  # the tokens that any send can pass with, in seconds of quota
-_TRACKED_MAX: Final = 40_000
+_TRACKED_MAX: Final = 50_000
 _ROUNDING: Final = 1e-6
+_THROTTLING_S: Final = 5.0  # after a shortage; clients retry sooner
+_ATTRIBUTES: Final = (QUOTA_MESSAGES, QUOTA_BYTES)
+
+_Config = TopicConfig | GroupConfig | Team
+_Names = tuple[str, str]  # of the quotas in messages and in bytes
 
 
 class QuotaExceededError(FlowControlError):
-    """A topic's send quota is exhausted. Nothing was stored; retry after a pause."""
+    """A send quota is exhausted. Nothing was stored; retry after a pause."""
 
     response_code = ResponseCode.SYSTEM_BUSY
 
 
 class PullQuotaExceededError(FlowControlError):
-    """A consumer group's quota is exhausted. Pull again after a short pause."""
+    """A delivery quota is exhausted. Pull again after a short pause."""
 
     response_code = ResponseCode.FLOW_CONTROL
 
@@ -66,114 +73,170 @@ class Bucket:
         self._tokens -= amount
 
 
-class _Pair:
-    """The message and byte buckets for one configuration of a topic or consumer group."""
+class _Limit(Bucket):
+    """The bucket of one quota.
 
-    __slots__ = ("bytes", "config", "messages")
+    Attributes:
+        owner, name: Who has the quota, such as "topic orders", and the quota's name.
+        short_s: The monotonic time at which it last refused a request or ran empty.
+    """
 
-    def __init__(self, config: TopicConfig | GroupConfig, now_s: float) -> None:
-        self.config = config
-        self.messages, self.bytes = (
-            Bucket(rate, now_s) if (rate := value_of(config.attributes, name)) else None
-            for name in (QUOTA_MESSAGES, QUOTA_BYTES)
-        )
+    __slots__ = ("is_size", "name", "owner", "short_s")
 
-    def costs(self, count: int, size_bytes: int) -> list[tuple[str, Bucket, int]]:
-        """Return the name, the bucket and a request's cost for each quota that is set."""
-        both = ((QUOTA_MESSAGES, self.messages, count), (QUOTA_BYTES, self.bytes, size_bytes))
-        return [(name, bucket, cost) for name, bucket, cost in both if bucket is not None]
+    def __init__(self, owner: str, name: str, rate: float, now_s: float, *, is_size: bool) -> None:
+        super().__init__(rate, now_s)
+        self.owner = owner
+        self.name = name
+        self.is_size = is_size
+        self.short_s = -math.inf
 
-    def exceeded(self, now_s: float, count: int = 1, size_bytes: int = 1) -> str | None:
-        """Return the name and value of a quota that does not admit a request now, or None."""
-        for name, bucket, cost in self.costs(count, size_bytes):
-            if not bucket.admits(cost, now_s):
-                return f"{name} = {bucket.rate:g}"
-        return None
+    @property
+    def used_up(self) -> str:
+        return f"{self.owner}: {self.name} = {self.rate:g} is used up"
 
-    def take(self, count: int, size_bytes: int) -> None:
-        if self.messages is not None:
-            self.messages.take(count)
-        if self.bytes is not None:
-            self.bytes.take(size_bytes)
+    def is_throttling(self, now_s: float) -> bool:
+        """Return whether clients wait. The balance does not say: it grows while they pause."""
+        return now_s - self.short_s < _THROTTLING_S or not self.admits(1, now_s)
 
 
 class Quotas:
-    """The quota usage of all topics and consumer groups."""
+    """The quota usage of all topics, consumer groups and teams."""
 
-    def __init__(self) -> None:
-        self._pairs: dict[tuple[str, str], _Pair] = {}
+    def __init__(self, teams: TeamDirectory | None = None) -> None:
+        self._teams = teams or TeamDirectory()
+        # By kind, name and quota names: the configuration that was read, and its buckets.
+        self._known: dict[tuple[str, str, _Names], tuple[_Config, list[_Limit]]] = {}
         self.refused = 0
 
-    def check_send(self, topic: TopicConfig, count: int, size_bytes: int, now_s: float) -> None:
-        """Check a send against its topic's quota, but charge nothing.
+    def check_send(
+        self,
+        topic: TopicConfig,
+        count: int,
+        size_bytes: int,
+        now_s: float,
+        *,
+        is_owed: bool = False,
+    ) -> None:
+        """Check a send against the quotas of its topic and, unless `is_owed`, of its team.
+
+        Nothing is charged.
 
         Raises:
             QuotaExceededError: The quota named in the message is exhausted.
             MessageRejectedError: The batch is too large for the quota.
         """
-        pair = self._pair("topic", topic, now_s)
-        for name, bucket, cost in pair.costs(count, size_bytes):
-            if count > 1 and cost > bucket.rate * BATCH_MAX_S:
+        limits = self._of_topic(topic, now_s, with_team=not is_owed)
+        costs = [(limit, size_bytes if limit.is_size else count) for limit in limits]
+        for limit, cost in costs:
+            if count > 1 and cost > limit.rate * BATCH_MAX_S:
                 self.refused += 1
                 # Released producers read the number from this text.
-                advised = max(1, int(count * bucket.rate * _SHARE_S / cost))
+                advised = max(1, int(count * limit.rate * _SHARE_S / cost))
                 raise MessageRejectedError(
-                    f"[QUOTA] topic {topic.name}: a batch of {count} messages needs more than "
-                    f"{BATCH_MAX_S:g} s of {name} = {bucket.rate:g}; send batches of {advised}"
+                    f"[QUOTA] {limit.owner}: a batch of {count} messages needs more than "
+                    f"{BATCH_MAX_S:g} s of {limit.name} = {limit.rate:g}; send batches of {advised}"
                 ).because(Refusal.BATCH_OVER_QUOTA, advised)
-        exceeded = pair.exceeded(now_s, count, size_bytes)
-        if exceeded is not None:
-            self.refused += 1
-            raise QuotaExceededError(f"[QUOTA] topic {topic.name}: {exceeded} is used up")
+        for limit, cost in costs:
+            if not limit.admits(cost, now_s):
+                raise QuotaExceededError(self._refuse(limit, now_s))
 
     def charge_send(self, topic: TopicConfig, count: int, size_bytes: int, now_s: float) -> None:
         """Charge a send that has passed `check_send`."""
-        self._pair("topic", topic, now_s).take(count, size_bytes)
+        _charge(self._of_topic(topic, now_s), count, size_bytes, now_s)
 
     def check_pull(self, group: GroupConfig | None, now_s: float) -> None:
-        """Check that a consumer group has quota left.
+        """Check that a consumer group and its team have quota left.
 
         Raises:
             PullQuotaExceededError: The quota named in the message is exhausted.
         """
-        if group is None or not group.attributes:
-            return
-        exceeded = self._pair("group", group, now_s).exceeded(now_s)
-        if exceeded is not None:
-            self.refused += 1
-            raise PullQuotaExceededError(
-                f"[QUOTA] consumer group {group.name}: {exceeded} is used up"
-            )
+        for limit in self._of_group(group, now_s):
+            if not limit.admits(1, now_s):
+                raise PullQuotaExceededError(self._refuse(limit, now_s))
 
     def trim_pull(
         self, group: GroupConfig | None, count: int, size_bytes: int, now_s: float
     ) -> tuple[int, int]:
         """Reduce a read's count and size limits to the quota that is left, but not below 1."""
-        if group is None or not group.attributes:
-            return count, size_bytes
-        pair = self._pair("group", group, now_s)
-        if pair.messages is not None:
-            count = max(1, min(count, int(pair.messages.tokens(now_s))))
-        if pair.bytes is not None:
-            size_bytes = max(1, min(size_bytes, int(pair.bytes.tokens(now_s))))
+        for limit in self._of_group(group, now_s):
+            if limit.is_size:
+                size_bytes = max(1, min(size_bytes, int(limit.tokens(now_s))))
+            else:
+                count = max(1, min(count, int(limit.tokens(now_s))))
         return count, size_bytes
 
     def pulled(self, group: GroupConfig | None, count: int, size_bytes: int, now_s: float) -> None:
-        """Charge delivered messages to a consumer group's quota."""
-        if group is not None and group.attributes:
-            self._pair("group", group, now_s).take(count, size_bytes)
+        """Charge delivered messages to the quotas of a consumer group and its team."""
+        _charge(self._of_group(group, now_s), count, size_bytes, now_s)
+
+    def send_limit(self, topic: TopicConfig, now_s: float) -> str | None:
+        """Describe a topic's own quota that throttles its sends now, if any. Has no effect."""
+        limits = self._of_topic(topic, now_s, with_team=False)
+        return next((each.used_up for each in limits if each.is_throttling(now_s)), None)
+
+    def pull_limit(self, group: GroupConfig | None, now_s: float) -> str | None:
+        """Describe a quota that throttles a consumer group now, if any. Has no effect."""
+        limits = self._of_group(group, now_s)
+        return next((each.used_up for each in limits if each.is_throttling(now_s)), None)
+
+    def is_throttling(self, team: Team, quota: Quota, now_s: float) -> bool:
+        """Return whether one of a team's rates throttles it now. Has no effect."""
+        names = SEND_RATES if quota in SEND_RATES else DELIVERY_RATES
+        limits = self._limits("team", team, names, now_s)
+        return any(each.name == quota and each.is_throttling(now_s) for each in limits)
 
     def forget(self, topics: Iterable[str], groups: Iterable[str]) -> None:
         """Drop the quota usage of deleted topics and consumer groups."""
-        for kind, names in (("topic", topics), ("group", groups)):
+        for kind, names in (("topic", topics), ("consumer group", groups)):
             for name in names:
-                self._pairs.pop((kind, name), None)
+                self._known.pop((kind, name, _ATTRIBUTES), None)
 
-    def _pair(self, kind: str, config: TopicConfig | GroupConfig, now_s: float) -> _Pair:
-        pair = self._pairs.get((kind, config.name))
-        if pair is None or pair.config is not config:
-            if len(self._pairs) >= _TRACKED_MAX:
-                # Every bucket restarts full.
-                self._pairs.clear()
-            pair = self._pairs[kind, config.name] = _Pair(config, now_s)
-        return pair
+    def _refuse(self, limit: _Limit, now_s: float) -> str:
+        self.refused += 1
+        limit.short_s = now_s
+        return f"[QUOTA] {limit.used_up}"
+
+    def _of_topic(
+        self, topic: TopicConfig, now_s: float, *, with_team: bool = True
+    ) -> list[_Limit]:
+        own = self._limits("topic", topic, _ATTRIBUTES, now_s) if topic.attributes else []
+        team = self._teams.owner(topic.name) if with_team else None
+        return own + self._limits("team", team, SEND_RATES, now_s) if team else own
+
+    def _of_group(self, group: GroupConfig | None, now_s: float) -> list[_Limit]:
+        if group is None:
+            return []
+        own = self._limits("consumer group", group, _ATTRIBUTES, now_s) if group.attributes else []
+        team = self._teams.owner(group.name)
+        return own + self._limits("team", team, DELIVERY_RATES, now_s) if team else own
+
+    def _limits(self, kind: str, config: _Config, names: _Names, now_s: float) -> list[_Limit]:
+        key = kind, config.name, names
+        seen, limits = self._known.get(key) or (None, [])
+        if seen is config:
+            return limits
+        before, limits = {each.name: each for each in limits}, []
+        for name, is_size in zip(names, (False, True), strict=True):
+            if rate := _rate(config, name):
+                limit = _Limit(f"{kind} {config.name}", name, rate, now_s, is_size=is_size)
+                if old := before.get(name):  # changing a setting must not refill the bucket
+                    limit.take(max(0.0, min(rate, old.rate) - old.tokens(now_s)))
+                limits.append(old if old and old.rate == rate else limit)
+        if len(self._known) >= _TRACKED_MAX:
+            self._known.clear()  # every bucket restarts full
+        self._known[key] = config, limits
+        return limits
+
+
+def _rate(config: _Config, name: str) -> float | None:
+    return (
+        config.quotas.get(name) if isinstance(config, Team) else value_of(config.attributes, name)
+    )
+
+
+def _charge(limits: Iterable[_Limit], count: int, size_bytes: int, now_s: float) -> None:
+    for limit in limits:
+        limit.tokens(now_s)
+        limit.take(size_bytes if limit.is_size else count)
+        if not limit.admits(1, now_s):
+            limit.short_s = now_s

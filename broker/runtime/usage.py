@@ -42,6 +42,9 @@ class Usage(Service):
     ) -> None:
         """`limit` returns the current limit for all topics together, or None if there is none."""
         self.limit = limit
+        self.on_change: Callable[[Resource, str, int], None] = lambda *_: (
+            None
+        )  # of a topic's amount
         self._store = store
         self._log = log
         self._holdings = {resource: Holdings() for resource in Resource}
@@ -190,6 +193,7 @@ class Usage(Service):
 
     def _add(self, resource: Resource, topic: str, amount: int) -> None:
         self._holdings[resource].add(topic, amount)
+        self.on_change(resource, topic, amount)
 
     def _topic_changed(self, name: str) -> None:
         old, new = self._topics.pop(name, None), self._store.topic(name)

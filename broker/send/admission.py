@@ -24,6 +24,13 @@ from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.send.encoding import EncodedSend, Origin
 from broker.send.lite_admission import admit_lite
 from broker.send.message_ttl import TtlTopics
+from broker.send.team_admission import (
+    TeamCharge,
+    admit_for_teams,
+    has_send_rate,
+    is_owed,
+    needs_admission,
+)
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.attributes import MESSAGE_BYTES_MAX, SEND_LIMITS, value_of
 from dledger.codes import (
@@ -63,7 +70,7 @@ def has_rules(topic: TopicConfig, context: BrokerContext) -> bool:
     """Return whether even a plain message for a topic needs the general handler."""
     name = topic.name
     is_special = name.startswith(GROUP_TOPIC_PREFIXES) or name.endswith(EXCHANGE_SUFFIX)
-    if is_special or topic_refusal(name, topic, context):
+    if is_special or topic_refusal(name, topic, context) or needs_admission(context, name):
         return True
     return bool(topic.attributes) and (
         topic.has_priorities
@@ -87,15 +94,20 @@ class _Cost(NamedTuple):
 class Charge:
     """The costs of an admitted request. Call `begin` once the appender has accepted it."""
 
-    __slots__ = ("_context", "_costs")
+    __slots__ = ("_context", "_costs", "_teams")
 
-    def __init__(self, context: BrokerContext, costs: list[_Cost]) -> None:
+    def __init__(
+        self, context: BrokerContext, costs: list[_Cost], teams: TeamCharge | None
+    ) -> None:
         self._context = context
         self._costs = costs
+        self._teams = teams
 
     def begin(self) -> None:
         """Charge the quotas, and count the messages as in flight."""
         context = self._context
+        if self._teams is not None:
+            self._teams.begin()
         for cost in self._costs:
             now_s = context.clock.monotonic()
             context.quotas.charge_send(cost.topic, cost.message_count, cost.body_bytes, now_s)
@@ -104,6 +116,8 @@ class Charge:
 
     def end(self, error: DLedgerError | None) -> None:
         """Record the outcome of the append, after `begin`."""
+        if self._teams is not None:
+            self._teams.end()
         is_stored = True if error is None else False if error.definite else None
         for cost in self._costs:
             if cost.backlog is not None:
@@ -119,12 +133,15 @@ class SendAdmission:
         self._ttl_topics = TtlTopics(context)
         self.backlogs = BacklogLimits(context)
 
-    def admit(self, sends: Sequence[EncodedSend], *, is_trial: bool = False) -> Charge:
+    def admit(
+        self, sends: Sequence[EncodedSend], *, is_trial: bool = False, has_ids: bool = False
+    ) -> Charge:
         """Check the sends of one request, which the caller appends in this loop iteration.
 
         Args:
             sends: The sends. The strictest origin among those for a topic applies to their total.
             is_trial: The caller will append nothing.
+            has_ids: Each message comes with a new deduplication id.
 
         Raises:
             DLedgerError: The request is refused. Nothing was charged.
@@ -132,9 +149,12 @@ class SendAdmission:
         by_topic: dict[int, list[EncodedSend]] = {}
         for send in sends:
             self._check_messages(send)
-            if send.topic.attributes:
+            if send.topic.attributes or has_send_rate(self._context.teams.owner(send.topic.name)):
                 by_topic.setdefault(send.topic.topic_id, []).append(send)
-        charge = Charge(self._context, [self._check_totals(each) for each in by_topic.values()])
+        teams = admit_for_teams(self._context, sends, has_ids=has_ids)
+        charge = Charge(
+            self._context, [self._check_totals(each) for each in by_topic.values()], teams
+        )
         for send in sends:
             if send.encoded.has_ttl and not is_trial:
                 self._ttl_topics.mark(send.topic)
@@ -195,7 +215,8 @@ class SendAdmission:
                 backlog_bytes += size_bytes
         stored = (message for send in sends for message in send.encoded.stored())
         backlog = self.backlogs.check(topic, origin, needed_count, needed_bytes, stored)
-        self._context.quotas.check_send(topic, count, body_bytes, self._context.clock.monotonic())
+        quotas, now_s = self._context.quotas, self._context.clock.monotonic()
+        quotas.check_send(topic, count, body_bytes, now_s, is_owed=all(map(is_owed, sends)))
         return _Cost(topic, count, body_bytes, backlog, backlog_count, backlog_bytes)
 
 

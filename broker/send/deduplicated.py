@@ -210,7 +210,9 @@ class DeduplicatedSends:
             return False
         if not has_room:
             self.check_room(len(digests) + len(others))
-        charge = self._send_admission.admit([each.new for each in prepared], is_trial=is_trial)
+        charge = self._send_admission.admit(
+            [each.new for each in prepared], is_trial=is_trial, has_ids=True
+        )
         errors: list[DLedgerError | None] = []
         began_s = context.clock.monotonic()
 

@@ -31,7 +31,7 @@ from broker.messages.priorities import PRIORITY_ATTRIBUTES, queue_of_priority
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
 from broker.runtime.topic_orders import TopicOrders
-from broker.send.admission import SendAdmission, topic_refusal
+from broker.send.admission import Charge, SendAdmission, topic_refusal
 from broker.send.deduplicated import DeduplicatedSends, Send, take_ids
 from broker.send.encoding import EncodedSend, Origin, SendEncoder
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
@@ -56,6 +56,7 @@ from dledger.codes import (
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
+    FlowControlError,
     GroupNotFoundError,
     InvalidParameterError,
     InvariantError,
@@ -76,6 +77,7 @@ from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import SendMessageHeader, SendMessageHeaderV2
 from dledger.remoting.server import Connection
+from dledger.teams import Quota
 
 logger = logging.getLogger(__name__)
 
@@ -256,6 +258,7 @@ class SendHandlers:
                 created(None, refusal)
                 return
             try:
+                self._context.team_usage.check_creation(Quota.TOPICS, [name])
                 self._catalog.ensure_topic(config, created, groups)
             except InvariantError:
                 raise
@@ -309,12 +312,12 @@ class SendHandlers:
         topic, target = send.topic, send.target
         message_id = _message_id(send) if once else None
         is_retry = False
-        if identity is not None and (topic.attributes or send.due_ms):
+        if identity is not None and (topic.attributes or send.due_ms or context.teams.by_name):
             has_seen = partial(appender.has_seen, target.topic_id, send.target_queue_id)
             if send.due_ms:
                 identity = self._delays.identity_of(identity, topic, queue_id, has_seen)
             is_retry = message_id is None and has_seen(identity)
-        charge = self.admission.admit(() if is_retry else (send,))
+        charge = self.admission.admit(()) if is_retry else self._admit(send, message_id)
         began_s = context.clock.monotonic()
 
         def appended(first: int, physical_offsets: list[int], error: DLedgerError | None) -> None:
@@ -351,6 +354,16 @@ class SendHandlers:
             )
         if not is_duplicate:
             charge.begin()
+
+    def _admit(self, send: EncodedSend, message_id: MessageId | None) -> Charge:
+        """Admit a send. No limit refuses the retry of a stored one, which stores nothing."""
+        try:
+            return self.admission.admit((send,))
+        except FlowControlError:
+            ids = self._context.appender.message_ids
+            if message_id is None or ids is None or not ids.has_seen(message_id):
+                raise
+            return self.admission.admit(())
 
     def _handles(self, command: Command, send: EncodedSend) -> dict[str, str]:
         """Return the response fields by which a producer refers to a single message later."""
@@ -460,7 +473,12 @@ class SendHandlers:
             connection.reply(command, 0, {**ext, "transactionId": half.encoded.unique_key})
 
         send = EncodedSend(topic, Origin.PRODUCER, header, command.body, half.encoded, _HALVES, 0)
-        self.admission.admit((send,)).begin()  # needs no `end`, as it adds nothing to the backlog
+        halves, message_id = self._context.store.topic(_HALVES.name), None
+        if header.once and halves is not None:
+            message_id = MessageId(
+                topic.name, half.encoded.unique_key, halves.topic_id, is_half=True
+            )
+        self._admit(send, message_id).begin()  # needs no `end`, as it adds nothing to the backlog
         self._transactions.open(half, opened, once=header.once)
 
     def born_host(self, connection: Connection, command: Command) -> bytes:

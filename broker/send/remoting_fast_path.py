@@ -21,6 +21,7 @@ from broker.messages.half_messages import TRANSACTION_BITS
 from broker.replicated.messages_command import SingleMessages
 from broker.send.admission import has_rules
 from broker.send.batcher import BATCH_BYTES_MAX, SendBatch, SendBatcher
+from broker.send.team_admission import needs_admission
 from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
@@ -132,6 +133,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
                 or not 0 <= queue_id < to.queue_count
                 or header.reconsume_times
                 or header.producer_id
+                or (to is not last and needs_admission(self._context, name))
                 or (authorizer is not None and not authorizer.may_send(connection, frame, name))
             ):
                 break

@@ -17,12 +17,14 @@ from broker.config import BrokerConfig
 from broker.interfaces import RaftView
 from broker.replicated import commands
 from broker.replicated.topic_generations import generation_of
+from broker.runtime.team_usage import TeamUsage
 from broker.tasks import await_callback
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from dledger.codes import RETRY_PREFIX, Permission, ResponseCode
 from dledger.errors import DLedgerError, FlowControlError, InvariantError, RequestError
 from dledger.message import validate_group
 from dledger.model import GroupConfig, TopicConfig
+from dledger.teams import Quota
 from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
@@ -75,7 +77,9 @@ async def await_created(ensure: Callable[[Created[T]], None], what: str) -> T:
 class _Creations(Generic[T]):
     """The creations in flight, by name, with their callbacks."""
 
-    def __init__(self) -> None:
+    def __init__(self, team_usage: TeamUsage, quota: Quota) -> None:
+        self._team_usage = team_usage
+        self._quota = quota
         self.waiting: dict[str, list[Created[T]]] = {}
 
     def join(self, name: str, callback: Created[T]) -> bool:
@@ -85,10 +89,13 @@ class _Creations(Generic[T]):
             waiting.append(callback)
             return False
         self.waiting[name] = [callback]
+        self._team_usage.begin_creation(self._quota, name)
         return True
 
     def finish(self, name: str, made: T | None, error: DLedgerError | None) -> None:
         """Call and remove all callbacks for a name."""
+        if name in self.waiting:
+            self._team_usage.end_creation(self._quota, name)
         for callback in self.waiting.pop(name, ()):
             callback(made, error)
 
@@ -102,6 +109,7 @@ class Catalog:
         store: StateStore,
         raft: RaftView,
         gate: WriteGate,
+        team_usage: TeamUsage,
         awaited_groups: Callable[[str], set[str]],
     ) -> None:
         """`config` returns the current settings, which can change at run time."""
@@ -109,9 +117,10 @@ class Catalog:
         self._store = store
         self._raft = raft
         self._gate = gate
+        self._team_usage = team_usage
         self._awaited_groups = awaited_groups
-        self._topics: _Creations[TopicConfig] = _Creations()
-        self._groups: _Creations[GroupConfig] = _Creations()
+        self._topics: _Creations[TopicConfig] = _Creations(team_usage, Quota.TOPICS)
+        self._groups: _Creations[GroupConfig] = _Creations(team_usage, Quota.GROUPS)
 
     @property
     def _config(self) -> BrokerConfig:
@@ -187,6 +196,7 @@ class Catalog:
         validate_group(name)
         self._gate.check()
         check_capacity("groups_max", self._config.limits.groups_max, self._store.groups, {name})
+        self._team_usage.check_creation(Quota.GROUPS, [name])
         if self._groups.join(name, callback):
             command = commands.encode_put_group(GroupConfig(name=name), only_create=True)
             self._propose(command, name, self._groups, GroupConfig)

@@ -10,6 +10,7 @@ import msgspec
 from broker import system_topics
 from broker.access.config_changes import describe_change
 from broker.access.permissions import (
+    ADMINISTER,
     DELETE,
     DELETED_GROUPS_IN_BODY,
     GROUP_IN_BODY,
@@ -35,7 +36,7 @@ from broker.topics.automatic_attributes import latest_group
 from broker.topics.catalog import check_capacity
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.attributes import Owner
-from dledger.codes import LANGUAGE
+from dledger.codes import EXT_COPY, LANGUAGE
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
 from dledger.message import validate_group
@@ -56,6 +57,7 @@ from dledger.remoting.headers import (
     GetGroupConfigHeader,
 )
 from dledger.remoting.server import Connection
+from dledger.teams import Quota
 
 logger = logging.getLogger(__name__)
 
@@ -205,7 +207,7 @@ class GroupHandlers:
             check_values(before, group.attributes, Owner.GROUP, self._context.store.level)
             _check_settings(group)
         wanted = {group.name: group for group in groups}
-        self._check_capacity(wanted.keys())
+        self._check_capacity(command, wanted.keys())
         await change_each(wanted, lambda name: self._put_one(command, wanted[name]))
 
     async def _put_one(self, command: Command, group: GroupConfig) -> None:
@@ -213,18 +215,21 @@ class GroupHandlers:
         change = AttributeChange(Kind.GROUP, group.name, before, group.attributes)
         change.authorize(self._context, command)
         self._context.gate.check()
-        self._check_capacity({group.name})
+        self._check_capacity(command, {group.name})
         group = with_subscriptions(group, subscriptions_of(latest_group(self._context, group.name)))
         what = describe_change(self._context.store.group(group.name), group)
-        await self._context.raft.submit(commands.encode_put_group(group))
+        with self._context.team_usage.creating(Quota.GROUPS, group.name):
+            await self._context.raft.submit(commands.encode_put_group(group))
         if what:
             self._context.audit(command, what)
         change.audit(self._context, command)
         logger.info("consumer group created or updated: group=%s", group.name)
 
-    def _check_capacity(self, wanted: Set[str]) -> None:
+    def _check_capacity(self, command: Command, wanted: Set[str]) -> None:
         limit = self._context.config.limits.groups_max
         check_capacity("groups_max", limit, self._context.store.groups, wanted)
+        if not (EXT_COPY in command.ext and self._context.may(command, ADMINISTER)):
+            self._context.team_usage.check_creation(Quota.GROUPS, wanted)
 
 
 def _check_deletable(name: str) -> None:

@@ -37,6 +37,7 @@ from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.server import Connection
+from dledger.teams import Quota
 
 TASK: Final = "record-subscriptions"
 PAIRS_PER_COMMAND: Final = 200
@@ -219,6 +220,8 @@ class Subscribers(Service):
         """Return whether a group may get rows although it, or their topic, does not exist yet."""
         store, groups_max = self._context.store, self._context.config.limits.groups_max
         if store.group(group) is None and len(store.groups) >= groups_max:
+            return False
+        if self._context.team_usage.creation_refusal(Quota.GROUPS, [group]):
             return False
         return len(topic_groups.topics_of(store.rows, group)) < TOPICS_PER_GROUP_MAX
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from broker import system_topics as names
 from broker.access.config_changes import describe_change
 from broker.access.permissions import (
+    ADMINISTER,
     ANY_USER,
     DELETE,
     DELETED_TOPICS_IN_BODY,
@@ -46,6 +47,7 @@ from dledger.codes import (
     BINDINGS_UNKNOWN,
     EXCHANGE_AWAITS,
     EXCHANGE_SUFFIX,
+    EXT_COPY,
     EXT_HAS_BINDINGS,
     EXT_NO_FORWARD,
     Permission,
@@ -77,6 +79,7 @@ from dledger.remoting.headers import (
     QueryTopicConsumersHeader,
 )
 from dledger.remoting.server import Connection
+from dledger.teams import Quota
 
 logger = logging.getLogger(__name__)
 
@@ -283,7 +286,7 @@ class TopicHandlers:
         wanted = {header.topic: header for header in headers}
         async with self._turn(wanted.keys()):
             configs = await self._all_checked(headers)
-            self._check_capacity(wanted.keys())
+            self._check_capacity(command, wanted.keys())
             cleared = {
                 each.name: await self._check_creation(each.name, each.is_lite, header.force)
                 for each, header in zip(configs, headers, strict=True)
@@ -329,8 +332,9 @@ class TopicHandlers:
         change = AttributeChange(Kind.TOPIC, config.name, before, config.attributes)
         change.authorize(self._context, command)
         self._context.gate.check()
-        self._check_capacity({config.name})
-        await self._changes.put(config, groups)
+        self._check_capacity(command, {config.name})
+        with self._context.team_usage.creating(Quota.TOPICS, config.name):
+            await self._changes.put(config, groups)
         if what := describe_change(existing, config):
             self._context.audit(command, what)
         change.audit(self._context, command)
@@ -338,9 +342,11 @@ class TopicHandlers:
             "topic created or updated: topic=%s queues=%d", config.name, config.write_queue_count
         )
 
-    def _check_capacity(self, wanted: Set[str]) -> None:
+    def _check_capacity(self, command: Command, wanted: Set[str]) -> None:
         limit = self._context.config.limits.topics_max
         check_capacity("topics_max", limit, self._context.store.topics, wanted)
+        if not (EXT_COPY in command.ext and self._context.may(command, ADMINISTER)):
+            self._context.team_usage.check_creation(Quota.TOPICS, wanted)
 
     def _consumers(self, topic: str, *, sharing_only: bool) -> set[str]:
         if sharing_only:  # as another broker group asks before it creates the topic

@@ -18,6 +18,7 @@ from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_DOUBTED, OWN_GROUP_DECIDED, 
 from dledger.findings import Finding, Kind, Level
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.migration import Metadata
+from dledger.teams import properties_of
 
 FINDINGS_MAX: Final = 10  # for each kind
 
@@ -218,6 +219,13 @@ _KINDS: Final = (
         Level.PROBLEM,
         "repeat the last `dledger user` or `dledger acl` command for this user",
         lambda metadata: metadata.users,
+        _required,
+    ),
+    _Kind(
+        "team",
+        Level.PROBLEM,
+        "repeat `dledger team set` with all its options, or `dledger team delete`",
+        lambda metadata: {name: properties_of(team) for name, team in metadata.teams.items()},
         _required,
     ),
     _Kind(

@@ -1,4 +1,4 @@
-"""Copying of a cluster's users, settings, topics and consumer groups to one broker group.
+"""Copying of a cluster's users, teams, settings, topics and consumer groups to one broker group.
 
 Only missing things are created, so every step can be repeated. `dledger doctor` reports those that
 exist with different values.
@@ -26,6 +26,7 @@ from dledger.errors import BrokerResponseError
 from dledger.findings import Level
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.migration import Metadata
+from dledger.teams import Team
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -142,6 +143,22 @@ async def extend(
     return await copy_topics(admin, sources, broker_name, [found[n] for n in chosen], report)
 
 
+async def copy_teams(
+    admin: AsyncAdmin, teams: Iterable[Team], target: str, there: Metadata, report: Report
+) -> None:
+    """Create the teams that `target`, whose metadata is `there`, lacks."""
+    copied_count = 0
+    for team in teams:
+        if team.name not in there.teams:
+            with _optional(
+                f"team {team.name} was not copied", report, ResponseCode.INVALID_PARAMETER
+            ):
+                await admin.migration().create_team(target, team)
+                copied_count += 1
+    if copied_count:
+        report(f"{target}: copied {copied_count:,} teams with their quotas")
+
+
 async def copy_consumer_groups(
     admin: AsyncAdmin, sources: Iterable[str], target: str, report: Report, *, updates: bool = True
 ) -> None:
@@ -157,7 +174,7 @@ async def copy_consumer_groups(
                 wanted[name] = config
     if wanted:
         report(f"{target}: copying {len(wanted):,} consumer groups")
-        await topology.extend_groups(target, wanted.values())
+        await topology.extend_groups(target, wanted.values(), is_copy=True)
 
 
 async def copy_topics(
@@ -286,6 +303,7 @@ async def _copy_settings(admin: AsyncAdmin, target: str, report: Report) -> None
     migration = admin.migration()
     there = await migration.metadata(target)
     missing: dict[str, str] = {}
+    teams: dict[str, Team] = {}
     for source in await _other_groups(admin, target):
         found = await migration.metadata(source)
         ours, theirs = (each.settings["access.credentials"] for each in (there, found))
@@ -295,6 +313,8 @@ async def _copy_settings(admin: AsyncAdmin, target: str, report: Report) -> None
                 "same, restart the replicas and run this command again"
             )
         missing = {**found.live_settings, **missing}
+        teams = {**found.teams, **teams}
+    await copy_teams(admin, teams.values(), target, there, report)
     if missing := {name: text for name, text in missing.items() if name not in there.live_settings}:
         await migration.set_settings(target, missing)
         report(f"{target}: copied the settings {', '.join(sorted(missing))}")

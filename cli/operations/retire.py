@@ -31,6 +31,7 @@ from cli.operations.extend import (
     Report,
     consumers_of,
     copy_consumer_groups,
+    copy_teams,
     copy_topics,
     is_writable,
 )
@@ -303,7 +304,7 @@ class Retirement:
         return Succession(own, found)
 
     async def _hand_over(self, succession: Succession) -> None:
-        """Copy the users, consumer groups and topics that the other broker groups lack.
+        """Copy the users, teams, consumer groups and topics that the other broker groups lack.
 
         A broker group that was forgotten may have deleted users and outdated consumer groups.
         """
@@ -317,6 +318,9 @@ class Retirement:
                     f"warning: {name} lacks the users {_some(missing)}, which may have been "
                     "deleted; create those that you still need"
                 )
+            if is_current:
+                teams, there = succession.own.teams.values(), succession.staying[name]
+                await copy_teams(self._admin, teams, name, there, self._report)
             await copy_consumer_groups(
                 self._admin, [self._name], name, self._report, updates=is_current
             )

@@ -31,6 +31,7 @@ from cli.web.pages import (
     login,
     message,
     search,
+    team,
     topic,
 )
 
@@ -72,6 +73,8 @@ def make_app(console: Console, *, hosts: Collection[str], scheme: str) -> Starle
         Route("/waiting", page(delayed_and_half_messages.waiting)),
         Route("/delayed", page(delayed_and_half_messages.delayed)),
         Route("/clients", page(home.clients)),
+        Route("/teams", page(team.teams)),
+        Route("/team", page(team.team)),
         Route("/users", page(home.users)),
         Route("/do/{name}", page(action.do), methods=["GET", "POST"]),
         Route("/search", page(search.search)),

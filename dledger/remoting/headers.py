@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct, field
 
-from dledger.codes import AUTO_CREATE_TOPIC, EXT_OFFSET_EPOCH
+from dledger.codes import AUTO_CREATE_TOPIC, EXT_COPY, EXT_OFFSET_EPOCH
 
 Int32 = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -285,6 +285,7 @@ class CreateTopicHeader(Struct, kw_only=True):
     order: bool = False
     attributes: str = ""
     force: bool = False
+    is_copy: bool | None = field(name=EXT_COPY, default=None)
 
 
 class DeleteTopicHeader(Struct, kw_only=True):

@@ -26,8 +26,15 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "dledger.taskiq": ("DLedgerBroker",),
     "dledger.opentelemetry": ("instrument", "uninstrument", "context_of", "OpenTelemetry"),
     # Types that the methods of `Admin` take or return.
-    "dledger.client.sync.admin": ("SyncDeadLetters", "SyncTopicRetention", "SyncUsers"),
+    "dledger.client.sync.admin": (
+        "SyncDeadLetters",
+        "SyncTeams",
+        "SyncTopicRetention",
+        "SyncUsers",
+    ),
     "dledger.client.admin.dead_letters": ("DeadLetter", "DeadLetterQueue"),
+    "dledger.client.admin.teams": ("TeamDescription",),
+    "dledger.teams": ("Quota", "QuotaUsage"),
     "dledger.client.admin.users": ("UserDescription", "UserRule"),
     "dledger.remoting.bodies.lite_reports": ("LiteProgress", "LiteTopicInfo", "LiteTopicList"),
     "dledger.retention": ("RetentionPolicy",),

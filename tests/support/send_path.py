@@ -23,6 +23,7 @@ from dledger.errors import FlowControlError, LeadershipLostError, MessageRejecte
 from dledger.message import pack_host
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.server import RemotingServer, ServerConfig
+from dledger.teams import TeamDirectory
 from store.state.producer_state import DuplicateStatus
 from tests.support.clocks import ManualClock
 from tests.support.wire import decode_frames
@@ -140,6 +141,8 @@ class Side:
             config=SimpleNamespace(broker_name="b", cluster_name="c"),
             appender=self.appender,
             quotas=Quotas(),
+            teams=TeamDirectory(),
+            team_usage=SimpleNamespace(check_creation=lambda *_: None),
             fence=SimpleNamespace(is_fenced=False, refuses_sends=False, stored=FenceState()),
             topic_orders=TopicOrders(),
             statistics=self.statistics,

@@ -53,6 +53,11 @@ class RejectedError(Exception):
     """A command, or a raw request, has failed."""
 
 
+def fail_at_first_refusal(producer):
+    """Keep a producer from retrying a refused send until its deadline."""
+    getattr(producer, "_inner", producer)._sender.is_final = lambda *_: True
+
+
 def _with_id(properties, body, has_ids):
     return {**(properties or {}), DEDUP_ID_PROPERTY: body.decode()} if has_ids else properties or {}
 

@@ -27,6 +27,7 @@ from dledger.client.admin.lite_topics import list_lite_topics, purge_lite_topic
 from dledger.client.admin.message_actions import Interventions
 from dledger.client.admin.migration import Migration
 from dledger.client.admin.offset_resets import OffsetResets
+from dledger.client.admin.teams import Teams
 from dledger.client.admin.topic_retention import TopicRetention
 from dledger.client.admin.topology import Topology, header_with_attributes
 from dledger.client.admin.users import Users
@@ -183,6 +184,10 @@ class AsyncAdmin(AsyncLifetime):
     def waiting(self) -> Waiting:
         """Return the interface for querying consumer lag and its causes."""
         return Waiting(self._session, self)
+
+    def teams(self) -> Teams:
+        """Return the interface for managing teams and their quotas."""
+        return Teams(self._session)
 
     def users(self) -> Users:
         """Return the interface for managing users and their permissions."""

@@ -33,6 +33,7 @@ from dledger.remoting.bodies.pop import BindingChange, RequestMode, encode_reque
 from dledger.remoting.broker_groups import key_values, remembered_groups
 from dledger.remoting.headers import HoldCommitsHeader, to_ext
 from dledger.remoting.nameserver_headers import DeleteKvConfigHeader, WritePermissionHeader
+from dledger.teams import Team, TeamChange
 
 TIMEOUT_S: Final = 30.0  # of one step, across failovers in both broker groups
 
@@ -64,6 +65,11 @@ class Migration:
         """Change replicated settings of one broker group."""
         body = "".join(f"{name}={value}\n" for name, value in settings.items()).encode()
         await self._session.call_leader(broker_name, Code.UPDATE_BROKER_CONFIG, None, body)
+
+    async def create_team(self, broker_name: str, team: Team) -> None:
+        """Create a team in one broker group."""
+        body = encode_body(TeamChange(team.name, team.prefixes, {**team.quotas}))
+        await self._session.call_leader(broker_name, Code.SET_TEAM, None, body)
 
     async def set_request_mode(self, broker_name: str, mode: RequestMode) -> None:
         """Set whether a consumer group pulls or pops a topic in one broker group."""

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import ORDER_TOPIC_NAMESPACE, RequestCode, ResponseCode
+from dledger.codes import EXT_COPY, ORDER_TOPIC_NAMESPACE, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterError
 from dledger.message import validate_topic
 from dledger.model import GroupConfig, TopicConfig
@@ -97,17 +97,22 @@ class Topology:
             if config.name in there:
                 continue
             count = config.read_queue_goal or config.read_queue_count
-            await self.update(broker_name, replace(config, read_queue_count=count))
+            header = header_with_attributes(replace(config, read_queue_count=count))
+            await self._session.call_leader(
+                broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, replace(header, is_copy=True)
+            )
             created.append(config.name)
         return created
 
-    async def extend_groups(self, broker_name: str, configs: Iterable[GroupConfig]) -> None:
-        """Create or update consumer groups in one broker group."""
+    async def extend_groups(
+        self, broker_name: str, configs: Iterable[GroupConfig], *, is_copy: bool = False
+    ) -> None:
+        """Create or update consumer groups in one broker group. For `is_copy`, see `EXT_COPY`."""
         for config in configs:
             await self._session.call_leader(
                 broker_name,
                 RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP,
-                None,
+                {EXT_COPY: True} if is_copy else None,
                 encode_group_config(config),
             )
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue, DeadLetters
+from dledger.client.admin.teams import Teams
 from dledger.client.admin.topic_retention import TopicRetention
 from dledger.client.admin.users import Users
 from dledger.client.config import AdminConfig
@@ -60,6 +61,10 @@ class Admin(BlockingClient[AsyncAdmin]):
     def retention(self) -> SyncTopicRetention:
         """Return the interface for a topic's retention, backlog limit and time to live."""
         return SyncTopicRetention(self._loop, self._inner.retention())
+
+    def teams(self) -> SyncTeams:
+        """Return the interface to the cluster's teams and their quotas."""
+        return SyncTeams(self._loop, self._inner.teams())
 
     def users(self) -> SyncUsers:
         """Return the interface to the cluster's users and their access rules."""
@@ -123,6 +128,19 @@ class SyncTopicRetention:
     set = blocking(TopicRetention.set)
     waiting_for = blocking(TopicRetention.waiting_for)
     release = blocking(TopicRetention.release)
+
+
+class SyncTeams:
+    """The blocking form of `Teams`, returned by `Admin.teams`."""
+
+    def __init__(self, loop: BackgroundLoop, inner: Teams) -> None:
+        self._loop = loop
+        self._inner = inner
+
+    set = blocking(Teams.set)
+    delete = blocking(Teams.delete)
+    get = blocking(Teams.get)
+    list = blocking(Teams.list)
 
 
 class SyncUsers:

@@ -11,6 +11,7 @@ from dledger.codes import RETRY_PREFIX
 from dledger.errors import MalformedBodyError
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.pop import RequestMode
+from dledger.teams import Team
 
 T = TypeVar("T")
 
@@ -28,6 +29,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
         live_settings: The settings that were changed at run time.
         users: The properties of each user that the caller may see. A secret appears as a
             fingerprint.
+        teams: The teams by name.
         kept_room_bytes: What is left of the disks' kept share. Older versions do not report it.
         id_count, id_room: The stored deduplication ids, and how many more may be copied here.
         is_fenced: Whether the broker group was forgotten, and has not been added again.
@@ -41,6 +43,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
     settings: dict[str, str] = {}
     live_settings: dict[str, str] = {}
     users: dict[str, dict[str, str]] = {}
+    teams: dict[str, Team] = {}
     kept_room_bytes: int | None = None
     id_count: int = 0
     id_room: int | None = None

@@ -6,6 +6,7 @@ from broker.runtime.quotas import PullQuotaExceededError, QuotaExceededError, Qu
 from dledger.attributes import ATTRIBUTES, QUOTA_BYTES, QUOTA_MESSAGES
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.model import GroupConfig, TopicConfig
+from dledger.teams import Quota, Team, TeamDirectory
 
 
 def send(quotas, *cost):
@@ -105,3 +106,28 @@ def test_a_pull_is_checked_before_and_charged_afterwards():
 def test_a_quota_is_a_positive_number(text):
     with pytest.raises(InvalidParameterError, match=r"quota\.bytes_per_second"):
         ATTRIBUTES[QUOTA_BYTES].parse(text)
+
+
+def test_the_topics_and_groups_of_a_team_share_its_rates():
+    team = Team("shop", ("shop-",), {Quota.SEND_MESSAGES: 10, Quota.DELIVERY_MESSAGES: 5})
+    quotas = Quotas(TeamDirectory([team]))
+    send(quotas, TopicConfig(name="shop-a"), 10, 1, 0.0)
+    with pytest.raises(QuotaExceededError, match="team shop: send_messages_per_second = 10"):
+        send(quotas, TopicConfig(name="shop-b"), 1, 1, 0.0)
+    quotas.check_send(TopicConfig(name="shop-b"), 100, 1, 0.0, is_owed=True)
+    send(quotas, TopicConfig(name="shopping"), 100, 1, 0.0)
+    assert not quotas.is_throttling(team, Quota.DELIVERY_MESSAGES, 0.0)
+    quotas.pulled(GroupConfig(name="shop-a"), 5, 1, 0.0)
+    with pytest.raises(PullQuotaExceededError, match="team shop"):
+        quotas.check_pull(GroupConfig(name="shop-b"), 0.0)
+    assert "team shop" in quotas.pull_limit(GroupConfig(name="shop-b"), 1.0)
+    assert quotas.pull_limit(GroupConfig(name="shop-b"), 10.0) is None
+    assert quotas.refused == 2
+
+
+@pytest.mark.parametrize("rate", ["10", "9"])
+def test_changing_a_topic_does_not_refill_its_bucket(rate):
+    quotas = Quotas()
+    send(quotas, TopicConfig(name="t", attributes={QUOTA_MESSAGES: "10"}), 10, 1, 0.0)
+    with pytest.raises(QuotaExceededError):
+        send(quotas, TopicConfig(name="t", attributes={QUOTA_MESSAGES: rate}), 1, 1, 0.0)

@@ -1,0 +1,196 @@
+"""Tests of the quotas of teams, on each path by which a client takes a resource."""
+
+import asyncio
+import itertools
+import random
+import uuid
+
+import pytest
+
+from dledger import (
+    Admin,
+    AsyncAdmin,
+    DLedgerError,
+    GroupConfig,
+    Message,
+    MessageQueue,
+    Producer,
+    SimpleConsumer,
+)
+from dledger.codes import DEAD_LETTER_PREFIX
+from dledger.errors import NotFoundError
+from dledger.grpc.codes import Code
+from tests.support import grpc_clients
+from tests.support.realistic_cluster import RealisticCluster
+from tests.support.sending_ways import (
+    ALERT,
+    WAYS,
+    RejectedError,
+    fail_at_first_refusal,
+    grpc_client,
+)
+
+NUMBERS = itertools.count(100)
+RAW_WAYS = [way for way in WAYS if way.startswith(("remoting", "gRPC"))]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with RealisticCluster(groups=[1, 1]) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def admin(cluster):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        yield admin
+
+
+@pytest.fixture(scope="module")
+def producer(cluster):
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        fail_at_first_refusal(producer)
+        yield producer
+
+
+@pytest.fixture
+def name(admin):
+    """Return the name for a team, which is also that of a topic in broker-a."""
+    name = f"team{next(NUMBERS)}"
+    admin.create_topic(name, queue_count=2, broker_names=["broker-a"])
+    return name
+
+
+def refused(text):
+    return pytest.raises((DLedgerError, RejectedError), match=text)
+
+
+def consumer_of(cluster, group, topic):
+    return SimpleConsumer(
+        group, subscriptions={topic: "*"}, nameserver=cluster.nameserver, config=ALERT
+    )
+
+
+def test_a_change_keeps_what_it_does_not_name(admin, name):
+    teams = admin.teams()
+    teams.set(name, topics=3, groups=4)
+    teams.set(name, groups=None, dedup_ids=5)
+    team = teams.get(name)
+    assert (team.prefixes, team.quotas, team.missing) == (
+        (name,),
+        {"topics": 3, "dedup_ids": 5},
+        (),
+    )
+    assert [each["topics"].used for each in team.usage.values()] == [1, 0]
+    with refused(f"belongs to team {name}"):
+        teams.set("other", prefixes=[name])
+    teams.delete(name)
+    with pytest.raises(NotFoundError):
+        teams.get(name)
+
+
+@pytest.mark.parametrize("quota", ["stored_bytes", "send_bytes_per_second"])
+def test_every_way_to_send_is_refused_until_the_quota_is_removed(
+    cluster, admin, producer, name, quota
+):
+    WAYS["remoting"](cluster, name)  # the fast path remembers the topic
+    admin.teams().set(name, **{quota: 1000})
+    producer.send(Message(name, random.randbytes(200_000)))
+    for way in RAW_WAYS:
+        with refused(rf"\[QUOTA\].* team {name}"):
+            WAYS[way](cluster, name)
+    with refused(f"team {name}"):
+        producer.send(Message(name, b"x").with_dedup_id("x"))
+    team = admin.teams().get(name)
+    assert (team.reached, team.highest(quota).largest) == ([quota], name)
+    admin.teams().set(name, **{quota: None})
+    for way in RAW_WAYS:
+        WAYS[way](cluster, name)
+
+
+def test_concurrent_sends_stop_at_the_quota_and_a_stored_one_can_be_retried(cluster, admin, name):
+    admin.teams().set(name, stored_bytes=25_000)
+    messages = [grpc_clients.message(name, uuid.uuid4().hex, bytes(10_000)) for _ in range(8)]
+
+    async def send():
+        async with grpc_client(cluster) as client:
+            return [entry.status.code for entry in await client.send(*messages)]
+
+    for _ in range(2):
+        assert asyncio.run(send()) == [Code.OK] * 3 + [Code.TOO_MANY_REQUESTS] * 5
+    admin.delete_topic(name)
+    assert admin.teams().get(name).highest("stored_bytes").used == 0
+
+
+def test_ids_and_delayed_messages_limit_only_their_own_kind(admin, producer, name):
+    admin.teams().set(name, dedup_ids=2, delayed_messages=2)
+    for each in "ab":
+        delayed = producer.send(Message(name, b"x"), delay=3600)
+        producer.send(Message(name, b"x").with_dedup_id(each))
+    with refused(r"deduplication ids \(2\)"):
+        producer.send(Message(name, b"x").with_dedup_id("c"))
+    with refused(r"delayed messages \(2\)"):
+        producer.send(Message(name, b"x"), delay=3600)
+    producer.send(Message(name, b"x").with_dedup_id("a"))
+    producer.send(Message(name, b"x"))
+    producer.recall(delayed.recall_handle)
+    producer.send(Message(name, b"x"), delay=3600)
+
+
+def test_a_longer_prefix_takes_its_usage_along(admin, producer, name):
+    admin.teams().set(name, stored_bytes=1)
+    admin.create_topic(f"{name}-eu", broker_names=["broker-a"])
+    producer.send(Message(f"{name}-eu", b"x"))
+    with refused("stored bytes"):
+        producer.send(Message(name, b"x"))
+    admin.teams().set(f"{name}-eu")
+    producer.send(Message(name, b"x"))
+    assert admin.teams().get(name).highest("topics").used == 1
+
+
+def test_concurrent_and_automatic_creations_stop_at_the_quota(cluster, admin, producer, name):
+    admin.create_topic(name)
+    admin.teams().set(name, topics=3, groups=2)
+
+    async def create():
+        async with AsyncAdmin(nameserver=cluster.nameserver) as own:
+            calls = [own.create_topic(f"{name}-{each}") for each in range(5)]
+            calls += [own.create_group(GroupConfig(name=f"{name}-{each}")) for each in range(5)]
+            await asyncio.gather(*calls, return_exceptions=True)
+
+    asyncio.run(create())
+    with refused(r"quota of topics \(3\)"):
+        producer.send(Message(f"{name}-new", b"x"))
+    with refused("quota of topics"):
+        admin.create_topic(f"{DEAD_LETTER_PREFIX}{name}-new")
+    with refused("quota of consumer groups"), consumer_of(cluster, f"{name}-new", name) as consumer:
+        consumer.receive(wait_s=5)
+    with refused("quota of consumer groups"):
+        admin.set_committed(f"{name}-new", MessageQueue(name, "broker-a", 0), 0)
+    assert admin.topic_consumers(name) == []
+    admin.create_topic(name, queue_count=3)
+    for usage in admin.teams().get(name).usage.values():
+        assert (usage["topics"].used, usage["groups"].used) == (3, 2)
+
+
+def test_consumers_of_a_full_team_store_outputs_and_dead_letters(cluster, admin, producer, name):
+    admin.teams().set(name, stored_bytes=4000, topics=1)
+    producer.send_batch([Message(name, bytes(2000))] * 2)
+    assert admin.teams().get(name).reached == ["stored_bytes", "topics"]
+    with consumer_of(cluster, name, name) as consumer:
+        first, second = consumer.receive(2)
+        consumer.ack_and_send(first, [Message(name, bytes(2000))])
+        consumer.reject(second)
+    usage = admin.teams().get(name).usage["broker-a"]
+    assert usage["stored_bytes"].used > 8000
+    assert admin.offset_max(MessageQueue(DEAD_LETTER_PREFIX + name, "broker-a", 0)) == 1
+
+
+def test_the_delivery_rate_is_that_of_the_consumer_groups_team(cluster, admin, producer, name):
+    admin.teams().set(name, delivery_bytes_per_second=1)
+    producer.send_batch([Message(name, bytes(1000))] * 3)
+    for group, count in ((f"{name}-a", 1), ("foreign", 3)):
+        admin.create_group(GroupConfig(name=group))
+        with consumer_of(cluster, group, name) as consumer:
+            assert len(consumer.receive(3)) == count
+    assert admin.teams().get(name).reached == ["delivery_bytes_per_second"]
