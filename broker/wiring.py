@@ -209,11 +209,13 @@ def make_context(
     """
     limits, timing = config.limits, config.timing
     host, port = config.advertised_address(port)
+    usage = Usage(stores.store, stores.log, lambda resource: limit_of(context, resource))
     gate = WriteGate(
         raft,
         disk_free_min_bytes=config.store.disk_free_min_bytes,
         pending_bytes_max=limits.pending_bytes_max,
         log_end=lambda: stores.log.offset_end,
+        holdings=usage.holdings,
     )
     gate.observe_disk(disk_free_bytes)
     appender_config = AppenderConfig(
@@ -239,7 +241,7 @@ def make_context(
             raft, stores.store, appender_config, clock, message_ids, group_clock.now_ms
         ),
         gate=gate,
-        usage=Usage(stores.store, stores.log, lambda resource: limit_of(context, resource)),
+        usage=usage,
         clients=ClientRegistry(
             expiry_ms=int(timing.client_expiry_s * 1000),
             groups_max=lambda: context.config.limits.groups_max,
@@ -323,7 +325,7 @@ def make_services(
         context, catalog, in_flight, store_host=store_host, on_dead_lettered=on_dead_lettered
     )
     other_groups = OtherGroups(context, client)
-    imports = ImportHandlers(context, catalog, delays, timers, other_groups, store_host=store_host)
+    imports = ImportHandlers(context, catalog, timers, other_groups, store_host=store_host)
     exporter = Exporter(context, other_groups, resets.pending)
     peer_groups: PeerGroups = PeerGroups(
         context,

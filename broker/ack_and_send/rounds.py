@@ -155,12 +155,12 @@ class CompletionRounds:
     def _has_room(self, sharing: list[Completion]) -> bool:
         """Return whether there is room for all these inputs, which spares a check for each."""
         try:
-            self._writer.deduplicated.check_room(sum(len(each.digests) for each in sharing))
+            self._context.gate.check()
         except FATAL_ERRORS:
             raise
         except DLedgerError:
             return False
-        return True
+        return self._admission.has_ample_room(sum(len(each.digests) for each in sharing))
 
     def _propose(self, each: Completion, found: Found, has_room: bool) -> None:
         """Add an input to an entry, or else finish it."""

@@ -17,14 +17,17 @@ Freeing space takes writes too, so a disk that fills refuses them by kind, in th
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED, DiskReport, Limits
-from broker.append.kept_share import TRANSACTIONS, KeptShare
+from broker.append.kept_share import TRANSACTIONS, Baseline, KeptShare, grown
 from broker.interfaces import RaftView
+from broker.messages.fair_share import Holdings
 from dledger.errors import DiskFullError, FlowControlError, NotLeaderError
+from dledger.resources import Resource
 
 # The end of a full log is left for the entries that delete segments, and for elections.
 LAST_BYTES: Final = 128 * 1024
@@ -43,7 +46,6 @@ class WriteGate:
         kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
         uncounted_bytes: What does not count toward `store.retention_bytes`. Set by retention.
         copied_bytes: The size of the copies that were admitted since `kept` was measured.
-        opened_bytes: How much the space for open transactions has grown since then.
         owed_row_bytes: The space that the future rows of each parent of lite topics will take.
         held_topics: The topics that count as such messages until another broker group responds.
         owed_half_bytes: An upper bound of the space that open transactions may still need.
@@ -56,8 +58,13 @@ class WriteGate:
         disk_free_min_bytes: int,
         pending_bytes_max: int,
         log_end: Callable[[], int] = int,
+        holdings: Callable[[Resource, str], Holdings] = lambda _resource, _topic: Holdings(),
     ) -> None:
-        """`log_end` returns the physical offset at which the next entry will start."""
+        """`log_end` returns the physical offset at which the next entry will start.
+
+        `holdings` is `Usage.holdings`.
+        """
+        self._holdings = holdings
         self._raft = raft
         self._disk_free_min_bytes = disk_free_min_bytes
         self._pending_bytes_max = pending_bytes_max
@@ -69,7 +76,9 @@ class WriteGate:
         self.usable_bytes = UNLIMITED
         self.measure: Callable[[], None] = lambda: None
         self.kept = KeptShare()
-        self.uncounted_bytes = self.copied_bytes = self.opened_bytes = 0
+        self.uncounted_bytes = self.copied_bytes = 0
+        self._opened = Counter[str]()  # the space for the transactions that `kept` lacks, by topic
+        self._opened_bytes = 0
         self.owed_row_bytes: Mapping[str, int] = {}
         self._all_owed_row_bytes = 0
         self.held_topics: Collection[str] = ()
@@ -163,21 +172,69 @@ class WriteGate:
     def check_kept_data(self, holder: str, topic: str = "", *, is_output: bool = False) -> None:
         """Raise `DiskFullError` if a holder of `broker.append.kept_share` must not grow.
 
-        `topic` is the destination of a delayed message.
+        `topic` is the destination of the delayed or transactional message.
         """
-        kept, added_bytes = self._without_rows_of(topic)
-        if holder == TRANSACTIONS:  # their reserve also shrinks the space that is shared
-            added_bytes = self.opened_bytes
-            kept = replace(kept, usable_bytes=kept.usable_bytes - added_bytes)
-        if not kept.accepts(holder, is_output=is_output, added_bytes=added_bytes):
+        if not self._accepts(holder, topic, is_output=is_output):
             raise DiskFullError(
                 f"further {holder} are refused: the disk is nearly full of messages that must stay"
+                f"{self.largest_kept_clause()}"
             )
 
     def accepts_kept_topic(self, topic: str, *, is_output: bool) -> bool:
         """Return whether a topic that is kept until consumed may grow."""
-        kept, own_bytes = self._without_rows_of(topic)
-        return kept.accepts(topic, is_output=is_output, added_bytes=own_bytes)
+        return self._accepts(topic, topic, is_output=is_output)
+
+    def largest_kept_clause(self) -> str:
+        """Return the end of an error that names the topic with the most kept data, if any."""
+        topics = self._holdings(Resource.KEPT_BYTES, "")
+        name = topics.largest()
+        return f" (topic {name} holds {topics.by_topic[name]} bytes of them)" if name else ""
+
+    def count_opened(self, topic: str, size_bytes: int) -> None:
+        """Count the space for a new transaction, or with a negative size for one that has ended."""
+        size_bytes = max(size_bytes, -self._opened[topic])
+        self._opened[topic] += size_bytes
+        self._opened_bytes += size_bytes
+
+    def observe_kept(self, kept: KeptShare) -> None:
+        """Replace `kept` with a new measurement."""
+        baseline = Baseline(self._raft.term, self._log_end(), *self._running_totals())
+        self.kept = replace(kept, baseline=baseline)
+        self.copied_bytes = self._opened_bytes = 0
+        self._opened.clear()
+
+    def kept_now(self) -> KeptShare:
+        """Return `kept_and_owed` with what was added since, as if none of that was consumed."""
+        if (baseline := self._baseline()) is None:
+            return self.kept_and_owed
+        kept_bytes, delayed_bytes = self._running_totals()
+        owed_bytes = max(0, delayed_bytes - baseline.delayed_bytes) + self._opened_bytes
+        stored_bytes = max(0, kept_bytes - baseline.kept_bytes - owed_bytes)
+        return grown(self.kept_and_owed, stored_bytes, owed_bytes)
+
+    def _running_totals(self) -> tuple[int, int]:
+        kept = self._holdings(Resource.KEPT_BYTES, "")
+        return kept.total, self._holdings(Resource.DELAYED_BYTES, "").total
+
+    def _baseline(self) -> Baseline | None:
+        """Return the baseline of this term, unless there is no space to share."""
+        baseline = self.kept.baseline
+        is_current = baseline is not None and baseline.term == self._raft.term
+        return baseline if is_current and self.kept.usable_bytes > 0 else None
+
+    def _accepts(self, holder: str, topic: str, *, is_output: bool) -> bool:
+        if not is_output and (baseline := self._baseline()) is not None:
+            appended_bytes = self._log_end() - baseline.offset_end + self._opened_bytes
+            if self.kept_and_owed.has_room_for(appended_bytes):
+                return True
+            topics = self._holdings(Resource.KEPT_BYTES, topic)
+            own_bytes = self.owed_row_bytes.get(topic, 0) + self._opened[topic]
+            return self.kept_now().accepts_send(holder, topic, topics, own_bytes)
+        kept, added_bytes = self._without_rows_of(topic)
+        if holder == TRANSACTIONS:  # their reserve also shrinks the space that is shared
+            added_bytes += self._opened_bytes
+            kept = replace(kept, usable_bytes=kept.usable_bytes - self._opened_bytes)
+        return kept.accepts(holder, is_output=is_output, added_bytes=added_bytes)
 
     def _without_rows_of(self, topic: str) -> tuple[KeptShare, int]:
         """Split a parent's future rows off `kept_and_owed`: they count toward an allowance too."""

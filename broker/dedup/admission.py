@@ -13,7 +13,7 @@ answered only by a confirmed leader.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -23,6 +23,7 @@ from broker.context import BrokerContext
 from broker.dedup.limit import id_limit
 from broker.dedup.peers import IDS_PER_QUERY, TIMEOUT_S, PeerUnavailableError, TopicPeers
 from broker.dedup.table import IdTable, Prefetched, PrefetchNeededError
+from broker.messages.fair_share import is_in_reserve
 from broker.replicated.feature_levels import Level
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
@@ -35,6 +36,7 @@ from dledger.errors import (
 )
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import FoundIds, StoredSend
+from dledger.resources import Resource
 
 CONTEST_PAUSE_S: Final = 0.005
 CONTESTS_MAX: Final = 8
@@ -114,11 +116,32 @@ class Admission(Service):
         self._waiting[key] = [lookup]
         self._context.tasks.spawn(self._decide_waiting(key), "dedup-peers")
 
-    def check_capacity(self, count: int) -> None:
-        """Raise `FlowControlError` unless the table can take `count` more ids."""
-        limit = id_limit(self._context)
-        if self._table.count + len(self._appending) + count > limit.id_count:
-            raise limit.error()
+    def has_ample_room(self, count: int) -> bool:
+        """Return whether `check_capacity` passes for `count` more ids, whatever their topics."""
+        used = self._table.count + len(self._appending)
+        return not is_in_reserve(used + count, id_limit(self._context).id_count)
+
+    def check_capacity(
+        self, count: int, shares: Mapping[str, int] | None = None, *, is_output: bool = False
+    ) -> None:
+        """Raise `FlowControlError` unless the table can take `count` more ids.
+
+        `shares` has those of the ids that must also fit into their topic's fair share.
+        """
+        if self.has_ample_room(count):
+            return
+        context = self._context
+        context.raft.apply_deferred()  # until then, committed ids count for no topic
+        self._drop_resolved()
+        limit, used = id_limit(context), self._table.count + len(self._appending)
+        if used + count > limit.id_count:
+            ids = context.usage.holdings(Resource.DEDUP_IDS)
+            raise limit.error(ids.exhaustion(used, limit.id_count))
+        for topic, added in (shares or {}).items():
+            ids = context.usage.holdings(Resource.DEDUP_IDS, topic)
+            if shortage := ids.shortage(topic, added, used, limit.id_count, is_output=is_output):
+                raise limit.error(shortage)
+            used += added
 
     def is_appending(self, digests: list[bytes]) -> bool:
         """Return whether a lookup of these ids may have to wait for an append in flight."""

@@ -29,6 +29,7 @@ from dledger.remoting.bodies.dedup import CopiedIds, CopyIds, JoinTopic
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
+from dledger.resources import Resource
 
 COPY_ROWS_MAX: Final = 512
 COPY_IDS_MAX: Final = 8192
@@ -174,7 +175,8 @@ class DedupHandlers:
         if new:
             context.gate.check()
             if sum(row.count for row in new) > import_room(context):
-                raise id_limit(context).error()
+                limit, ids = id_limit(context), context.usage.holdings(Resource.DEDUP_IDS)
+                raise limit.error(ids.exhaustion(ids.total, limit.id_count))
             await context.raft.submit(encode_entry(PutIds(context.group_clock.now_ms(), new)))
         connection.reply(command)
 

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from broker.config import DEDUP_IDS_MAX
 from broker.context import BrokerContext
+from broker.messages.fair_share import Shortage
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.feature_levels import Level
 from dledger.errors import FlowControlError
@@ -27,11 +28,13 @@ class IdLimit(NamedTuple):
     id_count: int
     is_for_disk: bool = False
 
-    def error(self) -> FlowControlError:
+    def error(self, shortage: Shortage) -> FlowControlError:
         """Return the error for a refused id."""
-        cause = f"limits.dedup_ids_max = {self.id_count} is reached: raise it"
+        name, remedy = f"limits.dedup_ids_max = {self.id_count}", "raise the limit"
         if self.is_for_disk:
-            cause = f"deduplication ids take {DISK_SHARE_MAX:.0%} of the disk: add disk space"
+            name = f"the limit for deduplication ids, {DISK_SHARE_MAX:.0%} of the disk,"
+            remedy = "add disk space"
+        cause = f"{shortage.describe(name, 'ids')}; {remedy}"
         return FlowControlError(
             f"{cause}, or shorten the windows with `dledger topic update --dedup-window`"
         )

@@ -1,4 +1,4 @@
-"""Checks for delayed sends: the delivery time, the queue to wait in and capacity limits.
+"""Checks for delayed sends: the delivery time and the queue to wait in.
 
 A delayed message waits in an internal queue until it is due.
 """
@@ -16,8 +16,7 @@ from broker.replicated.messages_command import EncodedMessage, SendIdentity
 from broker.system_topics import TIMER_TOPIC
 from broker.topics.catalog import NotCreatedYetError
 from dledger.clock import Clock
-from dledger.codes import Refusal
-from dledger.errors import FlowControlError, MessageRejectedError
+from dledger.errors import MessageRejectedError
 from dledger.message import RecallHandle
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
@@ -31,12 +30,9 @@ class Delays:
     def __init__(
         self, config: TimersSection, store: StateStore, clock: Clock, *, broker_name: str
     ) -> None:
-        self._config = config
         self._store = store
         self._clock = clock
         self._broker_name = broker_name
-        self._checked_index = -1  # the applied index at which there last was capacity
-        self._free_count = 0  # at that index
         levels = parse_levels(config.delay_levels)
         self.rules = DelayRules(levels, delay_max_ms=config.delay_max_s * 1000)
 
@@ -74,24 +70,6 @@ class Delays:
                 )
             schedules.append(found)
         return schedules
-
-    def check_capacity(self, count: int = 1) -> None:
-        """Raise `FlowControlError` unless `count` more delayed messages may wait."""
-        if self._checked_index == self._store.applied_index and count <= self._free_count:
-            return
-        timers, config = self._store.timers, self._config
-        free_count = config.pending_max - timers.count()
-        if count > free_count:
-            raise FlowControlError(
-                "too many delayed messages are waiting: timers.pending_max = "
-                f"{config.pending_max} is reached"
-            ).because(Refusal.TIMERS_FULL)
-        if timers.used_bytes() >= config.pending_bytes_max:
-            raise FlowControlError(
-                "too many delayed messages are waiting: timers.pending_bytes_max = "
-                f"{config.pending_bytes_max} is reached"
-            ).because(Refusal.TIMERS_FULL)
-        self._checked_index, self._free_count = self._store.applied_index, free_count
 
     def topic_of(self, schedule: Schedule) -> TopicConfig:
         """Return the internal topic in which a delayed message waits until it is due.

@@ -180,7 +180,7 @@ class DiskBudget:
                 "topics that are kept until consumed cannot grow: kept_bytes=%d",
                 kept_bytes,
             )
-        gate.kept, gate.copied_bytes, gate.opened_bytes = kept, 0, 0
+        gate.observe_kept(kept)
 
     def _update_gate(self) -> None:
         free_bytes = self.measure().own.free_bytes

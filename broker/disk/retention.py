@@ -150,7 +150,7 @@ class Retention:
         raft = self._context.raft
         if not raft.is_serving:
             return False
-        if self._context.gate.kept_and_owed.is_full:
+        if self._context.gate.kept_now().is_full:
             return True  # only a pass finds that consumers have made room
         space, (term, offset_end) = self._budget.measure(), self._checked
         if term != raft.term:
@@ -235,6 +235,7 @@ class Retention:
         context.gate.held_topics = frozenset(self._held_topics())
         first_kept, store = unconsumed | self._held_queues(), self._stores.store
         context.usage.observe_kept(first_kept)
+        await context.usage.refresh()
         sizes = await self._sizes(first_kept)
         counts = [store.queue_bounds(*q)[1] - at async for q, at in paced(first_kept.items())]
         kept_count = store.timers.count() + sum(n for n in counts if n > 0)  # or it was deleted

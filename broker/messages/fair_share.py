@@ -31,7 +31,8 @@ def exceeds_share(
     held: int, added: int, used: int, limit: int, divisor: int = RESERVE_DIVISOR
 ) -> bool:
     """Return whether a holder must not grow. `held` and `used` do not include `added`."""
-    return is_in_reserve(used + added, limit, divisor) and held + added > limit - used
+    free = limit - used - added + 1  # before the last unit, so that a batch gains nothing
+    return is_in_reserve(used + added, limit, divisor) and held + added > free
 
 
 class Shortage(NamedTuple):
@@ -55,6 +56,8 @@ class Shortage(NamedTuple):
         blame = f"{who.format(self.holder)} {self.held} {unit}"
         if self.is_exhausted:
             return f"{limit_name} is reached" + (f": {blame}" if self.held else "")
+        if not self.held:
+            blame = f"the request for {self.holder} has too many {unit}"
         return f"the fair share of {limit_name} is reached: {blame}, and the rest is for others"
 
 

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from broker.access.permissions import SERVERS
 from broker.append.kept_share import delayed_room_bytes, grown, room_bytes
 from broker.context import BrokerContext
-from broker.delays.admission import Delays
 from broker.delays.delivery import TimerDelivery
+from broker.delays.limits import check_timer_limits
 from broker.handler_registry import HandledBy, handles
 from broker.messages.copies import copy_of, queue_for
 from broker.messages.expiry import has_ttl, may_expire
@@ -58,7 +58,6 @@ class ImportHandlers:
         self,
         context: BrokerContext,
         catalog: Catalog,
-        delays: Delays,
         timers: TimerDelivery,
         others: OtherGroups,
         *,
@@ -67,7 +66,6 @@ class ImportHandlers:
         """Create the handler. `store_host` is the packed address used in offset message IDs."""
         self._context = context
         self._catalog = catalog
-        self._delays = delays
         self._timers = timers
         self._others = others
         self._store_host = store_host
@@ -134,7 +132,7 @@ class ImportHandlers:
                     elif policy_of(topic).keep_until_consumed:
                         stored_bytes += len(stored)
             if any(due_ms for _, due_ms, _ in request.messages):
-                self._delays.check_capacity()
+                check_timer_limits(self._context.usage)
             self._check_room(stored_bytes, delayed_bytes)
             for queue, copies in queues.items():
                 self._check_dead_letters(*queue, len(copies), sizes[queue])

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
+from broker.messages.fair_share import exceeds_share
 from dledger.attributes import GUARD, REFUSE, WARN
 from dledger.codes import RETRY_PREFIX, ResponseCode
 from dledger.errors import FlowControlError, InvalidParameterError, RequestError
@@ -188,7 +189,7 @@ class ClientRegistry:
             self._index_producer(identity)
             member.identity, member.last_seen_ms = identity, now_ms
             return
-        self._admit(new_group=members is None)
+        self._admit(identity, new_group=members is None)
         self._producers.setdefault(group, {})[identity.connection_id] = Member(identity, now_ms)
         self._producer_groups_of.setdefault(identity.connection_id, set()).add(group)
         self._index_producer(identity)
@@ -231,7 +232,7 @@ class ClientRegistry:
         if refuse_different and entry is not None and member is None and wanted is not None:
             self._refuse_different(entry, identity, wanted)
         if entry is None or member is None:
-            self._admit(new_group=entry is None)
+            self._admit(identity, new_group=entry is None)
         if entry is None:
             entry = self._consumers[group] = ConsumerGroup(group, *kind)
         changed = member is None or member.identity.client_id != identity.client_id
@@ -428,17 +429,29 @@ class ClientRegistry:
     def __repr__(self) -> str:
         return f"<ClientRegistry consumers={len(self._consumers)} members={self._member_count}>"
 
-    def _admit(self, *, new_group: bool) -> None:
+    def _admit(self, identity: ClientIdentity, *, new_group: bool) -> None:
         if self._member_count >= self._members_max:
             raise FlowControlError(
                 "too many producer and consumer group members: members_max = "
                 f"{self._members_max} is reached"
             )
         groups_max = self._groups_max()
-        if new_group and len(self._consumers) + len(self._producers) >= groups_max:
+        group_count = len(self._consumers) + len(self._producers)
+        if new_group and group_count >= groups_max:
             raise FlowControlError(
                 f"too many producer and consumer groups: groups_max = {groups_max} is reached"
             )
+        tables = self._consumer_groups_of, self._producer_groups_of
+        held = sum(len(table.get(identity.connection_id, ())) for table in tables)
+        for name, added, used, limit in (
+            ("members_max", 1, self._member_count, self._members_max),
+            ("groups_max", int(new_group), group_count, groups_max),
+        ):
+            if added and exceeds_share(held, added, used, limit):
+                raise FlowControlError(
+                    f"the fair share of {name} = {limit} is reached: client {identity.client_id} "
+                    f"is in {held} producer and consumer groups, and the rest is for others"
+                )
 
     def _compare(self, entry: ConsumerGroup) -> None:
         """Record whether the members' subscriptions differ, and log when that changes."""

@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Hashable, Iterator, Sequence
 from typing import Final, Generic, TypeVar
 
+from broker.messages.fair_share import exceeds_share
 from dledger.errors import FlowControlError, invariant
 from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
@@ -100,10 +101,16 @@ class WaitingTable(Generic[Request]):
             raise FlowControlError(
                 f"too many long-polling requests: parked_pulls_max = {self._count_max} is reached"
             )
-        if len(self._connections.get(request.connection.id, ())) >= self._per_connection_max:
+        held = len(self._connections.get(request.connection.id, ()))
+        if held >= self._per_connection_max:
             raise FlowControlError(
                 "too many long-polling requests on this connection: "
                 f"parked_pulls_per_connection_max = {self._per_connection_max} is reached"
+            )
+        if exceeds_share(held, 1, self._count, self._count_max):
+            raise FlowControlError(
+                "too many long-polling requests on this connection: the fair share of "
+                f"parked_pulls_max = {self._count_max} is reached"
             )
         invariant(request.bucket is None, "a request waits twice")
         # Round up, so that a request never expires before its deadline.

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from broker.append.kept_share import DELAYED, TRANSACTIONS
 from broker.context import BrokerContext
-from broker.delays.admission import Delays
+from broker.delays.limits import check_timer_limits, check_timer_share
 from broker.messages.envelopes import find_reached_queue
 from broker.messages.retention_policy import policy_of
 from broker.replicated.transaction_table import HALF_TOPIC
@@ -42,6 +42,7 @@ from dledger.codes import (
 from dledger.errors import DLedgerError, MessageRejectedError, PermissionDeniedError
 from dledger.message import iter_batch
 from dledger.model import TopicConfig
+from dledger.resources import Resource
 
 _WRITE: Final = int(Permission.WRITE)
 
@@ -94,17 +95,23 @@ class _Cost(NamedTuple):
 class Charge:
     """The costs of an admitted request. Call `begin` once the appender has accepted it."""
 
-    __slots__ = ("_context", "_costs", "_teams")
+    __slots__ = ("_context", "_costs", "_sends", "_teams")
 
     def __init__(
-        self, context: BrokerContext, costs: list[_Cost], teams: TeamCharge | None
+        self,
+        context: BrokerContext,
+        sends: Sequence[EncodedSend],
+        costs: list[_Cost],
+        teams: TeamCharge | None,
     ) -> None:
         self._context = context
+        self._sends = sends
         self._costs = costs
         self._teams = teams
 
     def begin(self) -> None:
         """Charge the quotas, and count the messages as in flight."""
+        self._count_timers(1)
         context = self._context
         if self._teams is not None:
             self._teams.begin()
@@ -116,6 +123,7 @@ class Charge:
 
     def end(self, error: DLedgerError | None) -> None:
         """Record the outcome of the append, after `begin`."""
+        self._count_timers(-1)
         if self._teams is not None:
             self._teams.end()
         is_stored = True if error is None else False if error.definite else None
@@ -123,13 +131,19 @@ class Charge:
             if cost.backlog is not None:
                 cost.backlog.end_send(cost.backlog_count, cost.backlog_bytes, is_stored=is_stored)
 
+    def _count_timers(self, sign: int) -> None:
+        for send in self._sends:
+            if send.due_ms:
+                add, name = self._context.usage.add_in_flight, send.topic.name
+                add(Resource.DELAYED_MESSAGES, name, sign * send.count)
+                add(Resource.DELAYED_BYTES, name, sign * send.encoded.size_bytes)
+
 
 class SendAdmission:
     """The rules of all topics, and the state that they need."""
 
-    def __init__(self, context: BrokerContext, delays: Delays) -> None:
+    def __init__(self, context: BrokerContext) -> None:
         self._context = context
-        self._delays = delays
         self._ttl_topics = TtlTopics(context)
         self.backlogs = BacklogLimits(context)
 
@@ -153,7 +167,7 @@ class SendAdmission:
                 by_topic.setdefault(send.topic.topic_id, []).append(send)
         teams = admit_for_teams(self._context, sends, has_ids=has_ids)
         charge = Charge(
-            self._context, [self._check_totals(each) for each in by_topic.values()], teams
+            self._context, sends, [self._check_totals(each) for each in by_topic.values()], teams
         )
         for send in sends:
             if send.encoded.has_ttl and not is_trial:
@@ -172,11 +186,19 @@ class SendAdmission:
             return
         self._check_size(send)
         if send.due_ms:
-            self._delays.check_capacity(send.count)
-            if not topic.name.startswith(RETRY_PREFIX):  # a consumer needs its retry to continue
-                context.gate.check_kept_data(DELAYED, topic.name, is_output=send.origin.is_output)
+            self._check_delayed(send)
         elif send.target.name == HALF_TOPIC:
-            context.gate.check_kept_data(TRANSACTIONS)
+            context.gate.check_kept_data(TRANSACTIONS, topic.name)
+
+    def _check_delayed(self, send: EncodedSend) -> None:
+        usage, name, is_output = self._context.usage, send.topic.name, send.origin.is_output
+        is_retry = name.startswith(RETRY_PREFIX)  # a consumer needs its retry to continue
+        if is_retry or send.origin.is_exempt:
+            check_timer_limits(usage, send.count)
+        else:
+            check_timer_share(usage, name, send.count, send.encoded.size_bytes, is_output=is_output)
+        if not is_retry:
+            self._context.gate.check_kept_data(DELAYED, name, is_output=is_output)
 
     def _check_size(self, send: EncodedSend) -> None:
         """Refuse a body that is too large for its topic, or for a queue that it is routed to."""

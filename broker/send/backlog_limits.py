@@ -162,20 +162,21 @@ class BacklogLimits:
         ):
             if is_measured:
                 self._measure_owed_rows(topic, 0)  # a refused send owes nothing
-            cause = _NO_ROOM
+            cause = _NO_ROOM + gate.largest_kept_clause()
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
             raise DiskFullError(self._refusal(topic, cause)).because(Refusal.BACKLOG_FULL)
-        if (kept := gate.kept_and_owed).is_full:
+        if gate.kept_and_owed.is_full:
             # Routing empties an exchange's topic, so its own backlog says nothing.
             full = find_reached_queue(
                 self._context.store,
                 topic,
                 stored,
-                lambda queue: not kept.accepts(queue.name, is_output=is_output),
+                lambda queue: not gate.accepts_kept_topic(queue.name, is_output=is_output),
             )
             if full is not None:
-                raise DiskFullError(self._refusal(full, _NO_ROOM)).because(Refusal.BACKLOG_FULL)
+                cause = _NO_ROOM + gate.largest_kept_clause()
+                raise DiskFullError(self._refusal(full, cause)).because(Refusal.BACKLOG_FULL)
         if not policy.has_backlog_limit:
             self._refusals.pop(topic.name, None)
             return None

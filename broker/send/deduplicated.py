@@ -6,6 +6,7 @@ with its message: a copy of the message, such as a retry or a replayed dead lett
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import groupby
@@ -38,6 +39,7 @@ from dledger.message.send_rules import check_accepts_ids
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import StoredSend
 from dledger.remoting.send_codec import SendHeader
+from dledger.resources import Resource
 
 
 class Send:
@@ -163,10 +165,22 @@ class DeduplicatedSends:
         topics = {send.topic.topic_id: send.topic for send in sends}
         self._admission.look_up(Lookup(list(topics.values()), digests, proceed, fail))
 
-    def check_room(self, id_count: int) -> None:
+    def _check_room(self, prepared: Sequence[_Prepared], id_count: int) -> None:
         """Raise `DLedgerError` unless the log takes writes, and the table so many more ids."""
         self._context.gate.check()
-        self._admission.check_capacity(id_count)
+        if self._admission.has_ample_room(id_count):
+            return
+        shares = Counter[str]()
+        for send, _, digests in prepared:
+            if send.origin is not Origin.PENDING_OUTPUT:
+                shares[send.topic.name] += len(digests)
+        is_output = all(each.send.origin.is_output for each in prepared)
+        self._admission.check_capacity(id_count, shares, is_output=is_output)
+
+    def _count_in_flight(self, prepared: Sequence[_Prepared], sign: int) -> None:
+        usage = self._context.usage
+        for send, _, digests in prepared:
+            usage.add_in_flight(Resource.DEDUP_IDS, send.topic.name, sign * len(digests))
 
     def append(
         self,
@@ -192,7 +206,7 @@ class DeduplicatedSends:
             others: The digests that `attached` records.
             flush_response: As for `Appender.append`.
             is_trial: Apply every rule, but append nothing.
-            has_room: `check_room` has just passed for a number that includes these ids.
+            has_room: The log takes writes, and `Admission.has_ample_room` holds for these ids.
 
         Returns:
             Whether anything was appended, which takes a new message. If not, `callback` is not
@@ -209,7 +223,7 @@ class DeduplicatedSends:
         if not prepared:
             return False
         if not has_room:
-            self.check_room(len(digests) + len(others))
+            self._check_room(prepared, len(digests) + len(others))
         charge = self._send_admission.admit(
             [each.new for each in prepared], is_trial=is_trial, has_ids=True
         )
@@ -228,6 +242,7 @@ class DeduplicatedSends:
             if len(errors) == len(prepared):
                 outcome = _outcome(errors)
                 charge.end(outcome)
+                self._count_in_flight(prepared, -1)
                 self._admission.end(append, outcome)
                 callback(outcome)
 
@@ -248,6 +263,7 @@ class DeduplicatedSends:
         context.appender.append_together(items)
         append = self._admission.begin([*digests, *others])
         charge.begin()
+        self._count_in_flight(prepared, 1)
         return True
 
     def results(self, sends: Sequence[Send], found: Found) -> list[StoredSend]:

@@ -181,7 +181,7 @@ class SendHandlers:
         self._store_host = store_host
         self._redirect = redirect
         self._encoder = SendEncoder(encoder, delays)
-        self.admission = SendAdmission(context, delays)
+        self.admission = SendAdmission(context)
         self.deduplicated = DeduplicatedSends(
             context, ids, id_admission, self._encoder, self.admission, store_host=store_host
         )

@@ -216,7 +216,7 @@ class TransactionService(Service):
         # Hide the message from key queries. Index it only to deduplicate retries.
         message = self._encoder.hidden(encoded.single, HALF_MARK + unique_key if once else "")
         self._context.gate.owed_half_bytes += COPY_AMPLIFICATION * encoded.size_bytes
-        self._context.gate.opened_bytes += COPY_AMPLIFICATION * encoded.size_bytes
+        self._context.gate.count_opened(topic, COPY_AMPLIFICATION * encoded.size_bytes)
 
         def made(half_topic: TopicConfig | None, error: DLedgerError | None) -> None:
             if half_topic is None:
@@ -296,7 +296,8 @@ class TransactionService(Service):
             if end.is_commit:
                 self._refused.add(end.half_offset)
             raise
-        gate.opened_bytes = max(0, gate.opened_bytes - COPY_AMPLIFICATION * half.size_bytes)
+        topic = message.properties.get(Property.REAL_TOPIC, "")
+        gate.count_opened(topic, -COPY_AMPLIFICATION * half.size_bytes)
 
     def record_unknown(self, half_offset: int, group: str, *, is_pending: bool) -> None:
         """Record that a producer's checker has answered "unknown", or has yet to answer."""

@@ -127,7 +127,7 @@ groups:
           description: "`dledger doctor` names the limit and the slowest consumer group."
 
       - alert: DledgerDedupIdsNearLimit
-        expr: dledger_dedup_ids > 0.8 * dledger_dedup_ids_max
+        expr: dledger_dedup_ids > 0.7 * dledger_dedup_ids_max
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} will soon refuse sends with new deduplication ids"

@@ -387,10 +387,10 @@ async def test_ids_of_the_previous_level_leave_the_share_of_the_disk_to_new_ones
     async with running(tmp_path, older_release) as group:
         await send(group.client, range(40))
         await group.leader.raft.submit(encode_raise_level(NEWEST))
-        monkeypatch.setattr(limit, "_fitting_count", lambda *_: 10)
+        monkeypatch.setattr(limit, "_fitting_count", lambda *_: 22)
         monkeypatch.setattr(limit, "IMPORT_SHARE_MAX", 1)
-        assert limit.expected_import_room(group.leader._services.context) == 10
-        assert await send(group.client, range(40, 50)) == list(range(40, 50))
+        assert limit.expected_import_room(group.leader._services.context) == 22
+        assert await send(group.client, range(40, 50)) == list(range(40, 50))  # 4/5 of 62
         await group.leader.raft.apply_barrier()
         answer = await group.client.send("t", b"", properties={DEDUP_ID_PROPERTY: "new"})
         assert "of the disk" in answer.remark
@@ -453,6 +453,7 @@ async def test_ids_take_at_most_their_share_of_the_disk(tmp_path, monkeypatch):
         await send(group.client, range(20))
         monkeypatch.setattr(limit, "DISK_SHARE_MAX", 1e-12)
         answer = await group.client.send("t", b"", properties={DEDUP_ID_PROPERTY: "new"})
-        assert "of the disk: add disk space" in answer.remark
+        assert "of the disk, is reached: topic t holds" in answer.remark
+        assert "add disk space" in answer.remark
         assert await send(group.client, [3]) == [3]
         assert (await group.client.send("t", b"")).code == 0

@@ -27,6 +27,7 @@ from dledger.errors import DiskFullError, StoreError
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import Action, ForwardOutputs, ForwardResult, Output, OutputSet
 from dledger.remoting.bodies.migration import decode_body, encode_body
+from dledger.resources import Resource
 from store.filesystem import OsFileSystem
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies
 from tests.integration.broker.test_delays import PARKING, send_back
@@ -945,3 +946,37 @@ async def test_a_large_state_is_copied_only_for_as_much_freed_log(running, monke
             await group.skip(2 * HOUR)
             assert group.leader.log.size_bytes <= 2 * MIB + 31 * BODY + SEGMENT
         assert 1 <= caplog.text.count("snapshot taken") <= 4
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        {},
+        {"properties": {"TIMER_DELAY_SEC": "9000"}},
+        {"properties": {"TRAN_MSG": "true", "PGROUP": "p"}, "sys_flag": 4},
+    ],
+    ids=["backlog", "delayed", "transactions"],
+)
+async def test_a_burst_of_kept_data_leaves_room_for_other_topics(running, kind):
+    async with running() as group:
+        other = TopicConfig(name="other", attributes=TOPICS["jobs"])
+        await group.leader.raft.submit(encode_put_topic(other))
+        group.leave_free(WANTED + 8 * MIB)
+        await group.run_retention(1)
+        await group.fill("jobs", 4 * BODY, **kind)
+        for _ in ("before the next pass", "after it"):
+            await group.context.usage.refresh()
+            assert "topic jobs holds" in (await group.client.send("jobs", b"x", **kind)).remark
+            answer = await group.client.send("other", bytes(BODY), **kind)
+            assert answer.code == 0, answer.remark
+            await group.run_retention(1)
+
+
+async def test_consumed_messages_are_stored_but_not_kept(running):
+    async with running() as group:
+        await group.send("jobs", 4)
+        await group.commit("jobs", 3)
+        await group.run_retention(1)
+        usage = group.context.usage
+        assert usage.of(Resource.STORED_BYTES, "jobs") // BODY == 4
+        assert usage.of(Resource.KEPT_BYTES, "jobs") // BODY == 1

@@ -1,9 +1,12 @@
 """What each topic holds of the shared resources, and who is refused when they run out."""
 
+import asyncio
+
 import pytest
 
 from broker.replicated.commands import encode_delete_topic, encode_raise_level
 from broker.replicated.feature_levels import NEWEST
+from dledger.codes import DEDUP_ID_PROPERTY
 from dledger.resources import Resource
 from tests.integration.broker.test_delayed_bodies import running
 from tests.integration.broker.test_delays import crash
@@ -80,3 +83,42 @@ async def test_data_of_the_previous_level_counts_until_it_is_gone(tmp_path, olde
         await group.skip(2)
         await until(lambda: not usage_of(group).by_topic(Resource.DEDUP_IDS), "the ids expire")
         await until(lambda: not usage_of(group).by_topic(Resource.KEPT_BYTES), "it is delivered")
+
+
+@pytest.mark.parametrize(
+    ("resource", "setting", "limit", "accepted"),
+    [
+        (Resource.DEDUP_IDS, "limits.dedup_ids_max", 20, 16),
+        (Resource.DELAYED_MESSAGES, "timers.pending_max", 20, 16),
+        (Resource.DELAYED_BYTES, "timers.pending_bytes_max", 1_100_000, 8),
+    ],
+)
+async def test_a_burst_stops_at_its_fair_share(tmp_path, resource, setting, limit, accepted):
+    async with running(tmp_path, count=1) as group:
+        section, name = setting.split(".")
+        object.__setattr__(getattr(group.leader._services.context.config, section), name, limit)
+        key = DEDUP_ID_PROPERTY if resource is Resource.DEDUP_IDS else "TIMER_DELAY_SEC"
+        body = bytes(100_000 if resource is Resource.DELAYED_BYTES else 1)
+
+        def take(topic, number):
+            return group.client.send(topic, body, properties={key: str(9000 + number)})
+
+        answers = await asyncio.gather(*(take("busy", number) for number in range(30)))
+        assert sum(not answer.code for answer in answers) == accepted
+        assert f"{setting} = {limit} is reached: topic busy holds" in answers[-1].remark
+        assert usage_of(group).shortage(resource, amount=len(body)).holder == "busy"
+        assert usage_of(group).shortage(resource, "t") is None
+        assert (await take("t", 0)).code == 0
+        if resource is Resource.DEDUP_IDS:
+            assert (await take("busy", 0)).code == 0  # a duplicate
+
+
+async def test_only_the_limit_refuses_a_retry(tmp_path):
+    async with running(tmp_path, count=1) as group:
+        object.__setattr__(group.leader._services.context.config.timers, "pending_max", 5)
+        await group.client.create_topic("%RETRY%g", 1)
+        delay = {"TIMER_DELAY_SEC": "9000"}
+        for _ in range(5):
+            assert (await group.client.send("%RETRY%g", b"x", properties=delay)).code == 0
+        answer = await group.client.send("t", b"x", properties=delay)
+        assert "is reached: topic %RETRY%g holds 5 messages" in answer.remark

@@ -178,3 +178,14 @@ def test_a_new_client_id_on_a_connection_changes_the_membership():
     join(clients, identity(1, "c1"))
     assert join(clients, identity(1, "renamed"))
     assert clients.client_ids("g") == ["renamed"]
+
+
+@pytest.mark.parametrize("limit", ["groups_max", "members_max"])
+def test_one_connection_leaves_room_for_others(limit):
+    clients = registry(**{limit: 10})
+    for number in range(8):
+        clients.register_producer(identity(), f"p{number}", 0)
+    with pytest.raises(FlowControlError, match=f"{limit} = 10 is reached: client c1 is in 8"):
+        join(clients, identity())
+    clients.register_producer(identity(), "p0", 1)
+    assert join(clients, identity(2, "c2"))

@@ -48,10 +48,6 @@ KEPT = {
     "pull/latest_offset.py:SubscriptionTimeHandlers": ("other broker groups", "_lookups"),
     "migration/retries.py:RetryExportHandlers": ("a stored message never changes", "_searched"),
     "other_groups.py:OtherGroups": ("other broker groups", "_leaders _remembered"),
-    "delays/admission.py:Delays": (
-        "compares it with the applied index",
-        "_checked_index _free_count",
-    ),
     "delays/upkeep.py:TimerUpkeep": ("only schedules its work", "_next_scan_s _next_transfer_s"),
     "delays/delivery.py:TimerDelivery": (LEADER_ONLY, None),
     "disk/snapshot_install.py:Installer": (

@@ -153,3 +153,12 @@ def test_random_operations_agree_with_a_plain_list():
         assert set(got) == set(gone), f"seed {seed}"
         model = [p for p in model if p not in gone]
         assert len(polls) == len(model)
+
+
+def test_one_connection_leaves_room_for_others():
+    polls = table(count_max=10)
+    for _ in range(8):
+        polls.add(pull())
+    with pytest.raises(FlowControlError, match="fair share"):
+        polls.add(pull())
+    polls.add(pull(owner=2))

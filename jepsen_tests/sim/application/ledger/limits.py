@@ -110,8 +110,13 @@ def id_refusals(journal: Journal) -> Iterator[str]:
     for _, refused in journal.failures("limits.dedup_ids_max"):
         if claim := _IDS.search(refused.error):
             count = sum(_ids_max(journal, each, refused) for each in journal.sent.values())
-            if count <= int(claim[1]):
+            if count <= _least_refused(int(claim[1]), refused):
                 yield f"at most {count} ids counted at {refused.end_s:.2f} s, but: {refused.error}"
+
+
+def _least_refused(limit: int, refused: Failure) -> int:
+    """Return the count that a refused send must exceed. A fair share spares a fifth."""
+    return limit - limit // 5 if "fair share" in refused.error else limit
 
 
 def _ids_max(journal: Journal, sent: Sent, refused: Failure) -> int:
@@ -173,7 +178,7 @@ def timer_refusals(journal: Journal) -> Iterator[str]:
             for sent in journal.sent.values()
             if sent.delay_s and sent.begin_s <= refused.end_s
         )
-        if count <= journal.scenario.cluster.timers_max:
+        if count <= _least_refused(journal.scenario.cluster.timers_max, refused):
             yield f"at most {count} timers counted at {refused.end_s:.2f} s: {refused.error}"
 
 
