@@ -43,6 +43,7 @@ PRIORITY_FACTOR: Final = "priority.factor"
 GUARD: Final = "subscription.guard"
 WARN: Final = "warn"
 REFUSE: Final = "refuse"
+_DAY_MS: Final = 86_400_000
 
 
 class Owner(Flag):
@@ -65,7 +66,9 @@ class Attribute:
         argument: The keyword of `Admin.create_topic`, if any; see `TopicOptions`.
         option: The option of `dledger topic create`, without its dashes.
         label: The name in the console and in descriptions.
-        limits_sends: Whether sends to a topic with the attribute must pass admission.
+        limits_sends: Whether sends to a topic with the attribute must pass admission. A manager
+            cannot loosen such a limit of an administrator.
+        manager_max: The highest value that a user other than an administrator may set.
     """
 
     name: str
@@ -80,6 +83,7 @@ class Attribute:
     option: str = ""
     label: str = ""
     limits_sends: bool = False
+    manager_max: int | None = None
 
     def parse(self, text: str) -> Any:
         """Return the value of a stored text, or None if the text stands for the default.
@@ -120,12 +124,14 @@ _TABLE: Final = (
         argument="retention_s",
         option="retention",
         label="Retention",
+        manager_max=90 * _DAY_MS,
     ),
     Attribute(
         RESERVE_HOURS,
         Count(defaults=(-1, 0)),
         f"The retention in hours. Setting it removes `{RETENTION_MS}`, and vice versa.",
         level=3,
+        manager_max=90 * 24,
     ),
     Attribute(
         KEEP_UNTIL_CONSUMED,
@@ -188,6 +194,7 @@ _TABLE: Final = (
         argument="dedup_window_s",
         option="dedup-window",
         label="Deduplication window",
+        manager_max=7 * _DAY_MS,
     ),
     Attribute(
         MESSAGE_BYTES_MAX,
@@ -289,6 +296,8 @@ _TABLE: Final = (
 ATTRIBUTES: Final = {each.name: each for each in _TABLE}
 TOPIC_OPTIONS: Final = {each.argument: each for each in _TABLE if each.argument}
 SEND_LIMITS: Final = frozenset(each.name for each in _TABLE if each.limits_sends)
+# Where brokers keep the administrator's value of a limit that a manager has changed.
+CEILINGS: Final = {name: f"{name}.ceiling" for name in sorted(SEND_LIMITS)}
 
 
 def value_of(attributes: Mapping[str, str], name: str, default: Any = None) -> Any:
@@ -300,6 +309,15 @@ def value_of(attributes: Mapping[str, str], name: str, default: Any = None) -> A
     except ValueError:
         return default
     return default if value is None else value
+
+
+def claiming(stored: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str | None]:
+    """Return changes that make their limits an administrator's, even if the values stay the same.
+
+    Brokers ignore the addition if it comes from another user.
+    """
+    keys = (key for name, key in CEILINGS.items() if name in changes and key in stored)
+    return {**dict.fromkeys(keys), **changes}
 
 
 def changes_for(arguments: Mapping[str, Any]) -> dict[str, str | None]:

@@ -39,6 +39,7 @@ PAGES: Final = {
     "clients": "/clients",
     "search": "/search?q=order",
     "action": "/do/delete-group?group=billing",
+    "teams": "/teams",
     "users": "/users",
 }
 # File name in the documentation -> (page, window).

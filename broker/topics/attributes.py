@@ -11,12 +11,15 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from broker.access.permissions import of_topic
+from broker.access.permissions import ADMINISTER, of_topic
 from broker.context import BrokerContext
 from broker.replicated.feature_levels import Level, LevelTooLowError
+from broker.topics.ceilings import excesses, imposed_rates, with_ceilings
 from dledger.access.policies import Action, Kind, RequiredPermission
-from dledger.attributes import ATTRIBUTES, RESERVE_HOURS, RETENTION_MS, Attribute, Owner
-from dledger.errors import InvalidParameterError
+from dledger.attributes import ATTRIBUTES, CEILINGS, RESERVE_HOURS, RETENTION_MS, Attribute, Owner
+from dledger.codes import EXT_COPY
+from dledger.errors import InvalidParameterError, PermissionDeniedError
+from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.commands import Command
 
 COUNT_MAX: Final = 64
@@ -73,15 +76,27 @@ class AttributeChange(NamedTuple):
     before: Mapping[str, str]
     after: Mapping[str, str]
 
-    def authorize(self, context: BrokerContext, command: Command) -> None:
-        """Raise `PermissionDeniedError` unless the request's principal may make the change."""
+    def authorize(self, context: BrokerContext, command: Command) -> dict[str, str]:
+        """Return the attributes to store, which include their `ceilings`.
+
+        Raises:
+            PermissionDeniedError: The request's principal may not make the change.
+        """
         need = of_topic if self.kind is Kind.TOPIC else partial(RequiredPermission, self.kind)
         needs = (need(self.name, tuple(map(Action, each.actions))) for each in self._attributes())
         context.require(command, *needs, named=self.name)
+        for excess in excesses(self.before, self.after, context.config.store.retention_hours):
+            _require_administrator(context, command, f"{excess} for {self.name}")
+        if EXT_COPY in command.ext and not self.before:
+            return dict(self.after)  # the limits keep their owners, whoever copies them
+        is_administrator = context.may(command, ADMINISTER)
+        return with_ceilings(self.before, self.after, is_administrator=is_administrator)
 
     def audit(self, context: BrokerContext, command: Command) -> None:
         """Record the committed change. The values of unknown attributes could be secrets."""
-        for name in sorted({name for name, _ in self.before.items() ^ self.after.items()}):
+        for name in sorted(
+            {name for name, _ in self.before.items() ^ self.after.items()} - {*CEILINGS.values()}
+        ):
             value = self.after.get(name) if name in ATTRIBUTES else "(hidden)"
             change = f"set {name}={value}" if name in self.after else f"unset {name}"
             context.audit(command, f"{change} of {self.kind.lower()} {self.name}")
@@ -89,6 +104,21 @@ class AttributeChange(NamedTuple):
     def _attributes(self) -> list[Attribute]:
         owner = Owner.GROUP if self.kind is Kind.GROUP else Owner.TOPIC
         return _changed(self.before, self.after, owner)
+
+
+def authorize_deletion(
+    context: BrokerContext, command: Command, config: TopicConfig | GroupConfig | None
+) -> None:
+    """Raise `PermissionDeniedError` if a manager would shed a quota by deleting its owner."""
+    if config is not None and (names := imposed_rates(config.attributes)):
+        _require_administrator(context, command, f"delete {config.name} while it has {names[0]}")
+
+
+def _require_administrator(context: BrokerContext, command: Command, action: str) -> None:
+    try:
+        context.require(command, ADMINISTER)
+    except PermissionDeniedError as error:
+        raise PermissionDeniedError(f"only an administrator can {action}: {error}") from None
 
 
 def _changed(before: Mapping[str, str], after: Mapping[str, str], owner: Owner) -> list[Attribute]:
@@ -122,7 +152,7 @@ def alter(attributes: Mapping[str, str], changes: Mapping[str, str]) -> dict[str
             changed.pop(name, None)
         else:
             changed[name] = value
-    if len(changed) > COUNT_MAX:
+    if len(changed.keys() - CEILINGS.values()) > COUNT_MAX:
         raise InvalidParameterError(
             f"more than {COUNT_MAX} attributes: the change would leave {len(changed)}; remove "
             "some with -name"

@@ -31,7 +31,13 @@ from broker.replicated.interim_subscriptions import (
 )
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.task_health import FATAL_ERRORS
-from broker.topics.attributes import AttributeChange, alter, check_values, without_signs
+from broker.topics.attributes import (
+    AttributeChange,
+    alter,
+    authorize_deletion,
+    check_values,
+    without_signs,
+)
 from broker.topics.automatic_attributes import latest_group
 from broker.topics.catalog import check_capacity
 from dledger.access.policies import Kind, RequiredPermission
@@ -133,6 +139,7 @@ class GroupHandlers:
 
     async def _delete(self, command: Command, name: str, *, with_offsets: bool) -> None:
         self._context.gate.check()
+        authorize_deletion(self._context, command, latest_group(self._context, name))
         self._on_deleted(name)
         self._context.releases.record(ALL_TOPICS, name, self._context.clock.monotonic())
         await self._context.raft.submit(
@@ -211,12 +218,13 @@ class GroupHandlers:
         await change_each(wanted, lambda name: self._put_one(command, wanted[name]))
 
     async def _put_one(self, command: Command, group: GroupConfig) -> None:
-        before = self._stored_attributes(group.name)
+        latest = latest_group(self._context, group.name)  # an administrator's may be in flight
+        before = {} if latest is None else latest.attributes
         change = AttributeChange(Kind.GROUP, group.name, before, group.attributes)
-        change.authorize(self._context, command)
+        group = msgspec.structs.replace(group, attributes=change.authorize(self._context, command))
         self._context.gate.check()
         self._check_capacity(command, {group.name})
-        group = with_subscriptions(group, subscriptions_of(latest_group(self._context, group.name)))
+        group = with_subscriptions(group, subscriptions_of(latest))
         what = describe_change(self._context.store.group(group.name), group)
         with self._context.team_usage.creating(Quota.GROUPS, group.name):
             await self._context.raft.submit(commands.encode_put_group(group))

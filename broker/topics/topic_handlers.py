@@ -34,7 +34,12 @@ from broker.replicated.bindings import has_bindings
 from broker.replicated.feature_levels import LevelTooLowError
 from broker.runtime.bulk_changes import change_each
 from broker.runtime.message_reader import MessageReader
-from broker.topics.attributes import AttributeChange, change_attributes, check_values
+from broker.topics.attributes import (
+    AttributeChange,
+    authorize_deletion,
+    change_attributes,
+    check_values,
+)
 from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
 from broker.topics.consumption import awaited_groups, groups_for_copy
@@ -191,6 +196,7 @@ class TopicHandlers:
         if (topic := store.topic(name)) is not None:
             bounds = (store.queue_bounds(topic.topic_id, at) for at in range(topic.queue_count))
             count = sum(high - low for low, high in bounds)
+            authorize_deletion(self._context, command, self._context.store.topic(name))
             await self._context.raft.submit(commands.encode_delete_topic(name))
             self._context.audit(command, f"deleted topic {name}: messages={count}")
             logger.info("topic deleted: topic=%s", name)
@@ -330,7 +336,7 @@ class TopicHandlers:
         existing = self._context.store.topic(config.name)
         before = {} if existing is None else existing.attributes
         change = AttributeChange(Kind.TOPIC, config.name, before, config.attributes)
-        change.authorize(self._context, command)
+        config = replace(config, attributes=change.authorize(self._context, command))
         self._context.gate.check()
         self._check_capacity(command, {config.name})
         with self._context.team_usage.creating(Quota.TOPICS, config.name):

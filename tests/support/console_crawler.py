@@ -36,6 +36,8 @@ PAGES = MappingProxyType(
         "/waiting": {},
         "/delayed": {"topic": "topic", "id": "delayed"},
         "/clients": {},
+        "/teams": {},
+        "/team": {"name": "text"},
         "/users": {},
         "/search": {"q": "text"},
         "/login": {"next": "text"},

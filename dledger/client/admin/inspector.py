@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from dledger.attributes import claiming
 from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
@@ -238,7 +239,7 @@ class Inspector:
             config = await group_config(self._session, broker_name, name)
             if config is None:
                 return False
-            attributes = {**config.attributes, **changes}
+            attributes = {**config.attributes, **claiming(config.attributes, changes)}
             kept = {key: value for key, value in attributes.items() if value is not None}
             body = encode_group_config(msgspec.structs.replace(config, attributes=kept))
             code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from dledger.attributes import claiming
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import EXT_COPY, ORDER_TOPIC_NAMESPACE, RequestCode, ResponseCode
@@ -69,6 +70,7 @@ class Topology:
         self, broker_name: str, config: TopicConfig, attributes: Mapping[str, str | None]
     ) -> None:
         """Like `update`, but set only the given attributes, or remove those that are `None`."""
+        attributes = claiming(config.attributes, attributes)
         parts = (f"-{of}" if to is None else f"+{of}={to}" for of, to in attributes.items())
         header = topic_header(config, ",".join(parts))
         await self._session.call_leader(broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)

@@ -119,6 +119,7 @@ def test_a_new_broker_group_gets_all_of_the_clusters_state(one: Operator, comman
     one.run("topic quota t --messages 500")
     one.run("config set store.retention_hours=7d")
     one.run("user rotate shop")  # the first secret stays valid for an hour
+    one.run("team set all --prefix t --prefix urgent --topics 1")  # refuses no copy
     one.run("user create former")
     one.run("user update former --disable")
     one.call(lambda a: a.create_group(GroupConfig(name="g", retry_max=2, attributes={"a": "b"})))
@@ -159,10 +160,12 @@ def test_changing_the_queues_of_a_priority_topic_names_the_effect(one: Operator)
 def test_doctor_reports_a_change_that_missed_a_broker_group(two: Operator) -> None:
     two.cluster.stop("broker-b-0")
     two.run("user rotate shop", code=3)
+    two.run("team set shop", code=3)
     two.run("topic quota t --messages 5", code=3)
     two.cluster.restart("broker-b-0")
     two.cluster.wait_until_serving()
     found = two.disagreements(code=4)
+    assert "team shop " in found
     assert "user shop differs: secret is " in found
     assert "topic t differs: " in found and "5 in broker-a but not set in broker-b" in found
 

@@ -17,6 +17,7 @@ ROLE_COMMANDS = {
     "monitor": [
         "status",
         "doctor",
+        "team list",
         "topic list",
         "topic show orders",
         "topic quota orders",
@@ -30,6 +31,9 @@ ROLE_COMMANDS = {
         "status",
         "doctor",
         "config show",
+        "team set ops --topics 5",
+        "team show ops",
+        "team delete ops",
         "group transfer-leader broker-a",
     ],
     "manager": [
