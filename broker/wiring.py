@@ -63,6 +63,7 @@ from broker.migration.remaining import RemainingMessagesHandlers
 from broker.migration.retries import RetryExportHandlers
 from broker.monitoring.consume_stats import StatisticsHandlers
 from broker.monitoring.consumer_status import ConsumerStatusHandlers
+from broker.monitoring.delivery_holds import DeliveryServices
 from broker.monitoring.inspection import InspectionHandlers
 from broker.monitoring.pending_messages import PendingMessagesHandlers
 from broker.monitoring.retention_risks import RetentionRiskHandlers
@@ -246,6 +247,7 @@ def make_context(
             expiry_ms=int(timing.client_expiry_s * 1000),
             groups_max=lambda: context.config.limits.groups_max,
             members_max=limits.members_max,
+            wall_ms=clock.wall_ms,
         ),
         tasks=tasks,
         on_fatal=on_fatal,
@@ -384,6 +386,7 @@ def make_services(
     pulls = PullHandlers(context, catalog, offsets.commit_from_pull, resets.pending, subscribers)
     outputs = OutputWriter(context, sends)
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
+    deliveries = DeliveryServices(reader, lock_clock, exchanges, output_forwarder)
     registrar = Registrar(context, catalog, client, config.nameservers, shared_address)
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
     listeners = (
@@ -444,7 +447,7 @@ def make_services(
         AssignmentHandlers(context, catalog, client, clients.shares_changed),
         StatisticsHandlers(context, reader),
         InspectionHandlers(context, reader),
-        ConsumerStatusHandlers(context, reader),
+        ConsumerStatusHandlers(context, deliveries),
         PendingMessagesHandlers(context),
         RetentionRiskHandlers(context, reader, sends.admission.backlogs.refusals),
         DeadLetterHandlers(context),

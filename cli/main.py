@@ -41,7 +41,7 @@ from cli.commands.doctor import doctor
 from cli.commands.message import explain, trace, waiting
 from cli.commands.produce import produce
 from cli.commands.servers import broker_app, nameserver_app
-from cli.commands.stuck_consumers import give_up, retry, skip, why
+from cli.commands.stuck_consumers import give_up, history, retry, skip, why
 from cli.errors import CommandError, ExitCode
 from cli.options import file_option
 from cli.output import open_outputs, print_line, print_notice
@@ -125,6 +125,7 @@ topic.app.command("quota")(quota.topic_quota)
 consumer.app.command("quota")(quota.group_quota)
 consumer.app.command("guard")(quota.group_guard)
 consumer.app.command("why")(why)
+consumer.app.command("history")(history)
 message.app.command("explain")(explain)
 message.app.command("waiting")(waiting)
 message.app.command("retry")(retry)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from dledger.escaping import escape_json, escape_line, escape_text
+from dledger.units import format_duration
 
 _is_closed = False  # standard output was closed at startup
 _WRAPPED_ROWS_MAX = 200  # rich takes half a millisecond per row
@@ -110,17 +111,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title:
 
 def duration(seconds: float | None) -> str | None:
     """Format a duration in its two largest units, such as `2 d 5 h`."""
-    if seconds is None:
-        return None
-    left = int(seconds)
-    parts: list[str] = []
-    for name, size in (("d", 86_400), ("h", 3600), ("min", 60), ("s", 1)):
-        if left >= size or (name == "s" and not parts):
-            parts.append(f"{left // size} {name}")
-            left %= size
-        elif parts:
-            break
-    return " ".join(parts[:2])
+    return None if seconds is None else format_duration(seconds)
 
 
 def confirm(prompt: str, *, needs_answer: bool = False) -> bool:

@@ -49,6 +49,29 @@ class Kind(StrEnum):
     # Deliveries
     RETENTION = "retention"
     SUBSCRIPTIONS = "subscriptions"
+    REPAIR = "repair"
+    DISABLED = "disabled"
+    UNREADABLE = "unreadable"
+    CRASH_LOOP = "crash-loop"
+    OUTPUTS = "outputs"
+    ROUTING = "routing"
+    COPIES = "copies"
+    IN_FLIGHT_LIMIT = "in-flight-limit"
+    NO_CONSUMER = "no-consumer"
+    PAUSED = "paused"
+    REFUSED = "refused"
+    DELIVERY_QUOTA = "delivery-quota"
+    FAILING = "failing"
+    DEAD_LETTER = "dead-letter"
+    IN_FLIGHT = "in-flight"
+    ORDER = "order"
+    PRIORITY = "priority"
+    REDELIVERIES = "redeliveries"
+    QUEUE_LOCK = "queue-lock"
+    RESET = "reset"
+    NOT_DUE = "not-due"
+    TRANSACTION = "transaction"
+    CONSUMER_LAG = "consumer-lag"
     # Maintenance
     TASKS = "tasks"
     LAG = "lag"
@@ -74,6 +97,7 @@ class Advice(NamedTuple):
 
 
 _RUNBOOKS: Final = "operations/runbooks.md"
+_CONSUMERS: Final = "operations/stuck-consumers.md"
 
 CATALOG: Final[Mapping[str, Advice]] = {
     Kind.BROKERS: Advice(
@@ -162,6 +186,86 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.SUBSCRIPTIONS: Advice(
         f"{_RUNBOOKS}#a-consumer-group-lags",
         "give all members of a consumer group the same topics and filters",
+    ),
+    Kind.REPAIR: Advice(
+        f"{_CONSUMERS}#damaged-messages",
+        "keep the other replicas running, so that the leader can fetch an intact copy",
+    ),
+    Kind.DISABLED: Advice(f"{_CONSUMERS}#refused-reads", "enable it with `mqadmin updateSubGroup`"),
+    Kind.UNREADABLE: Advice(f"{_CONSUMERS}#refused-reads", "allow reading in the topic's settings"),
+    Kind.CRASH_LOOP: Advice(
+        f"{_CONSUMERS}#missing-consumers",
+        "read the consumers' logs; `dledger consumer history` shows when each one left",
+    ),
+    Kind.OUTPUTS: Advice(
+        f"{_CONSUMERS}#copies-that-wait",
+        "run `dledger broker-group blocked-outputs`, and remove the cause that it names",
+    ),
+    Kind.ROUTING: Advice(
+        f"{_CONSUMERS}#copies-that-wait",
+        "let the workers of the queue catch up, or free disk space",
+    ),
+    Kind.COPIES: Advice(
+        f"{_CONSUMERS}#copies-that-wait",
+        "start the slowest consumer group, delete dead letters, or enlarge the disk",
+    ),
+    Kind.IN_FLIGHT_LIMIT: Advice(
+        f"{_CONSUMERS}#unfinished-messages", "make the consumers acknowledge what they receive"
+    ),
+    Kind.NO_CONSUMER: Advice(
+        f"{_CONSUMERS}#missing-consumers",
+        "start a consumer that subscribes to it, or run `dledger consumer release` if the group "
+        "no longer reads the topic",
+    ),
+    Kind.PAUSED: Advice(f"{_CONSUMERS}#missing-consumers", "resume or close the consumer"),
+    Kind.REFUSED: Advice(
+        f"{_CONSUMERS}#refused-reads",
+        "grant the permission, or remove the cause that the error names",
+    ),
+    Kind.DELIVERY_QUOTA: Advice(
+        f"{_CONSUMERS}#refused-reads", "wait, or raise the quota of the group or its team"
+    ),
+    Kind.FAILING: Advice(
+        f"{_CONSUMERS}#unfinished-messages", "fix the handler, or run `dledger message give-up`"
+    ),
+    Kind.DEAD_LETTER: Advice(
+        f"{_CONSUMERS}#unfinished-messages", "fix the cause, and run `dledger dlq replay`"
+    ),
+    Kind.IN_FLIGHT: Advice(
+        f"{_CONSUMERS}#unfinished-messages",
+        "inspect the consumer's process, or run `dledger message skip` or `dledger message "
+        "give-up`",
+    ),
+    Kind.ORDER: Advice(
+        f"{_CONSUMERS}#messages-that-go-first", "finish or skip the oldest message of the queue"
+    ),
+    Kind.PRIORITY: Advice(
+        f"{_CONSUMERS}#messages-that-go-first",
+        "add consumers, or send fewer messages with a high priority",
+    ),
+    Kind.REDELIVERIES: Advice(
+        f"{_CONSUMERS}#messages-that-go-first",
+        "fix the failures, or give the consumers longer leases",
+    ),
+    Kind.QUEUE_LOCK: Advice(
+        f"{_CONSUMERS}#messages-that-wait-for-an-event",
+        "wait until the lock expires; a consumer that is closed releases its locks",
+    ),
+    Kind.RESET: Advice(
+        f"{_CONSUMERS}#messages-that-wait-for-an-event",
+        "wait for the consumer's next pull, or restart it",
+    ),
+    Kind.NOT_DUE: Advice(
+        f"{_CONSUMERS}#messages-that-wait-for-an-event",
+        "wait until it is due; `dledger message retry` delivers a failed message now",
+    ),
+    Kind.TRANSACTION: Advice(
+        f"{_CONSUMERS}#messages-that-wait-for-an-event",
+        "keep a producer of its producer group running, with a checker that knows the outcome",
+    ),
+    Kind.CONSUMER_LAG: Advice(
+        f"{_CONSUMERS}#unfinished-messages",
+        "look for the cause with `dledger consumer why`; add consumers if they are only slow",
     ),
     Kind.TASKS: Advice(
         f"{_RUNBOOKS}#a-background-task-keeps-failing", "remove the cause that the error names"

@@ -89,6 +89,7 @@ class _Drain:
         is_moved: Whether the latest request named other queues than the outputs do.
         stored: The progress of a set that takes several requests, by its number.
         error: Why the latest attempt failed, if it did.
+        groups: The consumer groups whose outputs have failed or were refused because of `error`.
         blocked: The number of the oldest set, if a request with just one of its outputs has failed.
         turn: Held during an attempt and during a drop, so that a set has only one of these fates.
         dropped: Ends the pause after a failure.
@@ -98,6 +99,7 @@ class _Drain:
     is_moved: bool = False
     stored: dict[int, Locations] = field(default_factory=dict)
     error: DLedgerError | None = None
+    groups: set[str] = field(default_factory=set)
     blocked: int | None = None
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     dropped: asyncio.Event = field(default_factory=asyncio.Event)
@@ -146,8 +148,9 @@ class OutputForwarder(Service):
         Raises:
             OlderVersionError: One of them cannot receive forwarded outputs.
         """
-        for destination in sets:
+        for destination, outputs in sets.items():
             if failure := self._failure(destination):
+                self._drains[destination].groups.add(outputs.group)
                 raise FlowControlError(
                     f"earlier outputs for topic {destination.topic} in {destination.broker_name} "
                     f"are not stored yet: {failure}; see "
@@ -309,6 +312,13 @@ class OutputForwarder(Service):
 
     # --- requests of operators --------------------------------------------------------------
 
+    def failing_destination(self, group: str) -> str | None:
+        """Return a broker group that fails to store outputs for which a consumer group waits."""
+        for destination, drain in self._drains.items():
+            if drain.error is not None and group in drain.groups:
+                return destination.broker_name
+        return None
+
     def blocked(self) -> list[BlockedOutputs]:
         """Return each set that has been tried by itself, and has failed."""
         found = []
@@ -391,6 +401,7 @@ class OutputForwarder(Service):
             else:
                 failures, drain.count_max = 0, min(2 * drain.count_max, OUTPUTS_MAX)
                 drain.error = None
+                drain.groups.clear()
                 health.record_success(TASK, instance)
         health.record_success(TASK, instance)
         self._drains.pop(destination, None)
@@ -412,6 +423,7 @@ class OutputForwarder(Service):
         try:
             located = iter(await self._store(name, destination.topic, placed))
         except DLedgerError:
+            drain.groups.update(each.group for each in placed)
             if sum(len(each.outputs) for each in placed) == 1:
                 drain.blocked = min(batch)
             raise

@@ -36,6 +36,7 @@ from dledger.errors import (
     InvalidParameterError,
     RequestError,
 )
+from dledger.member_events import Change
 from dledger.message import validate_group
 from dledger.model import GroupConfig, MessageModel
 from dledger.remoting.bodies.clients import (
@@ -264,6 +265,11 @@ class ClientHandlers(Service):
         self._connections.pop(connection_id, None)
         self._fingerprints.pop(connection_id, None)
         for group in self._context.clients.connection_lost(connection_id):
+            self._notify_later(group)
+
+    def on_client_closed(self, connection_id: int) -> None:
+        """Remove a client that has announced its end from all producer and consumer groups."""
+        for group in self._context.clients.connection_lost(connection_id, Change.CLOSED):
             self._notify_later(group)
 
     def expire(self) -> None:

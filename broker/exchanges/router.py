@@ -31,12 +31,13 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.messages_command import EncodedMessage
 from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ack
 from broker.replicated.pop_table import RunKey, pack_bits
+from broker.runtime.fence import RetiredError
 from broker.runtime.time_slices import until_deadline
 from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.task_queues import has_task_body, may_lack_workers
-from dledger.errors import DLedgerError, TopicNotFoundError
+from dledger.errors import DiskFullError, DLedgerError, TopicNotFoundError
 from dledger.message import decode_stored, stored_properties
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
@@ -94,6 +95,16 @@ class ExchangeRouter(Service):
             return True
         self._paused_s.pop((topic_id, queue), None)
         return False
+
+    def obstacle(self, source: TopicConfig, queue: str) -> str | None:
+        """Return why nothing can be copied from an exchange to a queue now, or None."""
+        try:
+            target, backlog = self._target(source, queue)
+            self._admit_copies(queue, 0)
+        except (DiskFullError, RetiredError, TopicNotFoundError) as error:
+            return str(error)
+        has_room = min(backlog.room(policy_of(target))) > 0
+        return None if has_room else f"topic {queue} is at its backlog limit"
 
     def on_serving(self, term: int) -> None:
         """Resume routing for all bindings."""
@@ -154,7 +165,7 @@ class ExchangeRouter(Service):
         Return the seconds until there may be more to do, or None if only new messages can follow.
         """
         context, store = self._context, self._context.store
-        source, target = store.topic_by_id(topic_id), store.topic(queue)
+        source = store.topic_by_id(topic_id)
         rules = bindings.rules_of(store.rows, topic_id, queue)
         if source is None or rules is None:
             self._queues[topic_id].remove(queue)
@@ -163,16 +174,9 @@ class ExchangeRouter(Service):
             return None
         if self.is_paused(topic_id, queue):
             return _FULL_S
-        if target is None:
-            raise TopicNotFoundError(
-                f"tasks of {source.name} wait for the queue {queue}, which this broker group "
-                "lacks: create its topic here, or delete the queue"
-            )
-        policy, backlog = policy_of(target), Backlog()
-        if policy.has_backlog_limit:
-            backlog = self._limits.backlog_for(target, BATCH_MESSAGES_MAX, BATCH_BYTES_MAX)
+        target, backlog = self._target(source, queue)
         criteria = PopCriteria(queue, test=functools.partial(self._matches, rules))
-        if min(room := backlog.room(policy)) > 0:
+        if min(room := backlog.room(policy_of(target))) > 0:
             choices = self._choose(source, criteria, *room)
         else:  # the exchange must not keep the messages of other queues for this one
             choices = [each for each in self._choose(source, criteria, 1, 1) if not each.messages]
@@ -184,8 +188,7 @@ class ExchangeRouter(Service):
         context.gate.check()
         sizes = [message.size_bytes for choice in choices for message in choice.messages]
         if sizes:  # pops whose copies are refused would use up the room for acknowledgements
-            context.check_room_for_outputs(sum(sizes))
-            context.gate.admit_copies([queue], sum(sizes))
+            self._admit_copies(queue, sum(sizes))
         backlog.begin_send(len(sizes), sum(sizes))  # before any other send can take the room
         is_stored = None
         try:
@@ -196,6 +199,21 @@ class ExchangeRouter(Service):
         if not any(choice.messages or choice.rest for choice in choices):
             await asyncio.sleep(_SKIP_INTERVAL_S)
         return 0.0
+
+    def _target(self, source: TopicConfig, queue: str) -> tuple[TopicConfig, Backlog]:
+        """Return a queue's topic, and its backlog if that is limited."""
+        if (target := self._context.store.topic(queue)) is None:
+            raise TopicNotFoundError(
+                f"tasks of {source.name} wait for the queue {queue}, which this broker group "
+                "lacks: create its topic here, or delete the queue"
+            )
+        if not policy_of(target).has_backlog_limit:
+            return target, Backlog()
+        return target, self._limits.backlog_for(target, BATCH_MESSAGES_MAX, BATCH_BYTES_MAX)
+
+    def _admit_copies(self, queue: str, size_bytes: int) -> None:
+        self._context.check_room_for_outputs(size_bytes)
+        self._context.gate.admit_copies([queue], size_bytes)
 
     def _choose(
         self, source: TopicConfig, criteria: PopCriteria, count_left: int, bytes_left: int

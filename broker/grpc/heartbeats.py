@@ -80,6 +80,7 @@ class GrpcHeartbeatHandlers:
     def terminate(self, call: ServiceCall, request: pb.NotifyClientTerminationRequest) -> None:
         """Unregister a client."""
         self._renewal.left(call.client.client_id)
+        self._clients.on_client_closed(call.client.id)
         self._table.leave(call.client)
         call.reply(pb.NotifyClientTerminationResponse(status=OK))
 

@@ -99,6 +99,8 @@ class Backlogs:
             group: The consumer group.
             offsets: Its offsets by topic and queue id, from `group_offsets`.
         """
+        if self._context.clients.is_broadcasting(group):
+            return []  # any stored offsets are not those of its members
         found = []
         for name in sorted({name for name, _ in offsets}):
             topic = self._store.topic(name)

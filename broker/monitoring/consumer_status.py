@@ -19,16 +19,18 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import Backlogs, FirstUnconsumed, group_offsets
+from broker.monitoring.delivery_holds import DeliveryHolds, DeliveryServices
 from broker.monitoring.queue_progress import QueueProgress
 from broker.replicated.topic_groups import waits_for
 from broker.runtime.client_registry import latest
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
 from broker.topics.history_recorder import HistoryRecorder
+from dledger import findings
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import GROUP_TOPIC_PREFIXES, REPLAY_GROUP
 from dledger.codes import RequestCode as Code
-from dledger.model import MessageModel, TopicConfig
+from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import BacklogHeader
 from dledger.remoting.bodies import backlogs as bodies
 from dledger.remoting.bodies.backlogs import (
@@ -56,9 +58,10 @@ SAMPLE_COUNT: Final = 16  # messages per queue from which its size is estimated
 class ConsumerStatusHandlers:
     """Handlers that report consumer groups' progress and unacked messages."""
 
-    def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
+    def __init__(self, context: BrokerContext, services: DeliveryServices) -> None:
         self._context = context
-        self._reader = reader
+        self._services = services
+        self._reader = reader = services.reader
         self._backlogs = Backlogs(context, reader)
         if context.authorizer is not None:
             context.authorizer.on_consumer_denied = self._record_denial
@@ -136,7 +139,8 @@ class ConsumerStatusHandlers:
         names.update(online.subscriptions if online else (), [system_topics.retry_topic(group)])
         topics = self._usable(command, [header.topic, *sorted(names - {header.topic})])
         refs = [(topic, n) for topic in topics for n in range(topic.read_queue_count)]
-        progress = QueueProgress(context, self._reader, group)
+        holds = DeliveryHolds(context, self._services, group)
+        progress = QueueProgress(context, self._reader, group, holds)
         queues: list[QueueBacklog] = []
         for topic, queue_id in refs[:QUEUES_SHOWN_MAX]:
             is_named = (topic.name, queue_id) == (header.topic, header.queue_id)
@@ -156,7 +160,10 @@ class ConsumerStatusHandlers:
             ],
             queues=queues,
             is_whole=len(refs) <= QUEUES_SHOWN_MAX,
-            refusal=self._refusal(command, group),
+            refusal=self._refusal(command, group, holds),
+            is_broadcasting=context.clients.is_broadcasting(group),
+            holds=holds.of_group,
+            member_history=context.clients.histories.of(group),
             keeps_history=HistoryRecorder(context).is_enabled,
             copies_deleted_ms=progress.copies_deleted_ms(),
             expired=sum(context.counters.expired.get((topic.name, group), 0) for topic in topics),
@@ -199,6 +206,7 @@ class ConsumerStatusHandlers:
         if letters is not None and high > low:
             low = max(low, store.consumer_offset(REPLAY_GROUP, letters.name, 0) or 0)
         config, online = store.group(name), context.clients.consumer_group(name)
+        holds = DeliveryHolds(context, self._services, name)
         return GroupBacklog(
             group=name,
             behind=sum(backlog.messages for backlog in backlogs),
@@ -214,10 +222,10 @@ class ConsumerStatusHandlers:
             deleted=max(deleted, sum(backlog.deleted for backlog in backlogs)),
             rate=rate,
             lags={backlog.topic: backlog.messages for backlog in backlogs},
-            refusal=self._refusal(command, name),
+            refusal=self._refusal(command, name, holds),
+            hold=holds.first_at(oldest[2], oldest[0]) if oldest[2] else None,
             is_disabled=config is not None and not config.consume_enable,
-            is_broadcasting=online is not None
-            and online.message_model == MessageModel.BROADCASTING.value,
+            is_broadcasting=context.clients.is_broadcasting(name),
         )
 
     def _clients(self, groups: Iterable[str], *, with_producers: bool) -> Iterator[ClientInfo]:
@@ -244,7 +252,10 @@ class ConsumerStatusHandlers:
                 group, Refusal(self._context.clock.wall_ms(), topic, text)
             )
 
-    def _refusal(self, command: Command, group: str) -> RefusalInfo | None:
+    def _refusal(self, command: Command, group: str, holds: DeliveryHolds) -> RefusalInfo | None:
+        for hold in holds.of_group:
+            if hold.kind == findings.Kind.DELIVERY_QUOTA:  # released tools know no holds
+                return RefusalInfo(at_ms=self._context.clock.wall_ms(), text=hold.text)
         found = self._context.activity.refusal(group)
         if found is None or (
             found.topic and not self._context.may(command, of_topic(found.topic, USE))

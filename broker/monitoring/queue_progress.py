@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import cached_property
 from typing import Final
 
@@ -10,6 +12,7 @@ from broker.context import BrokerContext
 from broker.lite.reports import LiteReport
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import queue_lag
+from broker.monitoring.delivery_holds import DeliveryHolds
 from broker.replicated.bindings import is_routed
 from broker.replicated.history_table import history_of
 from broker.replicated.offset_resets import is_pending
@@ -25,9 +28,11 @@ from broker.replicated.pop_table import (
     valid_cursor,
 )
 from broker.replicated.topic_generations import first_offset, generation_of
+from broker.runtime.background_reads import background_reads
 from broker.runtime.consumer_activity import GroupQueue, Pop
 from broker.runtime.message_reader import MessageReader
 from dledger.codes import Permission
+from dledger.errors import RepairPendingError
 from dledger.model import TopicConfig
 from dledger.offset_history import EventKind
 from dledger.remoting.bodies.backlogs import LiteMessage, QueueBacklog, UnackedRange
@@ -38,7 +43,10 @@ RUNS_SHOWN_MAX: Final = 20  # per queue
 class QueueProgress:
     """Reader of a consumer group's state in its queues. Create one for each request."""
 
-    def __init__(self, context: BrokerContext, reader: MessageReader, group: str) -> None:
+    def __init__(
+        self, context: BrokerContext, reader: MessageReader, group: str, holds: DeliveryHolds
+    ) -> None:
+        self._holds = holds
         self._context = context
         self._reader = reader
         self._group = group
@@ -69,19 +77,22 @@ class QueueProgress:
         if run_count:
             runs += [run for _, run in runs_by_time(rows, key, RUNS_SHOWN_MAX)]
         named = [at for at in (lag.first, wanted) if at is not None]
+        if topic.is_lite:
+            named += self._most_delivered(key, filter(None, runs))
         lite = self._lite_messages(topic, named) if topic.is_lite else None
         named += [each.blocker for each in lite or () if each.blocker is not None]
         if run_count > RUNS_SHOWN_MAX:
             runs += [run_of_message(rows, key, at) for at in named]
         out = [self._range(queue, key, run) for run in dict.fromkeys(runs) if run is not None]
         pulled = context.statistics.pull_offset(group, topic.topic_id, queue_id) or 0
+        next_ms = self._stored_ms(topic, queue_id, lag.first)
         return QueueBacklog(
             topic=topic.name,
             queue_id=queue_id,
             offset_min=low,
             offset_max=high,
             offset=-1 if offset is None else offset,
-            next_ms=self._reader.store_timestamp(topic.topic_id, queue_id, lag.first) or 0,
+            next_ms=next_ms,
             moved_ms=context.activity.moved_ms(queue),
             given=cursor if cursor >= 0 else pulled,
             is_popped=cursor >= 0,
@@ -98,6 +109,7 @@ class QueueProgress:
             ttl_ms=policy_of(topic).ttl_ms or 0,
             history=history_of(rows, group, topic.topic_id, queue_id),
             lite=lite,
+            holds=self._holds.of_queue(topic, queue_id, lag, next_ms),
         )
 
     def copies_deleted_ms(self) -> int:
@@ -119,16 +131,29 @@ class QueueProgress:
                     times = [
                         e.at_ms for e in history if (e.kind, e.end) == (EventKind.TRIMMED, low)
                     ]
-                    oldest_ms = self._reader.store_timestamp(topic.topic_id, queue_id, low)
+                    oldest_ms = self._stored_ms(topic, queue_id, low)
                     found.append(min(times, default=oldest_ms or now_ms))
         return max(found)
+
+    def _stored_ms(self, topic: TopicConfig, queue_id: int, offset: int) -> int:
+        with suppress(RepairPendingError):  # a hold reports it
+            return self._reader.store_timestamp(topic.topic_id, queue_id, offset) or 0
+        return 0
+
+    def _most_delivered(self, key: bytes, runs: Iterable[RunKey]) -> list[int]:
+        """Return the offset of the lite message with the most redeliveries, if any has one."""
+        rows = ((run, run_row(self._context.store.rows, key, run)) for run in runs)
+        repeated = [(row.deliveries, run.start) for run, row in rows if row and row.deliveries > 1]
+        return [max(repeated)[1]] if repeated else []
 
     def _lite_messages(self, parent: TopicConfig, offsets: list[int]) -> list[LiteMessage] | None:
         """Return the states of messages, or None if the group does not consume lite topics."""
         report = LiteReport(self._context, self._reader, parent, self._group)
         if report.table.group(self._group) is None:
             return None
-        return list(filter(None, map(report.message, offsets)))
+        with suppress(RepairPendingError), background_reads():
+            return list(filter(None, map(report.message, dict.fromkeys(offsets))))
+        return []
 
     @cached_property
     def _pops(self) -> dict[GroupQueue, list[Pop]]:

@@ -32,6 +32,7 @@ from broker.replicated.pop_table import (
     runs_by_time,
     valid_cursor,
 )
+from dledger.findings import Kind
 from dledger.model import TopicConfig
 from store.state.feature_tables import RowReader
 
@@ -133,7 +134,7 @@ class Choice:
         visible_ms: When the next unacked message becomes visible, or None.
         skipped: The number of scanned messages that the filter rejected.
         expired: The number of those that were rejected because their TTL is over.
-        is_full: Too many earlier pops are unacked to deliver new messages.
+        hold: Why the scan did not get to the messages that were never delivered, or None.
         is_unfinished: The scan stopped early without finding a message.
         has_more: Further messages may be deliverable now, which one run could not include.
     """
@@ -145,9 +146,14 @@ class Choice:
     visible_ms: int | None = None
     skipped: int = 0
     expired: int = 0
-    is_full: bool = False
+    hold: Kind | None = None
     is_unfinished: bool = False
     has_more: bool = False
+
+    @property
+    def is_full(self) -> bool:
+        """Whether too many earlier pops are unacked to deliver new messages."""
+        return self.hold is Kind.IN_FLIGHT_LIMIT
 
 
 class _RunBuilder:
@@ -242,13 +248,17 @@ class QueueView:
         """
         choice, builder = Choice(), _RunBuilder(count_max, bytes_max, budget)
         stop = self.cursor
-        if not self._has_runs or self._take_redeliveries(choice, builder, now_ms):
-            choice.is_full = self._run_count >= RUNS_MAX
-            if not choice.is_full and builder.reaches(self.cursor):
-                stop = self._take_new(choice, builder, expiry)
-            choice.has_more |= not choice.is_full and stop < self.offset_max
-        else:
+        choice.hold = self._take_redeliveries(choice, builder, now_ms) if self._has_runs else None
+        if choice.hold is not None:
             choice.has_more = True
+        elif self._run_count >= RUNS_MAX:
+            choice.hold = Kind.IN_FLIGHT_LIMIT
+        else:
+            if builder.reaches(self.cursor):
+                stop = self._take_new(choice, builder, expiry)
+            else:
+                choice.hold = Kind.REDELIVERIES
+            choice.has_more |= stop < self.offset_max
         choice.messages = sorted(builder.messages)
         choice.rest = max(0, self.offset_max - stop)
         if choice.messages or builder.dropped or stop > self.cursor or self._seen < 0:
@@ -260,8 +270,8 @@ class QueueView:
 
     # --- redeliveries ---------------------------------------------------------------------------
 
-    def _take_redeliveries(self, choice: Choice, builder: _RunBuilder, now_ms: int) -> bool:
-        """Select the messages due for redelivery. Return whether new messages may follow."""
+    def _take_redeliveries(self, choice: Choice, builder: _RunBuilder, now_ms: int) -> Kind | None:
+        """Select the messages due for redelivery. Return why no new ones may follow, or None."""
         order, test = self._criteria.order, self._criteria.test
         runs = runs_by_time(self._state.rows, self._key, self._run_count if order else 1)
         if not order and runs and runs[0][0] <= now_ms:
@@ -272,7 +282,7 @@ class QueueView:
         choice.visible_ms = min(later, default=None)
         repeats = order and self._is_retry()
         if later and order and not repeats:
-            return False
+            return Kind.ORDER
         visible = [key for until_ms, key in runs if until_ms <= now_ms or repeats]
         # A retry of the same attempt does not count as another delivery.
         candidates: Iterable[_Candidate] = self._candidates(visible, repeats and self._is_new)
@@ -283,27 +293,27 @@ class QueueView:
         dead_bytes = 0
         for key, offset, chosen in candidates:
             if not builder.count_left:
-                return False
+                return Kind.REDELIVERIES
             bit = 1 << offset - key.start
             if chosen is None:
                 builder.dropped[key] = builder.dropped.get(key, 0) | bit
             elif self._criteria.is_exhausted(chosen):
                 choice.dead.append(DeadLetterCandidate(key, *chosen))
                 if order:
-                    return False  # later messages must wait until it is dead-lettered
+                    return Kind.ORDER  # later messages must wait until it is dead-lettered
                 if (dead_bytes := dead_bytes + chosen.size_bytes) >= READ_BYTES_MAX:
                     break  # no more can be copied at once
             elif test is not None and not test(chosen.physical_offset, chosen.size_bytes):
                 builder.dropped[key] = builder.dropped.get(key, 0) | bit
                 if builder.budget.charge(chosen.physical_offset, chosen.size_bytes):
-                    return False
+                    return Kind.REDELIVERIES
             elif self._can_join(builder.messages, chosen):
                 if not builder.put(chosen):
-                    return False
+                    return Kind.REDELIVERIES
                 builder.taken[key] = builder.taken.get(key, 0) | bit
             elif order:
-                return False
-        return self._is_new or not builder.messages
+                return Kind.ORDER
+        return None if self._is_new or not builder.messages else Kind.REDELIVERIES
 
     def _is_retry(self) -> bool:
         attempt_id = self._criteria.attempt_id

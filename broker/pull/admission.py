@@ -5,8 +5,6 @@ from __future__ import annotations
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of
 from broker.replicated.lite_table import LiteTable
-from broker.runtime.consumer_activity import Refusal
-from broker.runtime.quotas import PullQuotaExceededError
 from broker.topics.catalog import Catalog
 from dledger.attributes import GUARD, REFUSE, value_of
 from dledger.codes import Permission
@@ -73,12 +71,7 @@ def check_group(context: BrokerContext, catalog: Catalog, name: str) -> None:
         DLedgerError: As for `check_group_may_consume`.
     """
     group = check_group_may_consume(context, catalog, name)
-    if group is not None:
-        try:
-            context.quotas.check_pull(group, context.clock.monotonic())
-        except PullQuotaExceededError as error:
-            context.activity.refused(name, Refusal(context.clock.wall_ms(), "", str(error)))
-            raise
+    context.quotas.check_pull(group, context.clock.monotonic())
 
 
 def check_group_may_consume(
@@ -123,18 +116,22 @@ def check_filter(
 ) -> None:
     """Check a read's filter (type and text), because what it rejects is skipped for all members.
 
-    Unless the group has a guard setting, only reads that can skip kept messages are checked.
-
     Raises:
         SubscriptionDiffersError: The member that joined first uses a different filter.
     """
-    config, clients = context.store.group(group), context.clients
-    guard = None if config is None else value_of(config.attributes, GUARD)
-    if guard == REFUSE or (guard is None and _can_skip_kept(context, group, topic, filter_[1])):
+    clients = context.clients
+    if is_filter_checked(context, group, topic, filter_[1]):
         wanted = SubscriptionData(topic=topic, expression_type=filter_[0], expression=filter_[1])
         clients.check_same_filter(
             group, clients.client_id_of(group, connection_id), wanted, is_pull=is_pull
         )
+
+
+def is_filter_checked(context: BrokerContext, group: str, topic: str, expression: str) -> bool:
+    """Return whether a filter must match the members': by default, if it can skip kept messages."""
+    config = context.store.group(group)
+    guard = None if config is None else value_of(config.attributes, GUARD)
+    return guard == REFUSE or (guard is None and _can_skip_kept(context, group, topic, expression))
 
 
 def _can_skip_kept(context: BrokerContext, group: str, topic: str, expression: str) -> bool:

@@ -161,11 +161,17 @@ class LockClock:
 
 def holder(rows: RowReader, group: str, topic: str, queue_id: int, now_ms: int) -> str | None:
     """Return the client that owns a queue's lock at `now_ms` (a `LockClock` time), or None."""
+    lock = lock_of(rows, group, topic, queue_id, now_ms)
+    return None if lock is None else lock.client_id
+
+
+def lock_of(rows: RowReader, group: str, topic: str, queue_id: int, now_ms: int) -> LockRow | None:
+    """Return a queue's lock, unless it has expired at `now_ms` (a `LockClock` time)."""
     raw = rows.get(LOCKS, lock_key(group, topic, queue_id))
     if raw is None:
         return None
     row = _decode(raw)
-    return row.client_id if now_ms - row.renewed_ms < EXPIRY_MS else None
+    return row if now_ms - row.renewed_ms < EXPIRY_MS else None
 
 
 def lockable_queues(

@@ -17,9 +17,11 @@ from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
 from broker.messages.fair_share import exceeds_share
+from broker.runtime.member_history import MemberHistories
 from dledger.attributes import GUARD, REFUSE, WARN
 from dledger.codes import RETRY_PREFIX, ResponseCode
 from dledger.errors import FlowControlError, InvalidParameterError, RequestError
+from dledger.member_events import Change
 from dledger.message import trim
 
 logger = logging.getLogger(__name__)
@@ -110,6 +112,7 @@ class ConsumerGroup:
         members: The members by connection ID.
         subscriptions: By topic, the newest subscription among the present members.
         since_ms: By topic, the time at which the first member subscribed.
+        joined: By client ID, the wall time of its join and the number of its connections.
         differs: Whether the members' subscriptions are inconsistent.
     """
 
@@ -120,6 +123,7 @@ class ConsumerGroup:
     members: dict[int, Member] = field(default_factory=dict)
     subscriptions: dict[str, Subscription] = field(default_factory=dict)
     since_ms: dict[str, int] = field(default_factory=dict)
+    joined: dict[str, tuple[int, int]] = field(default_factory=dict)
     differs: bool = False
 
     def set_kind(self, kind: tuple[str, str, str]) -> None:
@@ -161,7 +165,14 @@ class SubscriptionDiffersError(RequestError):
 class ClientRegistry:
     """The members and subscriptions of all producer and consumer groups."""
 
-    def __init__(self, *, expiry_ms: int, groups_max: Callable[[], int], members_max: int) -> None:
+    def __init__(
+        self,
+        *,
+        expiry_ms: int,
+        groups_max: Callable[[], int],
+        members_max: int,
+        wall_ms: Callable[[], int] = int,
+    ) -> None:
         """`groups_max` returns the limit on producer and consumer groups, which can change."""
         self._expiry_ms = expiry_ms
         self._groups_max = groups_max
@@ -176,6 +187,7 @@ class ClientRegistry:
         self._producing: dict[str, set[int]] = {}
         self._member_count = 0
         self.guard_counts = GuardCounts()
+        self.histories = MemberHistories(wall_ms)
 
     def register_producer(self, identity: ClientIdentity, group: str, now_ms: int) -> None:
         """Add or refresh a member of a producer group.
@@ -236,6 +248,10 @@ class ClientRegistry:
         if entry is None:
             entry = self._consumers[group] = ConsumerGroup(group, *kind)
         changed = member is None or member.identity.client_id != identity.client_id
+        if changed:
+            if member is not None:
+                self._record_leave(entry, member.identity, Change.CLOSED)
+            self._record_join(entry, identity)
         if member is None:
             member = entry.members[identity.connection_id] = Member(identity, now_ms)
             self._consumer_groups_of.setdefault(identity.connection_id, set()).add(group)
@@ -273,14 +289,14 @@ class ClientRegistry:
             self._remove_producer(connection_id, client_id, producer_group)
         if not consumer_group:
             return False
-        return self._remove_consumer(connection_id, client_id, consumer_group)
+        return self._remove_consumer(connection_id, client_id, consumer_group, Change.CLOSED)
 
-    def connection_lost(self, connection_id: int) -> list[str]:
+    def connection_lost(self, connection_id: int, how: Change = Change.DISCONNECTED) -> list[str]:
         """Remove all memberships of a connection. Return the affected consumer groups, sorted."""
         for group in sorted(self._producer_groups_of.get(connection_id, ())):
             self._remove_producer(connection_id, None, group)
         groups = sorted(self._consumer_groups_of.get(connection_id, ()))
-        return [group for group in groups if self._remove_consumer(connection_id, None, group)]
+        return [group for group in groups if self._remove_consumer(connection_id, None, group, how)]
 
     def expire(self, now_ms: int) -> list[str]:
         """Remove members with expired heartbeats. Return the affected consumer groups, sorted."""
@@ -292,7 +308,7 @@ class ClientRegistry:
         for group, entry in sorted(self._consumers.items()):
             old = _older(entry.members, limit)
             for connection_id in old:
-                self._remove_consumer(connection_id, None, group)
+                self._remove_consumer(connection_id, None, group, Change.EXPIRED)
             if old:
                 changed.append(group)
         return changed
@@ -300,6 +316,11 @@ class ClientRegistry:
     def consumer_group(self, group: str) -> ConsumerGroup | None:
         """Return a consumer group, or None if it has no members. Do not modify the result."""
         return self._consumers.get(group)
+
+    def is_broadcasting(self, group: str) -> bool:
+        """Return whether a consumer group is online, and all members keep their own offsets."""
+        entry = self._consumers.get(group)
+        return entry is not None and entry.message_model == "BROADCASTING"
 
     def consumer_groups(self) -> list[str]:
         """Return the names of all consumer groups with members, sorted."""
@@ -327,6 +348,14 @@ class ClientRegistry:
         Raises:
             SubscriptionDiffersError: That member uses a different filter.
         """
+        if conflict := self.filter_conflict(group, client_id, subscription, is_pull=is_pull):
+            self.guard_counts.refused += 1
+            raise SubscriptionDiffersError(conflict)
+
+    def filter_conflict(
+        self, group: str, client_id: str, subscription: Subscription, *, is_pull: bool
+    ) -> str | None:
+        """Return why `check_same_filter` would refuse a filter, or None."""
         entry = self._consumers.get(group)
         [wanted] = normalize_subscriptions([subscription])
         members = entry.members.values() if entry else ()
@@ -336,20 +365,20 @@ class ClientRegistry:
         for member in members:
             theirs = member.subscriptions.get(subscription.topic)
             if member.identity.client_id == client_id:
-                return
+                break
             if theirs is None:
                 continue
             [other] = normalize_subscriptions([theirs])
             if other == wanted:
-                return
+                break
             if not (other[2] == "*" and may_be_puller and member.is_puller):
-                self.guard_counts.refused += 1
-                raise SubscriptionDiffersError(
+                return (
                     f"member {member.identity.client_id} of consumer group "
                     f"{group} subscribes to {_describe((other,))}, not "
                     f"{_describe((wanted,))}: members share offsets; another "
                     f"filter needs another group ({GUARD}={WARN} allows it)"
                 )
+        return None
 
     def client_id_of(self, group: str, connection_id: int) -> str:
         """Return the client ID of a consumer group's member on a connection, or ""."""
@@ -515,11 +544,29 @@ class ClientRegistry:
             self._forget_producer(connection_id)
         self._member_count -= 1
 
-    def _remove_consumer(self, connection_id: int, client_id: str | None, group: str) -> bool:
+    def _record_join(self, entry: ConsumerGroup, client: ClientIdentity) -> None:
+        """A client joins with its first connection, and leaves with its last."""
+        at_ms, count = entry.joined.get(client.client_id, (0, 0))
+        if not count:
+            at_ms = self.histories.record(
+                entry.name, Change.JOINED, client.client_id, client.address
+            )
+        entry.joined[client.client_id] = at_ms, count + 1
+
+    def _record_leave(self, entry: ConsumerGroup, client: ClientIdentity, how: Change) -> None:
+        joined_ms, count = entry.joined.pop(client.client_id)
+        if count > 1:
+            entry.joined[client.client_id] = joined_ms, count - 1
+        else:
+            self.histories.record(entry.name, how, client.client_id, client.address, joined_ms)
+
+    def _remove_consumer(
+        self, connection_id: int, client_id: str | None, group: str, how: Change
+    ) -> bool:
         entry = self._consumers.get(group)
         if entry is None or not _is_member(entry.members, connection_id, client_id):
             return False
-        del entry.members[connection_id]
+        self._record_leave(entry, entry.members.pop(connection_id).identity, how)
         if not entry.members:
             del self._consumers[group]
         else:

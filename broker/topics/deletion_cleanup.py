@@ -45,5 +45,6 @@ class DeletionCleanup(Service):
         context.statistics.forget(topics, groups, live_topic_ids)
         context.counters.forget(topics, groups)
         context.activity.forget(topics, groups)
+        context.clients.histories.forget(groups)
         context.quotas.forget(topics, groups)
         context.appender.forget_deleted_topics(live_topic_ids)

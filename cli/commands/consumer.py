@@ -52,13 +52,20 @@ def progress(
     The lag excludes messages that retention has deleted.
     """
 
-    async def operation(admin: AsyncAdmin) -> list[QueueProgress]:
+    async def operation(admin: AsyncAdmin) -> list[QueueProgress] | None:
         found = await admin.consumer_progress(group, topic)
+        online = await admin.consumer_connections(group)
+        if online is not None and online.message_model == "BROADCASTING":
+            return None
         if not found:
             await require_group(admin, group)
         return found
 
-    entries = run_admin(nameserver, operation)
+    known = run_admin(nameserver, operation)
+    if known is None and not json_output:
+        print_line(f"the lag of {group} is unknown: each broadcasting consumer has its own offsets")
+        return
+    entries = known or []
     lag = sum(entry.lag for entry in entries)
     now_ms = time.time() * 1000
     ages_s = [
@@ -70,6 +77,7 @@ def progress(
         print_json(
             {
                 "group": group,
+                "broadcasting": known is None,
                 "lag": lag,
                 "oldest_unconsumed_s": oldest_s,
                 "queues": [

@@ -10,6 +10,7 @@ import msgspec
 import typer
 
 from broker.system_topics import CARRIER_TOPICS
+from cli.commands.stuck_consumers import advice_to_json, print_remedies
 from cli.diagnosis.causes import Reason, moment
 from cli.options import JsonOption, NameserverOption
 from cli.output import print_body, print_json, print_line, print_notice, print_table
@@ -137,28 +138,17 @@ def explain(
 ) -> None:
     """Show which replicas store a message and its state in each consumer group."""
 
-    from cli.diagnosis.outcomes import outcome_of
+    from cli.diagnosis.outcomes import MessageReport, explain_message, find_message
 
-    async def operation(admin: AsyncAdmin) -> tuple[Explanation, dict[str, Reason]]:
-        try:
-            message = await admin.message(message_id, topic)
-        except NotFoundError as error:
-            parts = await admin.waiting().timers(topic or "", unique_key=message_id)
-            if due := [timer for part in parts.found.values() for timer in part.timers]:
-                raise NotFoundError(
-                    f"message {message_id} is delayed: it enters topic {due[0].topic} "
-                    f"at {moment(due[0].deliver_ms)}"
-                ) from error
-            raise
-        explained = await admin.inspector().explain_message(message, groups=())
-        groups = await admin.topic_consumers(message.topic)
-        found = [await outcome_of(admin, message, group) for group in groups]
-        explained = msgspec.structs.replace(explained, groups=[each.view for each in found])
-        return explained, {each.view.group: each.why for each in found}
+    async def operation(admin: AsyncAdmin) -> MessageReport:
+        message = await find_message(admin, message_id, topic)
+        return await explain_message(admin, message, await admin.topic_consumers(message.topic))
 
-    found, outcomes = run_admin(nameserver, operation)
+    report = run_admin(nameserver, operation)
+    found, outcomes = report.explanation, {each.view.group: each.why for each in report.outcomes}
     if json_output:
-        print_json(_to_json(found, outcomes))
+        waiting = report.waiting and report.waiting.to_text(moment)
+        print_json({**_to_json(found, outcomes), "waiting": waiting})
         return
     message = found.message
     print_line(f"message      {escape_line(message.message_id)}")
@@ -178,6 +168,8 @@ def explain(
             for copy in found.replicas
         ],
     )
+    if report.waiting is not None:
+        print_line(escape_line(f"the message is {report.waiting.to_text(moment)}"))
     if message.topic in CARRIER_TOPICS:
         print_line(
             "this is the waiting copy of a delayed or transactional message; "
@@ -201,6 +193,7 @@ def explain(
             for view in found.groups
         ],
     )
+    print_remedies(why.advice for why in outcomes.values())
 
 
 # --- private ------------------------------------------------------------------------------------
@@ -241,6 +234,7 @@ def _to_json(found: Explanation, outcomes: dict[str, Reason]) -> dict[str, Any]:
                 "passed": view.is_passed,
                 "became": outcomes[view.group].to_text(moment),
                 "outcome": outcomes[view.group].cause.name.lower(),
+                **advice_to_json(outcomes[view.group]),
                 "retries": [message_to_json(copy) for copy in view.retries],
                 "dead_letters": [message_to_json(copy) for copy in view.dead_letters],
             }

@@ -7,7 +7,12 @@ import string
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+from dledger.findings import CATALOG, Advice, Kind
+
+if TYPE_CHECKING:
+    from dledger.remoting.bodies.backlogs import Hold
 
 # A message that waits or is processed for longer than this needs attention.
 LONG_MS: Final = 60_000
@@ -45,6 +50,34 @@ class Cause(Enum):
     REFUSED = "Refused"
     DISABLED = "Disabled"
     NO_CONSUMER = "No consumer"
+    CRASH_LOOP = "Crash loop"
+    WITHHELD = "Withheld"
+    DELAYED = "Delayed"
+    UNCOMMITTED = "Uncommitted"
+
+
+# The catalog's entry for each cause of an unfinished message. A hold brings its own kind.
+KINDS: Final[Mapping[Cause, Kind]] = {
+    Cause.RETRY: Kind.NOT_DUE,
+    Cause.DEAD_LETTER: Kind.DEAD_LETTER,
+    Cause.IN_FLIGHT: Kind.IN_FLIGHT,
+    Cause.FAILING: Kind.FAILING,
+    Cause.PAUSED: Kind.PAUSED,
+    Cause.QUEUED: Kind.CONSUMER_LAG,
+    Cause.REFUSED: Kind.REFUSED,
+    Cause.DISABLED: Kind.DISABLED,
+    Cause.NO_CONSUMER: Kind.NO_CONSUMER,
+    Cause.CRASH_LOOP: Kind.CRASH_LOOP,
+    Cause.DELAYED: Kind.NOT_DUE,
+    Cause.UNCOMMITTED: Kind.TRANSACTION,
+}
+_OF_HOLDS: Final[Mapping[str, Cause]] = {
+    Kind.DISABLED: Cause.DISABLED,
+    Kind.UNREADABLE: Cause.DISABLED,
+    Kind.DELIVERY_QUOTA: Cause.REFUSED,
+    Kind.SUBSCRIPTIONS: Cause.REFUSED,
+    Kind.CRASH_LOOP: Cause.CRASH_LOOP,
+}
 
 
 class At(int):
@@ -60,12 +93,19 @@ class Reason:
         text: A format string with placeholders for `fields`.
         fields: The values to insert: user-supplied strings, numbers and timestamps (`At`).
         cause: The finding.
+        kind: Its entry in the catalog of findings, or "" if it is finished or unknown.
     """
 
     state: State
     text: str
     fields: Mapping[str, object] = field(default_factory=dict)
     cause: Cause = Cause.UNKNOWN
+    kind: str = ""
+
+    @property
+    def advice(self) -> Advice | None:
+        """The remedy and the manual page, unless the message is on its way."""
+        return CATALOG.get(self.kind) if self.state in (State.STUCK, State.WAITING) else None
 
     def pieces(self) -> Iterator[tuple[str, object]]:
         """Yield (literal text, following value or None) pairs in order."""
@@ -88,7 +128,14 @@ class Reason:
 
 def because(cause: Cause, state: State, text: str, **fields: object) -> Reason:
     """Return an explanation that has evidence."""
-    return Reason(state, text, fields, cause)
+    return Reason(state, text, fields, cause, KINDS.get(cause, ""))
+
+
+def of_hold(hold: Hold, *, is_long: bool = False) -> Reason:
+    """Return the explanation that a broker gives. `is_long` is whether nothing moved for long."""
+    cause = _OF_HOLDS.get(hold.kind, Cause.WITHHELD if hold.is_stuck else Cause.QUEUED)
+    state = State.STUCK if hold.is_stuck or is_long or cause is Cause.REFUSED else State.WAITING
+    return Reason(state, hold.text.replace("{", "{{").replace("}", "}}"), {}, cause, hold.kind)
 
 
 def unknown(text: str, **fields: object) -> Reason:

@@ -2,24 +2,56 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cli.diagnosis.causes import LONG_MS, At, Cause, Reason, State, because, plural, times, unknown
+import msgspec
+
+from cli.diagnosis.causes import (
+    LONG_MS,
+    At,
+    Cause,
+    Reason,
+    State,
+    because,
+    of_hold,
+    plural,
+    times,
+    unknown,
+)
 from dledger.codes import RETRY_PREFIX
+from dledger.findings import Kind
+from dledger.member_events import LOOP_RUNS_MIN, Change, short_runs
 from dledger.model import MessageModel, MessageQueue
 from dledger.remoting.bodies.admin import PROP_ORDERED, PROP_PAUSED, PROP_REBALANCE_ERROR
+from dledger.units import format_duration
 
 if TYPE_CHECKING:
     from dledger.client.admin.backlogs import GroupStanding
     from dledger.remoting.bodies.admin import ProcessQueueInfo, QueueReport, RunningInfo
-    from dledger.remoting.bodies.backlogs import LiteMessage, QueueBacklog, UnackedRange
+    from dledger.remoting.bodies.backlogs import (
+        Backlog,
+        Hold,
+        LiteMessage,
+        QueueBacklog,
+        UnackedRange,
+    )
     from dledger.remoting.bodies.clients import SubscriptionData
 
 SILENT_MS: Final = 45_000  # heartbeats come every 30 s
 REFUSAL_RECENT_MS: Final = 10_000  # a refused consumer tries again within this time
 BROADCASTING: Final = unknown("the group broadcasts, so each consumer keeps its own offsets")
+FAILING_DELIVERIES: Final = 3  # a single redelivery also follows each restart of a consumer
+# These holds do not apply to a message that is due for redelivery.
+_OF_NEW_MESSAGES: Final = (Kind.IN_FLIGHT_LIMIT, Kind.REDELIVERIES)
+# These also keep a consumer from finishing a message that it has.
+_OF_DELIVERED: Final = (Kind.CRASH_LOOP, Kind.OUTPUTS, Kind.COPIES, Kind.DISK)
+_LEAVES: Final[Mapping[str, str]] = {
+    Change.CLOSED: "was closed",
+    Change.DISCONNECTED: "crashed or lost its connection",
+    Change.EXPIRED: "stopped sending heartbeats and was removed",
+}
 
 
 class Assignee(NamedTuple):
@@ -66,7 +98,9 @@ class PendingMessages:
     def is_broadcasting(self) -> bool:
         """Whether the online consumers keep their own offsets."""
         online = self._status.connections
-        return online is not None and online.message_model == MessageModel.BROADCASTING.value
+        return any(each.is_broadcasting for each in self._status.backlogs.found.values()) or (
+            online is not None and online.message_model == MessageModel.BROADCASTING.value
+        )
 
     def assignee(self, broker_name: str, queue: QueueBacklog) -> Assignee | None:
         """Return the consumer that reports a queue as its own, if any."""
@@ -80,16 +114,21 @@ class PendingMessages:
             return BROADCASTING
         run = next((run for run in queue.out if run.holds(offset)), None)
         if run is not None and run.until_ms > self.now_ms:
-            return self._leased(run)
+            return self._hindered(self._leased(queue, run), queue)
         assignee = self.assignee(broker_name, queue)
         if assignee is not None and (found := self._fetched(assignee, queue, offset)):
-            return found
+            return self._hindered(found, queue)
+        if run is not None:
+            holds = [hold for hold in queue.holds if hold.kind not in _OF_NEW_MESSAGES]
+            queue = msgspec.structs.replace(queue, holds=holds)
         if queue.lite is None:
             found = self._undelivered(broker_name, queue, assignee)
         else:
             found = self._in_lite_topic(broker_name, queue, offset)
         if run is None:
             return found
+        if found.kind == Kind.CONSUMER_LAG and _is_failing(queue, run.deliveries + 1):
+            found = replace(found, state=State.STUCK, kind=Kind.FAILING)
         text = f"delivered {times(run.deliveries)}, but its lease ended at {{ended}}; "
         return found.after(text, ended=At(run.until_ms))
 
@@ -112,15 +151,33 @@ class PendingMessages:
     def _severity(self, since_ms: int) -> State:
         return State.STUCK if since_ms and self.now_ms - since_ms > LONG_MS else State.MOVING
 
-    def _leased(self, run: UnackedRange) -> Reason:
+    def _hindered(self, found: Reason, queue: QueueBacklog) -> Reason:
+        """Add what keeps a consumer from finishing a message to the explanation that it has it."""
+        hold = next((hold for hold in queue.holds if hold.kind in _OF_DELIVERED), None)
+        if hold is None:
+            return found
+        held = of_hold(hold, is_long=found.state is State.STUCK)
+        cause = held.cause if hold.is_stuck else found.cause
+        return replace(held, cause=cause).after(found.text + "; ", **found.fields)
+
+    def _leased(self, queue: QueueBacklog, run: UnackedRange) -> Reason:
         text = "delivered to {client}" if run.client_id else "delivered"
         text += " at or before {since}" if run.is_renewed else " at {since}"
         if run.deliveries > 1:
             text += f" (delivery {run.deliveries:,})"
         text += " and not acknowledged; its lease ends at {until}"
         since, until = At(run.since_ms), At(run.until_ms)
-        state = self._severity(since)
-        return because(Cause.IN_FLIGHT, state, text, client=run.client_id, since=since, until=until)
+        state, lite = self._severity(since), queue.lite_message(run.offset)
+        if lite is not None and self._severity(lite.stored_ms) is State.STUCK:
+            # Each renewal restarts `since`, so only the message's age shows a handler that hangs.
+            age = format_duration((self.now_ms - lite.stored_ms) / 1000)
+            state, text = State.STUCK, f"{text}; it was stored {age} ago"
+        found = because(
+            Cause.IN_FLIGHT, state, text, client=run.client_id, since=since, until=until
+        )
+        if _is_failing(queue, run.deliveries):
+            return replace(found, state=State.STUCK, kind=Kind.FAILING)
+        return found
 
     def _fetched(self, assignee: Assignee, queue: QueueBacklog, offset: int) -> Reason | None:
         """Explain a message that the assigned consumer has prefetched, or return None."""
@@ -198,7 +255,8 @@ class PendingMessages:
         run = next((run for run in queue.out if blocker is not None and run.holds(blocker)), None)
         if run is not None and run.until_ms > self.now_ms:
             text = f"its lite topic {{name}} is blocked by the message at offset {blocker:,}: "
-            return replace(self._leased(run).after(text, name=name), cause=Cause.QUEUED)
+            found = self._hindered(self._leased(queue, run), queue)
+            return replace(found.after(text, name=name), cause=Cause.QUEUED)
         return self._undelivered(broker_name, queue, None, message)
 
     def _unleased(self, message: LiteMessage) -> Reason:
@@ -218,6 +276,14 @@ class PendingMessages:
         lite: LiteMessage | None = None,
     ) -> Reason:
         config, refusal = self._status.config, self._status.backlogs.found[broker_name].refusal
+        for hold in queue.holds:
+            if (
+                hold.is_stuck
+                or queue.is_routed
+                or (hold.kind == Kind.DELIVERY_QUOTA and self._seen)
+            ):
+                return self._held(queue, hold)
+        # Older brokers report no holds.
         if config is not None and not config.consume_enable:
             return because(Cause.DISABLED, State.STUCK, "consumption is disabled for this group")
         if not queue.is_readable:
@@ -231,17 +297,37 @@ class PendingMessages:
             text = "the broker refused a consumer of the group at {refused}: {error}"
             at = At(refusal.at_ms)
             return because(Cause.REFUSED, State.STUCK, text, refused=at, error=refusal.text)
+        if assignee is None and not self._seen:
+            return self._offline(self._status.backlogs.found[broker_name])
         if assignee is not None:
             text = "{client} is assigned the queue and has not fetched the message yet"
-            return because(Cause.QUEUED, self._stalled(queue), text, client=assignee.client_id)
-        if self._seen:
-            return self._unassigned(queue) if lite is None else self._unleased(lite)
-        text = "no consumer of the group is online"
-        if refusal is None:
-            return because(Cause.NO_CONSUMER, State.STUCK, text)
-        text += "; one was refused at {refused}: {error}"
-        at = At(refusal.at_ms)
-        return because(Cause.NO_CONSUMER, State.STUCK, text, refused=at, error=refusal.text)
+            found = because(Cause.QUEUED, self._stalled(queue), text, client=assignee.client_id)
+        else:
+            found = self._unassigned(queue) if lite is None else self._unleased(lite)
+        for hold in queue.holds:
+            # A consumer reports a queue as its own only once it has the lock.
+            if found.cause is not Cause.NO_CONSUMER or hold.kind == Kind.QUEUE_LOCK:
+                return self._held(queue, hold)
+        return found
+
+    def _held(self, queue: QueueBacklog, hold: Hold) -> Reason:
+        return of_hold(hold, is_long=self._stalled(queue) is State.STUCK)
+
+    def _offline(self, backlog: Backlog) -> Reason:
+        text, history = "no consumer of the group is online", backlog.member_history
+        fields: dict[str, object] = {}
+        if history is not None and history.events:
+            last = history.events[-1]
+            text += f"; the last, {{last}}, {_LEAVES.get(last.change, 'left')} at {{left}}"
+            fields |= {"last": last.client_id, "left": At(last.at_ms)}
+            if len(runs := short_runs(history, backlog.now_ms)) >= LOOP_RUNS_MIN:
+                period = format_duration((backlog.now_ms - runs[-1].joined_ms) / 1000)
+                text += f"; consumers joined and left {times(len(runs))} in {period}, "
+                text += "as in a restart loop"
+        if backlog.refusal is not None:
+            text += "; one was refused at {refused}: {error}"
+            fields |= {"refused": At(backlog.refusal.at_ms), "error": backlog.refusal.text}
+        return because(Cause.NO_CONSUMER, State.STUCK, text, **fields)
 
     def _unassigned(self, queue: QueueBacklog) -> Reason:
         """Explain a queue that none of the online consumers reports as its own."""
@@ -272,6 +358,11 @@ class PendingMessages:
                 text += "; {client} cannot rebalance: {error}"
                 return because(Cause.NO_CONSUMER, State.STUCK, text, client=client, error=error)
         return because(Cause.NO_CONSUMER, State.STUCK, text)
+
+
+def _is_failing(queue: QueueBacklog, delivery: int) -> bool:
+    """Return whether a delivery shows a failing message. In a lite topic, it blocks all others."""
+    return delivery >= (FAILING_DELIVERIES if queue.lite is None else 2)
 
 
 def _within(offset: int, ranges: Iterable[tuple[int, int]]) -> bool:

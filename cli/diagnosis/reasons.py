@@ -11,10 +11,22 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from broker.filters.tags import is_sql
-from cli.diagnosis.causes import At, Cause, Reason, State, because, moment, plural, times, unknown
+from cli.diagnosis.causes import (
+    At,
+    Cause,
+    Reason,
+    State,
+    because,
+    moment,
+    of_hold,
+    plural,
+    times,
+    unknown,
+)
 from cli.diagnosis.passed_messages import explain_finished, explain_passed
 from cli.diagnosis.pending_messages import BROADCASTING, Assignee, PendingMessages
 from dledger.client.admin.dead_letters import dead_letter
+from dledger.findings import Kind
 from dledger.message import Property
 from dledger.offset_history import EventKind
 
@@ -22,7 +34,7 @@ if TYPE_CHECKING:
     from dledger.client.admin.backlogs import GroupStanding
     from dledger.client.admin.inspector import GroupView
     from dledger.message import ReceivedMessage
-    from dledger.remoting.bodies.backlogs import QueueBacklog, TimerInfo
+    from dledger.remoting.bodies.backlogs import LiteMessage, QueueBacklog, TimerInfo
 
 __all__ = ["At", "Loss", "Reason", "Reasons", "State", "moment"]
 
@@ -103,18 +115,13 @@ class Reasons:
             return BROADCASTING
         if not queue.lag:
             return because(Cause.NO_LAG, State.DONE, "no lag")
-        head = self.head(broker_name, queue)
-        if queue.lite is not None:
-            return self._of_parent(broker_name, queue)
-        if head >= queue.offset_max:
-            text = "{client} is past the last message and has yet to commit its offset"
-            return because(Cause.NO_LAG, State.MOVING, text, client=self.owner(broker_name, queue))
-        found = self._pending.explain(broker_name, queue, head)
-        wanted = self._pending.subscription(queue.topic)
-        if wanted is None or found.cause is not Cause.QUEUED:
+        found = self._of_head(broker_name, queue)
+        hold = next((hold for hold in queue.holds if hold.is_stuck), None)
+        if hold is None or hold.kind == found.kind:
             return found
-        text = found.text + "; the lag may include messages that the filter {filter} rejects"
-        return replace(found, text=text, fields={**found.fields, "filter": wanted.expression})
+        if found.cause is Cause.UNKNOWN:
+            return of_hold(hold)
+        return of_hold(hold).after(found.text + "; ", **found.fields)
 
     def of_message(self, message: ReceivedMessage, view: GroupView) -> Reason:
         """Explain the state of a message in this consumer group.
@@ -172,12 +179,31 @@ class Reasons:
                     add(queue, EventKind.DELETED, unrecorded, 0)
         return sorted(found.values(), key=lambda loss: -loss.at_ms)
 
+    def _of_head(self, broker_name: str, queue: QueueBacklog) -> Reason:
+        head = self.head(broker_name, queue)
+        if queue.lite is not None:
+            return self._of_parent(broker_name, queue)
+        if head >= queue.offset_max:
+            text = "{client} is past the last message and has yet to commit its offset"
+            return because(Cause.NO_LAG, State.MOVING, text, client=self.owner(broker_name, queue))
+        found = self._pending.explain(broker_name, queue, head)
+        wanted = self._pending.subscription(queue.topic)
+        if wanted is None or found.cause is not Cause.QUEUED:
+            return found
+        text = found.text + "; the lag may include messages that the filter {filter} rejects"
+        return replace(found, text=text, fields={**found.fields, "filter": wanted.expression})
+
     def _of_parent(self, broker_name: str, queue: QueueBacklog) -> Reason:
-        """Explain the oldest message of all lite topics. The broker locates it periodically."""
-        head = queue.lite_message(queue.head)
-        if head is None or head.is_passed or head.is_expired:
-            text = "the oldest unconsumed message is not located yet; see `dledger topic lite`"
-            return unknown(text)
+        """Explain a stuck lite topic, or else the oldest message, which is located periodically."""
+        found = [
+            self._in_lite_topic(broker_name, queue, message)
+            for message in queue.lite or ()
+            if not (message.is_passed or message.is_expired)
+        ]
+        text = "the oldest unconsumed message is not located yet; see `dledger topic lite`"
+        return min(found, key=lambda each: each.state is not State.STUCK, default=unknown(text))
+
+    def _in_lite_topic(self, broker_name: str, queue: QueueBacklog, head: LiteMessage) -> Reason:
         found = self._pending.explain(broker_name, queue, head.offset)
         if "name" in found.fields:
             return found
@@ -220,6 +246,9 @@ class Reasons:
         # Consumers also go past a message after sending it back for a retry.
         if unreadable:
             return unknown("it was acknowledged or sent back; cannot check: {why}", why=unreadable)
+        if missing := sorted({*backlogs.missing, *self._status.retries.missing}):
+            text = "it was acknowledged or sent back; {names} did not respond"
+            return unknown(text, names=", ".join(missing))
         if message.store_timestamp_ms <= backlog.copies_deleted_ms:
             return unknown("it was acknowledged, or its retry or dead letter has been deleted")
         return found
@@ -265,13 +294,15 @@ class Reasons:
     def _behind(self, broker_name: str, queue: QueueBacklog, offset: int, head: int) -> Reason:
         """Explain a message that no consumer has, by the first unfinished message of its queue."""
         own = self._pending.explain(broker_name, queue, offset)
-        if own.cause is not Cause.QUEUED:
+        if own.kind not in (Kind.CONSUMER_LAG, Kind.ORDER):
             return own
         first = self._pending.explain(broker_name, queue, head)
         text = (
             f"not delivered yet; the oldest unfinished message of its queue is at offset {head:,}: "
         )
-        return Reason(first.state, text + first.text, first.fields, Cause.QUEUED)
+        if own.kind == Kind.ORDER:
+            text = "consumption is ordered, so it is " + text
+        return replace(first.after(text), cause=Cause.QUEUED)
 
     def _finished(
         self, message: ReceivedMessage, queue: QueueBacklog, assignee: Assignee

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from starlette.requests import Request
 from starlette.responses import Response
 
-from cli.diagnosis.causes import Reason, State
-from cli.diagnosis.reasons import Reasons
+from cli.diagnosis.group_report import QueueRow, explain_group
 from cli.web.charts import charts
 from cli.web.context import Console
 from cli.web.listing import Listing
@@ -25,32 +23,10 @@ if TYPE_CHECKING:
     from dledger.client.admin.backlogs import GroupStanding
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue
-    from dledger.remoting.bodies.backlogs import QueueBacklog
 
 LETTERS_SHOWN: Final = 10
+EVENTS_SHOWN: Final = 10
 TOPICS_SHOWN: Final = 10
-_ORDER: Final = {state: rank for rank, state in enumerate(State)}
-
-
-@dataclass(frozen=True, kw_only=True)
-class QueueRow:
-    """A consumer group's progress in one queue.
-
-    Attributes:
-        why: The reason that the next message has not been consumed.
-        head: The offset of that message.
-    """
-
-    broker_name: str
-    queue: QueueBacklog
-    why: Reason
-    owner: str
-    head: int
-
-    @property
-    def place(self) -> tuple[str, str, int]:
-        """The topic, broker group and queue id."""
-        return self.queue.topic, self.broker_name, self.queue.queue_id
 
 
 class MemberRow(NamedTuple):
@@ -82,31 +58,28 @@ async def group(console: Console, request: Request, session: Session) -> Respons
     """Render a consumer group."""
     name = request.query_params.get("name", "")
     admin = session.viewer.admin
-    status, letters, overview = await asyncio.gather(
-        admin.waiting().standing(name), newest_dead_letters(admin, name), session.viewer.overview()
+    report, letters, overview = await asyncio.gather(
+        explain_group(admin, name), newest_dead_letters(admin, name), session.viewer.overview()
     )
-    reasons = Reasons(status)
-    rows = queue_rows(status, reasons)
+    status, waiting, history = report.status, report.lagging, report.history
+    rows = [*waiting, *report.others]
     if status.config is None and not rows and not status.held:
         raise GroupNotFoundError(f"no available broker has consumer group {name}")
     path, query = request.url.path, request.query_params
     retries, backlogs = status.retries.found.values(), status.backlogs.found.values()
-    waiting = [row for row in rows if row.queue.lag]
     return console.render(
         "group.html",
         request,
         session,
-        missing={**status.retries.missing, **status.backlogs.missing},
+        missing=report.missing,
         name=name,
-        now_ms=reasons.now_ms,
-        is_broadcasting=reasons.is_broadcasting,
+        report=report,
+        now_ms=report.now_ms,
         waiting=_queue_listing(request, waiting, "lag-"),
-        others=_queue_listing(request, [row for row in rows if not row.queue.lag], "queue-"),
-        is_whole=all(backlog.is_whole for backlog in backlogs),
-        lag=sum(row.queue.lag for row in rows),
-        in_flight=sum(row.queue.in_flight for row in rows),
+        others=_queue_listing(request, report.others, "queue-"),
+        in_flight=sum(row.queue.in_flight for row in waiting),
         oldest_ms=min(filter(None, (row.queue.next_ms for row in waiting)), default=0),
-        losses=reasons.losses(),
+        losses=report.losses,
         expired=sum(backlog.expired for backlog in backlogs),
         retries=timer_listing(request, retries),
         retry_count=sum(each.topic_total or len(each.timers) for each in retries),
@@ -119,6 +92,16 @@ async def group(console: Console, request: Request, session: Session) -> Respons
             text=lambda member: f"{member.id} {member.address} {member.last_error}",
             columns={column: attrgetter(column) for column in ("id", "address", "seen_ms")},
             prefix="member-",
+        ),
+        history=history,
+        events=Listing(
+            [] if history is None else history.events[::-1],
+            path,
+            query,
+            text=lambda event: f"{event.client_id} {event.address} {event.change}",
+            columns={column: attrgetter(column) for column in ("at_ms", "client_id")},
+            prefix="event-",
+            size=EVENTS_SHOWN,
         ),
         connections=status.connections,
         charts=charts(session.viewer.history.of(("group", name)), overview.at_ms),
@@ -149,22 +132,6 @@ async def _is_replayed(admin: AsyncAdmin, letter: DeadLetter, queue: DeadLetterQ
         return False
     copies = await admin.inspector().copies(RETRY_PREFIX + letter.group, message)
     return any(copy.physical_offset > message.physical_offset for copy in copies)
-
-
-def queue_rows(status: GroupStanding, reasons: Reasons) -> list[QueueRow]:
-    """Return a consumer group's queues, the most urgent first."""
-    rows = [
-        QueueRow(
-            broker_name=broker_name,
-            queue=queue,
-            why=reasons.of_queue(broker_name, queue),
-            owner=reasons.owner(broker_name, queue),
-            head=reasons.head(broker_name, queue),
-        )
-        for broker_name, backlog in status.backlogs.found.items()
-        for queue in backlog.queues
-    ]
-    return sorted(rows, key=lambda row: (_ORDER[row.why.state], row.queue.next_ms, row.place))
 
 
 def _queue_listing(request: Request, rows: list[QueueRow], prefix: str) -> Listing[QueueRow]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from typing import TYPE_CHECKING, Any, Final
 
@@ -10,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from broker.system_topics import is_system_group
-from cli.diagnosis.outcomes import outcome_of
+from cli.diagnosis.outcomes import explain_message, find_message
 from cli.diagnosis.passed_messages import is_copy
 from cli.web import bodies
 from cli.web.context import REFRESH, Console
@@ -41,8 +40,7 @@ async def message(console: Console, request: Request, session: Session) -> Respo
         columns={"name": str},
         size=GROUPS_SHOWN,
     )
-    explanation = await admin.inspector().explain_message(found, groups=())
-    outcomes = await asyncio.gather(*(outcome_of(admin, found, name) for name in groups.rows))
+    explanation, outcomes, waiting = await explain_message(admin, found, groups.rows)
     return console.render(
         "message.html",
         request,
@@ -50,6 +48,7 @@ async def message(console: Console, request: Request, session: Session) -> Respo
         explanation=explanation,
         groups=groups,
         outcomes=outcomes,
+        waiting=waiting,
         failure=dead_letter("", found) if is_copy(found) else None,
         position=_position(found),
         **content_of(found),
@@ -89,7 +88,7 @@ async def find(admin: AsyncAdmin, request: Request) -> ReceivedMessage:
     fields = request.query_params
     if "id" in fields:
         try:
-            return await admin.message(fields["id"], fields.get("topic") or None)
+            return await find_message(admin, fields["id"], fields.get("topic") or None)
         except NotFoundError:
             if "copy" not in fields:
                 raise

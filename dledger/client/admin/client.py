@@ -52,6 +52,7 @@ from dledger.errors import (
     TopicNotFoundError,
 )
 from dledger.lite import TYPE as LITE_TYPE
+from dledger.member_events import MemberHistory, fullest
 from dledger.message import (
     ReceivedMessage,
     decode_stored,
@@ -60,7 +61,8 @@ from dledger.message import (
     validate_topic,
 )
 from dledger.model import ConsumeFrom, GroupConfig, MessageQueue, TopicConfig
-from dledger.remoting.admin_headers import CloneGroupOffsetHeader, topic_header
+from dledger.remoting.admin_headers import BacklogHeader, CloneGroupOffsetHeader, topic_header
+from dledger.remoting.bodies.backlogs import decode_backlog
 from dledger.remoting.bodies.clients import ConnectionList, decode_connection_list
 from dledger.remoting.bodies.config_tables import (
     decode_group_table,
@@ -633,6 +635,19 @@ class AsyncAdmin(AsyncLifetime):
                 continue
             return decode_connection_list(response.body)
         return None
+
+    async def member_history(self, group: str) -> MemberHistory | None:
+        """Return the recent joins and leaves of a consumer group's members, with how each left.
+
+        Each replica keeps a group's last 200 events in memory. The result is from the leader that
+        has the most, or None if the brokers are too old to record them.
+        """
+        header = BacklogHeader(group=group)
+        responses = [
+            await self._session.call_leader(name, RequestCode.GET_BACKLOG, header)
+            for name in await self._broker_groups(None)
+        ]
+        return fullest(decode_backlog(each.body).member_history for each in responses)
 
     # --- messages -------------------------------------------------------------------------------
 

@@ -82,6 +82,7 @@ class Admin(BlockingClient[AsyncAdmin]):
         return self._loop.run(self._inner.topology().order(topic))
 
     consumer_connections = blocking(AsyncAdmin.consumer_connections)
+    member_history = blocking(AsyncAdmin.member_history)
     message = blocking(AsyncAdmin.message)
     messages_by_key = blocking(AsyncAdmin.messages_by_key)
     cluster = blocking(AsyncAdmin.cluster)

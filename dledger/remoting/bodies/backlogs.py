@@ -9,6 +9,7 @@ from __future__ import annotations
 import msgspec
 from msgspec import Struct
 
+from dledger.member_events import MemberHistory
 from dledger.offset_history import OffsetEvent
 from dledger.remoting.bodies.codec import decode_json
 
@@ -18,6 +19,20 @@ class RefusalInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaul
 
     at_ms: int
     text: str
+
+
+class Hold(Struct, frozen=True, rename="camel", omit_defaults=True):
+    """A reason for which a consumer group gets no further messages now.
+
+    Attributes:
+        kind: A `dledger.findings.Kind`, or one that only a newer broker knows.
+        text: The reason in words.
+        is_stuck: Whether it needs intervention. Other holds end as time passes or consumers work.
+    """
+
+    kind: str
+    text: str
+    is_stuck: bool = False
 
 
 class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
@@ -37,6 +52,7 @@ class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         rate: Messages that this replica delivered per second, over the last minute.
         lags: The lag in each topic.
         refusal: The latest refusal, if any.
+        hold: The most decisive hold of the queue with the oldest unconsumed message, if any.
         is_disabled: Whether consumption is switched off for the group.
         is_broadcasting: Whether the members keep their own offsets, so that the lag is unknown.
     """
@@ -55,6 +71,7 @@ class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     rate: float = 0.0
     lags: dict[str, int] = {}
     refusal: RefusalInfo | None = None
+    hold: Hold | None = None
     is_disabled: bool = False
     is_broadcasting: bool = False
 
@@ -187,7 +204,9 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         ttl_ms: The topic's time to live, or 0.
         history: The history of `offset`, oldest event first.
         lite: None unless the group consumes lite topics. Then `offset`, `given` and `first` are
-            only lower bounds, and this has the state of the messages at `first` and `checked`.
+            only lower bounds, and this has the state of the messages at `first` and `checked`,
+            and of the most often delivered one in `out`.
+        holds: Why the group gets no further messages now, the most decisive reason first.
     """
 
     topic: str
@@ -212,6 +231,7 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     ttl_ms: int = 0
     history: list[OffsetEvent] = []
     lite: list[LiteMessage] | None = None
+    holds: list[Hold] = []
 
     @property
     def head(self) -> int:
@@ -266,6 +286,9 @@ class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=T
         copies_deleted_ms: Retries or dead letters stored up to this time may have been deleted.
         expired: Number of messages that this replica skipped because of their time to live.
         keeps_history: Whether the broker group records offset histories.
+        is_broadcasting: Whether the members keep their own offsets. Older brokers do not say.
+        holds: The holds that apply to all queues, even to those without lag.
+        member_history: The recent joins and leaves, or None from an older broker.
     """
 
     now_ms: int
@@ -276,6 +299,9 @@ class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=T
     copies_deleted_ms: int = 0
     expired: int = 0
     keeps_history: bool = False
+    is_broadcasting: bool = False
+    holds: list[Hold] = []
+    member_history: MemberHistory | None = None
 
     def queue(self, topic: str, queue_id: int) -> QueueBacklog | None:
         """Return the progress in one queue, or None if it is not listed."""

@@ -8,8 +8,8 @@ from typing import Final
 
 from cli.diagnosis.causes import Reason, moment
 from cli.diagnosis.cluster_status import check_agreement, collect_status
+from cli.diagnosis.group_report import explain_group
 from cli.diagnosis.outcomes import outcome_of
-from cli.diagnosis.reasons import Reasons
 from dledger.client.admin.client import AsyncAdmin
 from dledger.errors import DLedgerError
 from dledger.findings import Level
@@ -63,8 +63,8 @@ async def explain_messages(cluster: SimulatedCluster, admin: AsyncAdmin, random:
 async def backlog_causes(cluster: SimulatedCluster, admin: AsyncAdmin, group: str) -> list[str]:
     """Record and return what `consumer why` says about each queue in which a group lags."""
     journal, begin_s = cluster.journal, cluster.journal.now()
-    reasons = Reasons(await admin.waiting().standing(group))
-    found = [(name, each, reasons.of_queue(name, each)) for name, each in reasons.lagging_queues()]
+    report = await explain_group(admin, group)
+    found = [(row.broker_name, row.queue, row.why) for row in report.lagging]
     journal.lag_reports.append(
         LagReport(
             group=group,

@@ -102,6 +102,10 @@ def test_an_operator_can_drop_outputs_that_are_never_accepted(cluster, stage, ca
         assert command(cluster, "broker-group", "blocked-outputs", "broker-a", "--json") == 0
         return [each for each in json.loads(capsys.readouterr().out) if each["topic"] == stage.far]
 
+    def is_held():
+        assert command(cluster, "consumer", "why", "--group", stage.name, "--json") == 0
+        return "refused until broker-b stores" in capsys.readouterr().out
+
     with losing("request", stage.far), Admin(**stage.place) as admin:
         leave_pending(stage, [Message(stage.far, b"1"), Message(stage.far, b"2")])
         admin.delete_topic(stage.far)
@@ -110,9 +114,11 @@ def test_an_operator_can_drop_outputs_that_are_never_accepted(cluster, stage, ca
     assert (found["group"], len(set(found["unique_keys"]))) == (stage.name, 2)
     assert command(cluster, "broker-group", "blocked-outputs", "broker-a") == 0
     assert stage.far in capsys.readouterr().out
+    assert is_held()
     drop = ("broker-group", "drop-outputs", "broker-a", "--yes")
     assert command(cluster, *drop, str(found["number"] + 1)) != 0 and blocked()
     assert command(cluster, *drop, str(found["number"])) == 0 and not blocked()
+    assert not is_held()
     cluster.create_topic(stage.far, queue_count=1, groups=["broker-b"])
     stage.put(b"next")
     with stage.simple() as consumer:

@@ -43,6 +43,7 @@ KEPT = {
     "runtime/fence.py:Fence": (SELF_INVALIDATING, "_notices is_fenced stored"),
     "dedup/index.py:StateRowIndex": ("IdTable resets it", "_buckets _newest is_complete"),
     "dedup/table.py:IdTable": (SELF_INVALIDATING, "_cost _recent"),
+    "monitoring/delivery_holds.py:DeliveryHolds": ("one request", None),
     "monitoring/queue_progress.py:QueueProgress": ("one request", None),
     "grpc/remote_retries.py:RemoteRetries": ("recent requests", "_is_running _topics"),
     "pull/latest_offset.py:SubscriptionTimeHandlers": ("other broker groups", "_lookups"),

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from cli.diagnosis.causes import At, Cause, State
+from cli.diagnosis.group_report import report_of
 from cli.diagnosis.passed_messages import explain_passed
 from cli.diagnosis.reasons import Reasons
 from dledger.client.admin.backlogs import GroupStanding, Parts
@@ -14,6 +15,7 @@ from dledger.offset_history import EVENTS_MAX, EventKind, OffsetEvent, appended,
 from dledger.remoting.bodies.admin import Failure, ProcessQueueInfo, QueueReport, RunningInfo
 from dledger.remoting.bodies.backlogs import (
     Backlog,
+    Hold,
     MemberInfo,
     QueueBacklog,
     RefusalInfo,
@@ -119,6 +121,23 @@ QUEUES = {
     "write only": (status(replace(WAITS, is_readable=False)), State.STUCK, "forbids reading"),
     "broadcast": (status(held={"c": None}, model="BROADCASTING"), State.UNKNOWN, "broadcasts"),
     "leased": (status(POPPED, {"c": None}), State.STUCK, "delivered to c at <9400000> and not"),
+    "leased at the limit": (
+        status(
+            replace(POPPED, holds=[Hold("in-flight-limit", "full", is_stuck=True)]), {"c": None}
+        ),
+        State.STUCK,
+        "its lease ends at <10000005>; full",
+    ),
+    "hold of a newer broker": (
+        status(replace(WAITS, holds=[Hold("new", "{why}", is_stuck=True)])),
+        State.STUCK,
+        "{why}",
+    ),
+    "offline behind a priority": (
+        status(replace(WAITS, holds=[Hold("priority", "urgent")])),
+        State.STUCK,
+        "no consumer",
+    ),
     "lease ended": (
         status(replace(POPPED, out=[replace(LEASE, until_ms=NOW - 5)])),
         State.STUCK,
@@ -201,6 +220,19 @@ def test_an_acknowledgement_needs_proof_that_no_copy_exists():
     assert explain(passed(CONSUMED, copies_deleted_ms=4)).cause is Cause.ACKNOWLEDGED
     other = message(topic="%DLQ%g", ORIGIN_MESSAGE_ID="another")
     assert explain(passed(CONSUMED), dead_letters=[other]).cause is Cause.UNKNOWN
+
+
+def test_what_depends_on_a_silent_broker_group_is_unknown():
+    whole = status(replace(WAITS, offset=10, history=[CONSUMED]))
+    part = replace(whole, backlogs=Parts(whole.backlogs.found, {"c": "down"}))
+    assert (report_of(whole).lag, explain(whole).cause) == (0, Cause.ACKNOWLEDGED)
+    assert (report_of(part).lag, explain(part).cause) == (None, Cause.UNKNOWN)
+    assert "c did not respond" in report_of(part).notes[0].to_text(moment)
+
+
+def test_broadcasting_is_known_without_the_list_of_connections():
+    report = report_of(status(is_broadcasting=True))
+    assert (report.lag, report.lagging) == (None, [])
 
 
 def test_a_failed_message_shows_its_error():

@@ -16,7 +16,15 @@ from jepsen_tests.sim.application.ledger.journal import (
 )
 from jepsen_tests.sim.application.ledger.outcomes import is_untouched
 
-_UNFINISHED: Final = ("Queued", "In flight", "No consumer", "Failing", "Retry scheduled")
+_UNFINISHED: Final = (
+    "Queued",
+    "In flight",
+    "No consumer",
+    "Failing",
+    "Retry scheduled",
+    "Crash loop",
+    "Withheld",
+)
 _UNLISTED: Final = ("broadcasting", "pull")  # their start stores no offsets
 _FORGETTING: Final[list[Action]] = [
     *("reset-latest", "delete-group", "delete-topic", "release", "retire", "restore")
