@@ -61,13 +61,18 @@ from broker.migration.imports import ImportHandlers
 from broker.migration.metadata import MetadataHandlers, UserCopyHandlers
 from broker.migration.remaining import RemainingMessagesHandlers
 from broker.migration.retries import RetryExportHandlers
+from broker.monitoring.capacity_findings import CapacityFindings
 from broker.monitoring.consume_stats import StatisticsHandlers
 from broker.monitoring.consumer_status import ConsumerStatusHandlers
 from broker.monitoring.delivery_holds import DeliveryServices
+from broker.monitoring.disk_usage import DiskUsageHandlers
+from broker.monitoring.findings import FindingsHandlers
 from broker.monitoring.inspection import InspectionHandlers
 from broker.monitoring.pending_messages import PendingMessagesHandlers
 from broker.monitoring.retention_risks import RetentionRiskHandlers
 from broker.monitoring.runtime_info import InfoHandlers
+from broker.monitoring.team_findings import TeamFindings
+from broker.monitoring.topic_findings import LookupFindings, TopicFindings
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.offsets.handlers import OffsetHandlers
 from broker.offsets.resets import ResetHandlers
@@ -388,6 +393,15 @@ def make_services(
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
     deliveries = DeliveryServices(reader, lock_clock, exchanges, output_forwarder)
     registrar = Registrar(context, catalog, client, config.nameservers, shared_address)
+    findings = FindingsHandlers(
+        context,
+        [
+            CapacityFindings(context, reader),
+            TeamFindings(context, reader),
+            TopicFindings(context, reader),
+            LookupFindings(context, ids, peers),
+        ],
+    )
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
     listeners = (
         context.usage,
@@ -449,7 +463,9 @@ def make_services(
         InspectionHandlers(context, reader),
         ConsumerStatusHandlers(context, deliveries),
         PendingMessagesHandlers(context),
-        RetentionRiskHandlers(context, reader, sends.admission.backlogs.refusals),
+        RetentionRiskHandlers(context, reader, findings.collect),
+        findings,
+        DiskUsageHandlers(context, reader),
         DeadLetterHandlers(context),
         RelayHandlers(context, reader, clients, others),
         ConnectionLists(context, others),

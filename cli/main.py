@@ -29,6 +29,7 @@ from cli.commands import (
     service,
     team,
     topic,
+    topic_disk,
     up,
     user,
 )
@@ -121,6 +122,7 @@ def add_commands(name: str, commands: typer.Typer) -> None:
 
 topic.app.command("lite")(topic.lite)
 topic.app.command("purge")(topic.purge)
+topic.app.command("disk")(topic_disk.disk)
 topic.app.command("quota")(quota.topic_quota)
 consumer.app.command("quota")(quota.group_quota)
 consumer.app.command("guard")(quota.group_guard)

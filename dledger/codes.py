@@ -186,6 +186,8 @@ class RequestCode(IntEnum):
     SET_TEAM = 30_245
     DELETE_TEAM = 30_246
     GET_TEAMS = 30_247
+    GET_FINDINGS = 30_250
+    GET_DISK_USAGE = 30_251
 
 
 class ResponseCode(IntEnum):
@@ -343,6 +345,7 @@ EXT_RENEWAL = "dlRenewal"
 EXT_OUTPUT = "dlOutput"
 EXT_DELAYED = "dlDelayed"
 EXT_DUE_MS = "dlDueMs"
+EXT_LOSSES_ONLY = "dlLossesOnly"  # GET_RETENTION_RISKS may omit what GET_FINDINGS reports
 EXT_HAS_BINDINGS = "dlHasBindings"  # with a topic's configuration: whether a queue is bound
 BINDINGS_UNKNOWN = "?"  # its value besides 1 and 0
 EXT_HAS_HIDDEN_TOPICS = "dlHasHiddenTopics"  # a group's progress omits topics, for lack of rights

@@ -5,12 +5,14 @@ A *finding* describes the current state of a cluster. Its *kind* has a remedy an
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import IntEnum, StrEnum
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
 import msgspec
+
+WARNING_SHARE: Final = 0.7  # of a limit; its largest holder may be refused from 0.8
 
 
 class Level(IntEnum):
@@ -19,6 +21,14 @@ class Level(IntEnum):
     GOOD = 0
     WARNING = 1  # works, but needs attention
     PROBLEM = 2  # broken, or would not survive one more failure
+
+
+class Verdict(StrEnum):
+    """The summary of all findings."""
+
+    HEALTHY = "healthy"
+    UNKNOWN = "unknown"
+    NOT_HEALTHY = "not healthy"
 
 
 class Kind(StrEnum):
@@ -154,7 +164,8 @@ CATALOG: Final[Mapping[str, Advice]] = {
         "check the replicas' disks and network, or limit the producers with `dledger topic quota`",
     ),
     Kind.TEAM_QUOTA: Advice(
-        "operations/quotas.md", "use less, or ask an administrator to raise the team's quota"
+        "operations/quotas.md#when-a-team-reaches-a-quota",
+        "use less, or ask an administrator to raise the quota with `dledger team set`",
     ),
     Kind.BACKLOG: Advice(
         f"{_RUNBOOKS}#sends-fail-at-a-backlog-limit",
@@ -170,15 +181,14 @@ CATALOG: Final[Mapping[str, Advice]] = {
         "start the broker groups that are down, or wait until the index of ids is loaded",
     ),
     Kind.RATE_QUOTA: Advice(
-        "operations/quotas.md", "send less, or raise the quota with `dledger topic quota`"
+        "operations/quotas.md#when-a-quota-is-used-up",
+        "send less, or raise the quota with `dledger topic quota`",
     ),
     Kind.READ_ONLY: Advice(
         f"{_RUNBOOKS}#a-topic-is-read-only",
         "if that is not intended, run `dledger topic update --permission rw`",
     ),
-    Kind.SENDS: Advice(
-        "operations/monitoring.md#checks", "check again when the broker group's leader responds"
-    ),
+    Kind.SENDS: Advice("operations/upgrade.md#upgrade", "upgrade the broker group"),
     Kind.RETENTION: Advice(
         f"{_RUNBOOKS}#retention-deletes-unconsumed-messages",
         "start the consumers, or keep the messages longer",
@@ -330,7 +340,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def links(self) -> dict[str, str]:
         """The paths of the console's pages about the finding's subjects, by their titles."""
-        subjects = (("group", self.group), ("topic", self.topic))
+        subjects = (("group", self.group), ("topic", self.topic), ("team", self.team))
         return {
             f"{page} {name}": f"/{page}?{urlencode({'name': name})}"
             for page, name in subjects
@@ -349,6 +359,14 @@ def by_importance(findings: Iterable[Finding]) -> list[Finding]:
         findings,
         key=lambda f: (-f.level, f.is_unknown, f.is_effect, _RANKS.get(f.kind, len(_RANKS))),
     )
+
+
+def verdict(findings: Collection[Finding]) -> Verdict:
+    """Sum findings up. A cluster is healthy only if every check had its data."""
+    if worst(findings) is Level.PROBLEM:
+        return Verdict.NOT_HEALTHY
+    is_known = findings and not any(finding.is_unknown for finding in findings)
+    return Verdict.HEALTHY if is_known else Verdict.UNKNOWN
 
 
 def worst(findings: Iterable[Finding]) -> Level:

@@ -36,6 +36,7 @@ PAGES: Final = {
     "message": "/search?q=mail-5",
     "tasks": "/topic?name=pdf",
     "waiting": "/waiting",
+    "disk": "/disk",
     "clients": "/clients",
     "search": "/search?q=order",
     "action": "/do/delete-group?group=billing",

@@ -201,7 +201,14 @@ class GroupSpace:
 
     def allows_early_deletion(self) -> bool:
         """Return whether no voter objects. The setting is local, and a short leader hands over."""
-        return all(each.allows_early_deletion for each in (self.own, *self.peers.values()) if each)
+        return not self.early_deletion_vetoes()
+
+    def early_deletion_vetoes(self) -> list[str]:
+        """Return the voters that object to deleting messages before their retention ends."""
+        reports = {self.own_id: self.own, **self.peers}
+        return sorted(
+            name for name, each in reports.items() if each and not each.allows_early_deletion
+        )
 
     def bytes_short(self) -> int:
         """Return the number of bytes to free on all replicas, so that the group can keep writing.

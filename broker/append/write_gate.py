@@ -42,7 +42,8 @@ class WriteGate:
         limits: How far each kind of write may extend the log.
         report: The latest measurement of this replica's disk.
         usable_bytes: The size to which the log can grow before the broker group is short of space.
-        measure: Updates the three attributes above.
+        early_deletion_vetoes: The voters whose settings forbid deleting messages early.
+        measure: Updates the four attributes above.
         kept: How much of the disk the messages take that cannot be deleted early. Set by retention.
         uncounted_bytes: What does not count toward `store.retention_bytes`. Set by retention.
         copied_bytes: The size of the copies that were admitted since `kept` was measured.
@@ -75,6 +76,7 @@ class WriteGate:
         self.report: DiskReport | None = None
         self.usable_bytes = UNLIMITED
         self.measure: Callable[[], None] = lambda: None
+        self.early_deletion_vetoes: Sequence[str] = ()
         self.kept = KeptShare()
         self.uncounted_bytes = self.copied_bytes = 0
         self._opened = Counter[str]()  # the space for the transactions that `kept` lacks, by topic
@@ -203,6 +205,11 @@ class WriteGate:
         self.copied_bytes = self._opened_bytes = 0
         self._opened.clear()
 
+    @property
+    def is_kept_measured(self) -> bool:
+        """Whether `kept` was measured in the current term."""
+        return self.kept.baseline is not None and self.kept.baseline.term == self._raft.term
+
     def kept_now(self) -> KeptShare:
         """Return `kept_and_owed` with what was added since, as if none of that was consumed."""
         if (baseline := self._baseline()) is None:
@@ -218,9 +225,7 @@ class WriteGate:
 
     def _baseline(self) -> Baseline | None:
         """Return the baseline of this term, unless there is no space to share."""
-        baseline = self.kept.baseline
-        is_current = baseline is not None and baseline.term == self._raft.term
-        return baseline if is_current and self.kept.usable_bytes > 0 else None
+        return self.kept.baseline if self.is_kept_measured and self.kept.usable_bytes > 0 else None
 
     def _accepts(self, holder: str, topic: str, *, is_output: bool) -> bool:
         if not is_output and (baseline := self._baseline()) is not None:

@@ -89,6 +89,18 @@ class TopicPeers(Service):
             names.update(peers.names)
         return names
 
+    def needed_by(self, topic: TopicConfig) -> Collection[str] | None:
+        """Return the broker groups that a topic's lookups need, or None if it uses no ids."""
+        peers = peers_of(self._context.store.rows, topic.topic_id)
+        if peers is None:
+            return None
+        return peers.names if peers.is_complete else self._others.last_known_names()
+
+    async def responds(self, name: str) -> bool:
+        """Return whether a broker group responds to a lookup now."""
+        lookup = self._call(name, Code.FIND_DEDUP_IDS, [], FoundIds)
+        return await _attempt(lookup, TIMEOUT_S) is not None
+
     async def join(self, topic: TopicConfig) -> None:
         """Become a peer of a topic. One that already is announces itself again once per term.
 

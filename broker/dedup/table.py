@@ -190,6 +190,11 @@ class IdTable(Service):
         except DLedgerError:
             return None  # only the requests that need this entry should fail
 
+    @property
+    def is_loaded(self) -> bool:
+        """Whether the indexes cover all ids, which a lookup requires."""
+        return self._index.is_complete and self.first_gap() is None
+
     def find(
         self, digests: Sequence[bytes], prefetched: Prefetched | None
     ) -> dict[bytes, StoredSend]:
@@ -200,7 +205,7 @@ class IdTable(Service):
             RepairPendingError: The log is damaged.
             PrefetchNeededError: Only if `prefetched` is None.
         """
-        if not self._index.is_complete or self.first_gap() is not None:
+        if not self.is_loaded:
             raise FlowControlError(_LOADING)
         ahead, found = prefetched or Prefetched(), {}
         if ahead.found and ahead.term == self._context.raft.term:

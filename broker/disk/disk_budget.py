@@ -125,6 +125,7 @@ class DiskBudget:
         )
         gate.observe_disk(own.free_bytes)
         gate.report, gate.limits, gate.usable_bytes = own, space.limits(), space.usable_bytes()
+        gate.early_deletion_vetoes = space.early_deletion_vetoes()
         self._stores.log.leave_free(space.reserves.snapshot_bytes)
         return space
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 from broker import system_topics
-from broker.access.permissions import SEE_ALL, USE, checks, of_topic
+from broker.access.permissions import checks
 from broker.context import BrokerContext
 from broker.disk.queue_walk import paced
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
+from broker.monitoring.findings import Source
+from broker.monitoring.viewer import Viewer
 from broker.runtime.message_reader import MessageReader
 from broker.topics.consumption import Consumption
+from dledger.codes import EXT_LOSSES_ONLY, REPLAY_GROUP
 from dledger.codes import RequestCode as Code
+from dledger.findings import Kind, Level
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.backlogs import PendingLoss, RetentionRisks, encode_retention_risks
 from dledger.remoting.commands import Command
@@ -31,13 +34,11 @@ def retention_ms(context: BrokerContext, topic: TopicConfig) -> int:
 class RetentionRiskHandlers:
     """Handler that reports which consumer groups will lose messages, and when."""
 
-    def __init__(
-        self, context: BrokerContext, reader: MessageReader, refusals: Callable[[], dict[str, str]]
-    ) -> None:
-        """`refusals` returns the errors of the topics that currently refuse sends."""
+    def __init__(self, context: BrokerContext, reader: MessageReader, findings: Source) -> None:
+        """`findings` supplies the refusals for tools that do not know GET_FINDINGS."""
         self._context = context
         self._reader = reader
-        self._refusals = refusals
+        self._findings = findings
 
     @handles(
         Code.GET_RETENTION_RISKS,
@@ -51,23 +52,25 @@ class RetentionRiskHandlers:
         """
         topics, only = self._context.store.topics, command.ext.get("topic")
         consumption = await Consumption.load(self._context)
+        viewer = Viewer(self._context, command)
         losses: list[PendingLoss] = []
         async for topic in paced(each for each in topics.values() if only in (None, each.name)):
-            is_visible = self._may_see(command, topic.name)
+            is_visible = viewer.sees_topic(topic.name)
             async for group in paced(consumption.groups_of(topic.name) if is_visible else ()):
                 loss = self._loss(consumption, topic, group)
-                if loss is not None and loss.left_ms < loss.age_ms:
+                if (
+                    loss is not None
+                    and loss.left_ms < loss.age_ms
+                    and (group == REPLAY_GROUP or viewer.sees_group(group))
+                ):
                     losses.append(loss)
         losses.sort(key=lambda loss: (loss.left_ms, loss.topic, loss.group))
-        refusals = [text for name, text in self._refusals().items() if self._may_see(command, name)]
+        found = [] if EXT_LOSSES_ONLY in command.ext else await self._findings(viewer)
+        refusals = [f.text for f in found if f.check == Kind.RETENTION and f.level is Level.PROBLEM]
         risks = RetentionRisks(
             losses=losses[:SHOWN_MAX], loss_count=len(losses), refusals=refusals[:SHOWN_MAX]
         )
         connection.reply(command, body=encode_retention_risks(risks))
-
-    def _may_see(self, command: Command, topic: str) -> bool:
-        may = self._context.may
-        return may(command, SEE_ALL) or may(command, of_topic(topic, USE))
 
     def _loss(self, consumption: Consumption, topic: TopicConfig, group: str) -> PendingLoss | None:
         """Return a group's unconsumed messages that are not kept for it, or None."""

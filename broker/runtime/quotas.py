@@ -169,10 +169,10 @@ class Quotas:
         """Charge delivered messages to the quotas of a consumer group and its team."""
         _charge(self._of_group(group, now_s), count, size_bytes, now_s)
 
-    def send_limit(self, topic: TopicConfig, now_s: float) -> str | None:
-        """Describe a topic's own quota that throttles its sends now, if any. Has no effect."""
+    def send_limits(self, topic: TopicConfig, now_s: float) -> dict[str, float]:
+        """Return the rates of a topic's own quotas that throttle it now, by name. Has no effect."""
         limits = self._of_topic(topic, now_s, with_team=False)
-        return next((each.used_up for each in limits if each.is_throttling(now_s)), None)
+        return {each.name: each.rate for each in limits if each.is_throttling(now_s)}
 
     def pull_limit(self, group: GroupConfig | None, now_s: float) -> str | None:
         """Describe a quota that throttles a consumer group now, if any. Has no effect."""

@@ -43,7 +43,7 @@ TASK: Final = "backlog-limits"
 REFRESH_S: Final = 1.0
 MEASURE_AGAIN_S: Final = 0.005  # at least; 20 times the cost of a measurement if that is more
 SURVEY_PAUSE_S: Final = 0.02  # between steps; a send needs several loop iterations
-REPORTED_S: Final = 60.0  # how long a topic counts as refusing after its last refusal
+REFRESH_AFTER_REFUSAL_S: Final = 60.0  # so that further errors name the slowest consumer group
 LOG_INTERVAL_S: Final = 10.0
 _FIRST_STEPS: Final = 4  # at once for the first measurement, for which sends may have to wait
 _COST_SHARE: Final = 20
@@ -129,7 +129,7 @@ class BacklogLimits:
         self._context = context
         self._consumption: Consumption | None = None
         self._backlogs: dict[int, Backlog] = {}  # by topic ID
-        self._refusals: dict[str, tuple[float, str]] = {}  # by topic: the last time and text
+        self._refresh_until_s = 0.0
         self._unmeasured_counts = Counter[str]()  # of the messages for each parent of lite topics
         self._slowest: dict[str, str | None] = {}  # groups by topic, until the next refresh
         self._is_refreshing = False
@@ -178,7 +178,6 @@ class BacklogLimits:
                 cause = _NO_ROOM + gate.largest_kept_clause()
                 raise DiskFullError(self._refusal(full, cause)).because(Refusal.BACKLOG_FULL)
         if not policy.has_backlog_limit:
-            self._refusals.pop(topic.name, None)
             return None
         backlog = self.backlog_for(topic, count, size_bytes)
         if origin.is_exempt:
@@ -187,7 +186,6 @@ class BacklogLimits:
             has_room = backlog.is_known and min(backlog.room(policy)) > 0
             refusal = Refusal.BACKLOG_NEARLY_FULL if has_room else Refusal.BACKLOG_FULL
             raise BacklogFullError(self._refusal(topic, reason)).because(refusal)
-        self._refusals.pop(topic.name, None)
         return backlog
 
     def _count_lite_send(self, parent: TopicConfig, count: int) -> bool:
@@ -215,10 +213,6 @@ class BacklogLimits:
             self._measure(topic, backlog)
         return backlog
 
-    def refusals(self) -> dict[str, str]:
-        """Return the latest error of each topic whose last send was refused recently."""
-        return {topic: text for topic, (_, text) in sorted(self._refusals.items())}
-
     def _start_refreshing(self) -> None:
         if not self._is_refreshing:
             self._is_refreshing = True
@@ -230,19 +224,17 @@ class BacklogLimits:
         while (
             context.raft.is_serving
             and context.raft.term == term
-            and (self._backlogs or self._refusals)
+            and (self._backlogs or context.clock.monotonic() < self._refresh_until_s)
         ):
             with context.tasks.health.attempt(TASK):
                 await self._refresh()
             await asyncio.sleep(REFRESH_S)
         context.tasks.health.record_success(TASK)
-        self._backlogs, self._refusals, self._slowest = {}, {}, {}
+        self._backlogs, self._slowest = {}, {}
         self._consumption, self._is_refreshing = None, False
 
     async def _refresh(self) -> None:
         context = self._context
-        since_s = context.clock.monotonic() - REPORTED_S
-        self._refusals = {name: last for name, last in self._refusals.items() if last[0] >= since_s}
         for name in [each for each in self._unmeasured_counts if not context.store.topic(each)]:
             del self._unmeasured_counts[name]
         self._consumption, self._slowest = await Consumption.load(context), {}
@@ -316,7 +308,7 @@ class BacklogLimits:
         if now_s >= self._quiet_until_s:
             self._quiet_until_s = now_s + LOG_INTERVAL_S
             logger.warning("send refused: topic=%s reason=%s", topic.name, text)
-        self._refusals[topic.name] = now_s, text
+        self._refresh_until_s = now_s + REFRESH_AFTER_REFUSAL_S
         counts = self._context.counters.backlog_refusals
         counts[topic.name] = counts.get(topic.name, 0) + 1
         return text

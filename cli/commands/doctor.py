@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import typer
@@ -19,12 +18,13 @@ from cli.options import (
     nameserver_list,
 )
 from cli.output import print_json, print_line, print_table
-from dledger.findings import Finding, Level, worst
+from dledger.findings import Finding, Level, Verdict, verdict
 
 if TYPE_CHECKING:
     from cli.diagnosis.cluster_status import ClusterStatus
 
 _SHOWN = {Level.GOOD: "ok", Level.WARNING: "look", Level.PROBLEM: "BAD"}
+_UNKNOWN = "unknown: no problem was found, but not everything could be checked"
 
 
 def doctor(
@@ -32,57 +32,69 @@ def doctor(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Check nameservers, leaders, replicas, disks, clocks, versions, settings, users and consumers.
+    """Check servers, disks, limits, quotas, clocks, versions, settings, users and consumers.
 
-    Exit code 0: healthy; 4: a problem was found; 1: no nameserver responds, or your user may not
-    inspect any replica.
+    The most important finding comes first. Exit code 0: no problem was found; 4: a problem was
+    found; 1: no nameserver responds, or your user may not inspect any replica and no finding
+    concerns it.
     """
     addresses = nameserver_list(nameserver, data)
     planned = local_replica_groups(nameserver, data)
     found = asyncio.run(_run_checks(addresses, planned))
     if not found.has_routes:
         raise CommandError(found.denial or f"no nameserver answers at {';'.join(addresses)}")
-    if found.denial:
+    if found.denial and all(f.level is Level.GOOD or f.is_unknown for f in found.reported):
         raise CommandError(found.denial)
     findings = found.findings()
+    result = verdict(findings)
     if json_output:
-        print_json(
-            {
-                "healthy": worst(findings) < Level.PROBLEM,
-                "findings": [
-                    {"check": f.check, "level": f.level.name.lower(), "text": f.text}
-                    for f in findings
-                ],
-            }
-        )
+        rows = [_as_json(finding) for finding in findings]
+        print_json({"healthy": result is Verdict.HEALTHY, "verdict": result, "findings": rows})
     else:
-        rows = [[_SHOWN[f.level], f.check, f.text] for f in findings]
-        print_table(["", "check", "finding"], rows)
-        print_line(_verdict(findings))
-    if worst(findings) is Level.PROBLEM:
+        _print_findings(findings)
+        print_line(_UNKNOWN if result is Verdict.UNKNOWN else result)
+    if result is Verdict.NOT_HEALTHY:
         raise typer.Exit(ExitCode.VIOLATION)
 
 
 # --- private ------------------------------------------------------------------------------------
 
 
-def _verdict(findings: Sequence[Finding]) -> str:
-    if worst(findings) is Level.PROBLEM:
-        return "not healthy"
-    if any(finding.check == "rights" for finding in findings):
-        return "unknown: no problem was found, but your user may not check every server"
-    return "healthy"
+def _as_json(finding: Finding) -> dict[str, object]:
+    advice = finding.advice
+    details = {
+        "topic": finding.topic,
+        "group": finding.group,
+        "team": finding.team,
+        "unknown": finding.is_unknown,
+        "remedy": advice and advice.remedy,
+        "manual": advice and f"docs/{advice.page}",
+        "console": list(finding.links.values()),
+    }
+    return {
+        "check": finding.check,
+        "kind": finding.kind,
+        "level": finding.level.name.lower(),
+        "text": finding.text,
+        **{name: value for name, value in details.items() if value},
+    }
+
+
+def _print_findings(findings: Sequence[Finding]) -> None:
+    print_table(["", "check", "finding"], [[_SHOWN[f.level], f.kind, f.text] for f in findings])
+    for kind, advice in {f.kind: f.advice for f in findings if f.advice}.items():
+        print_line(f"{kind}: {advice.remedy}")
+        print_line(f"  see docs/{advice.page}")
 
 
 async def _run_checks(nameservers: Sequence[str], planned: Mapping[str, str]) -> ClusterStatus:
-    from cli.diagnosis.cluster_status import check_agreement, collect_status
+    from cli.diagnosis.cluster_status import collect_status
     from dledger.client.credentials import client_credentials
     from dledger.remoting.client import RemotingClient
     from dledger.tls.config import client_tls
 
     remoting = RemotingClient(tls=client_tls(), credentials=client_credentials())
     try:
-        status = await collect_status(remoting, nameservers, planned)
-        return replace(status, agreement=await check_agreement(remoting, status))
+        return await collect_status(remoting, nameservers, planned)
     finally:
         await remoting.close()

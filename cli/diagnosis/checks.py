@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from cli.output import duration
 from cli.shell_quoting import command_line
 from dledger.codes import DEAD_LETTER_PREFIX
-from dledger.findings import Finding, Kind, Level, unknown
+from dledger.findings import WARNING_SHARE, Finding, Kind, Level, unknown
 from dledger.tls.expiry import WARNING_DAYS
 
 if TYPE_CHECKING:
@@ -26,6 +26,8 @@ class Check(NamedTuple):
     problem: str
     warning: str = ""
 
+
+_NEAR: Final = f"{WARNING_SHARE:.0%} of the limit is used"
 
 CHECKS: Final[Mapping[str, Check]] = {
     Kind.NAMESERVER: Check("a nameserver does not respond"),
@@ -74,12 +76,31 @@ CHECKS: Final[Mapping[str, Check]] = {
         "not all consumer groups could be checked",
     ),
     Kind.RETENTION: Check(
-        (
-            "unconsumed messages are in the last quarter of their retention; a topic refuses "
-            "sends because of its backlog"
-        ),
+        "unconsumed messages are in the last quarter of their retention",
         "unconsumed messages are past half of their retention",
     ),
+    Kind.KEPT_DISK: Check("messages that must stay have used up their share of the disk", _NEAR),
+    Kind.BACKLOG: Check("a topic's backlog is at its limit", _NEAR),
+    Kind.DEDUP_IDS: Check("new deduplication ids are refused, in one topic or in all", _NEAR),
+    Kind.DEDUP_LOOKUP: Check(
+        "another broker group that may have a topic's ids does not respond",
+        "the leader is loading its index of ids",
+    ),
+    Kind.DELAYED: Check("delayed messages are refused, in one topic or in all", _NEAR),
+    Kind.LITE_TOPICS: Check("a parent topic takes no new lite topics", _NEAR),
+    Kind.TOPICS: Check("no topic can be created", _NEAR),
+    Kind.GROUPS: Check("no consumer group can be created", _NEAR),
+    Kind.TEAM_QUOTA: Check(
+        "a team has reached its quota of bytes, delayed messages or ids",
+        f"it has reached another quota; {_NEAR}",
+    ),
+    Kind.RATE_QUOTA: Check("", "the rate quota of a topic slows its producers down"),
+    Kind.READ_ONLY: Check("", "a topic is read-only"),
+    Kind.FENCED: Check("a forgotten broker group runs again", "a retired broker group still runs"),
+    Kind.OVERLOAD: Check(
+        "too many writes wait for replication, so further ones are refused", _NEAR
+    ),
+    Kind.SENDS: Check("", "a leader did not report its limits"),
     Kind.RIGHTS: Check("", "your user lacks permission to check a nameserver or a replica"),
 }
 
@@ -457,15 +478,25 @@ def _ratio(text: str | None) -> float:
         return 0.0
 
 
-def retention_findings(risks: Mapping[str, RetentionRisks]) -> Iterator[Finding]:
+def retention_findings(risks: RetentionRisks) -> Iterator[Finding]:
     """Yield the findings for the unconsumed messages that retention is about to delete."""
-    for broker_group, found in sorted(risks.items()):
-        texts = [(_loss_level(loss), _describe_loss(loss)) for loss in found.losses]
-        if more := found.loss_count - len(found.losses):
-            texts.append((Level.WARNING, f"{more:,} more backlogs are near their retention"))
-        texts += [(Level.PROBLEM, text.removeprefix("[BACKLOG] ")) for text in found.refusals]
-        for level, text in texts or [(Level.GOOD, "no unconsumed message is near its retention")]:
-            yield Finding(kind=Kind.RETENTION, level=level, text=f"{broker_group}: {text}")
+    for loss in risks.losses:
+        is_dead_letter = loss.topic.startswith(DEAD_LETTER_PREFIX)
+        yield Finding(
+            kind=Kind.RETENTION,
+            level=_loss_level(loss),
+            text=_describe_loss(loss),
+            topic=loss.topic,
+            group=loss.topic.removeprefix(DEAD_LETTER_PREFIX) if is_dead_letter else loss.group,
+        )
+    if more := risks.loss_count - len(risks.losses):
+        text = f"{more:,} more backlogs are near their retention"
+        yield Finding(kind=Kind.RETENTION, level=Level.WARNING, text=text)
+    for text in risks.refusals:  # from a broker without GET_FINDINGS
+        yield Finding(kind=Kind.BACKLOG, level=Level.PROBLEM, text=text.removeprefix("[BACKLOG] "))
+    if not risks.loss_count and not risks.refusals:
+        text = "no unconsumed message is near its retention"
+        yield Finding(kind=Kind.RETENTION, level=Level.GOOD, text=text)
 
 
 def _loss_level(loss: PendingLoss) -> Level:

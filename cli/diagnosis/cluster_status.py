@@ -11,6 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+import msgspec
+
 from broker.config import GROUP_SETTINGS
 from cli.cluster.probe import member_addresses, read_settings
 from cli.diagnosis.agreement import compare_groups, compare_nameservers, compare_unrouted
@@ -25,15 +27,16 @@ from cli.shell_quoting import command_line
 from dledger.clock import Clock, SystemClock
 from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
+    EXT_LOSSES_ONLY,
     ORDER_TOPIC_NAMESPACE,
     WRITE_WIPED_NAMESPACE,
     RequestCode,
     ResponseCode,
 )
 from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
-from dledger.findings import Finding, Kind, Level
+from dledger.findings import Finding, Kind, Level, by_importance, unknown, worst
 from dledger.remoting.bodies.admin import decode_differences
-from dledger.remoting.bodies.backlogs import RetentionRisks, decode_retention_risks
+from dledger.remoting.bodies.backlogs import decode_retention_risks
 from dledger.remoting.bodies.lists import decode_kv_table
 from dledger.remoting.bodies.migration import Metadata, decode_body
 from dledger.remoting.bodies.routes import decode_cluster_info
@@ -42,6 +45,8 @@ from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
 
 TIMEOUT_S: Final = 2.0
+REPORT_TIMEOUT_S: Final = 5.0  # a leader examines all its topics, and may ask its peers
+AGREEMENT_VALID_S: Final = 60.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,8 +60,9 @@ class ClusterStatus:
         remembered: Broker groups that have registered in the past.
         subscription_errors: Errors that prevented checking some consumer groups.
         auth_errors: Authentication and authorization errors, by nameserver address.
-        risks: The retention warnings of each broker group whose leader reported them.
-        agreement: The findings of `check_agreement`, if it was run.
+        reported: The findings of the leaders about the topics and groups that the user may see.
+        agreement: The findings of the comparison of the broker groups.
+        compared_s: The monotonic time of that comparison.
     """
 
     nameservers: Mapping[str, Routes | None]
@@ -65,13 +71,26 @@ class ClusterStatus:
     remembered: frozenset[str] = frozenset()
     subscription_errors: Sequence[str] = ()
     auth_errors: Mapping[str, str] = field(default_factory=dict)
-    risks: Mapping[str, RetentionRisks] = field(default_factory=dict)
+    reported: Sequence[Finding] = ()
     agreement: Sequence[Finding] = ()
+    compared_s: float = 0.0
 
     @property
     def has_routes(self) -> bool:
         """Whether any nameserver returned its routes."""
         return any(routes is not None for routes in self.nameservers.values())
+
+    @property
+    def leaders(self) -> dict[str, str]:
+        """The address of each known leader. The routes decide where replicas deny access."""
+        routed = {
+            each.get(0) for routes in self.nameservers.values() for each in (routes or {}).values()
+        }
+        return {
+            each.group: each.address
+            for each in sorted(self.replicas, key=lambda each: each.number("raftTerm"))
+            if each.serves or (each.denial and each.address in routed)
+        }
 
     @property
     def denial(self) -> str:
@@ -86,7 +105,7 @@ class ClusterStatus:
         return denials[0] if is_blind else ""
 
     def findings(self) -> list[Finding]:
-        """Run all checks and return their findings, including the passed checks."""
+        """Return all findings, the most important first and the passed checks last."""
         found = diagnose(
             self.nameservers,
             self.replicas,
@@ -95,7 +114,10 @@ class ClusterStatus:
             self.subscription_errors,
             auth_errors=self.auth_errors,
         )
-        return [*found, *retention_findings(self.risks), *self.agreement]
+        if self.denial and self.has_routes:  # say so once, not for each replica and check
+            found = [each for each in found if not each.is_unknown]
+            found.append(unknown(Kind.RIGHTS, f"the replicas were not checked: {self.denial}"))
+        return by_importance([*self.reported, *found, *self.agreement])
 
 
 async def collect_status(
@@ -103,15 +125,20 @@ async def collect_status(
     nameservers: Sequence[str],
     planned: Mapping[str, str],
     clock: Clock | None = None,
+    *,
+    previous: ClusterStatus | None = None,
 ) -> ClusterStatus:
-    """Query all nameservers and replicas, with a timeout of two seconds per request.
+    """Query all nameservers and replicas. A server that fails to respond becomes a finding.
 
     Args:
         remoting: A client with the user's credentials.
         nameservers: The nameservers' addresses.
         planned: The broker group of each replica address in the cluster plan.
         clock: The clock with which the replicas' clocks are compared.
+        previous: The last result. Comparing the broker groups is costly, so if they agreed then,
+            that counts for `AGREEMENT_VALID_S`.
     """
+    clock = clock or SystemClock()
     results = await asyncio.gather(*(_routes(remoting, each) for each in nameservers))
     responses = dict(zip(nameservers, results, strict=True))
     known = {each: None if isinstance(a, str) else a for each, a in responses.items()}
@@ -120,25 +147,39 @@ async def collect_status(
     }
     if all(routes is None for routes in known.values()):
         return ClusterStatus(nameservers=known, auth_errors=auth_errors)
-    replicas = await _observe_all(remoting, _replica_groups(known, planned), clock or SystemClock())
-    (differences, subscription_errors), remembered, risks = await asyncio.gather(
+    replicas = await _observe_all(remoting, _replica_groups(known, planned), clock)
+    status = ClusterStatus(nameservers=known, replicas=replicas, auth_errors=auth_errors)
+    (differences, subscription_errors), remembered, reported = await asyncio.gather(
         _differences(remoting, [each.address for each in replicas if each.serves]),
         _keys(remoting, _responding(known), BROKER_GROUPS_NAMESPACE),
-        _risks(remoting, [each for each in replicas if each.serves]),
+        _reports(remoting, status),
     )
-    return ClusterStatus(
-        nameservers=known,
-        replicas=replicas,
+    status = replace(
+        status,
         differences=differences,
         remembered=remembered,
         subscription_errors=subscription_errors,
-        risks=risks,
-        auth_errors=auth_errors,
+        reported=reported,
     )
+    if status.denial:
+        return status
+    now_s = clock.monotonic()
+    if (
+        previous is not None
+        and previous.agreement
+        and worst(previous.agreement) is Level.GOOD
+        and previous.leaders == status.leaders
+        and now_s - previous.compared_s < AGREEMENT_VALID_S
+    ):
+        return replace(status, agreement=previous.agreement, compared_s=previous.compared_s)
+    return replace(status, agreement=await _agreement(remoting, status), compared_s=now_s)
 
 
-async def check_agreement(remoting: RemotingClient, status: ClusterStatus) -> list[Finding]:
-    """Compare the broker groups' metadata. It can be large, so `collect_status` leaves it out."""
+# --- private ------------------------------------------------------------------------------------
+
+
+async def _agreement(remoting: RemotingClient, status: ClusterStatus) -> list[Finding]:
+    """Compare the metadata of the broker groups, and that of the nameservers."""
     names = sorted({each.group for each in status.replicas})
     unrouted = await _tables(remoting, _responding(status.nameservers), WRITE_WIPED_NAMESPACE)
     warnings = [
@@ -147,28 +188,27 @@ async def check_agreement(remoting: RemotingClient, status: ClusterStatus) -> li
         for name in names
         if any(name in table for table in unrouted.values())
     ]
-    leaders = {each.group: each.address for each in status.replicas if each.serves}
+    leaders = status.leaders
     found: dict[str, Metadata] = {}
+    skipped: list[str] = []
     for name in names if len(names) > 1 else ():
         if name not in leaders:
-            warnings.append(f"{name} was not compared: its leader is unknown")
+            skipped.append(f"{name} was not compared: its leader is unknown")
             continue
         response = await _request(remoting, leaders[name], RequestCode.GET_METADATA)
         if isinstance(response, Command):
             found[name] = decode_body(response.body, Metadata)
         else:
             why = response or "its leader does not respond or runs an older version"
-            warnings.append(f"{name} was not compared: {why}")
+            skipped.append(f"{name} was not compared: {why}")
     order_topics = await _tables(remoting, _responding(status.nameservers), ORDER_TOPIC_NAMESPACE)
     return [
         *compare_groups(found),
         *compare_nameservers(order_topics),
         *compare_unrouted(unrouted, names, [name for name in found if found[name].is_retired]),
         *(Finding(kind=Kind.AGREEMENT, level=Level.WARNING, text=text) for text in warnings),
+        *(unknown(Kind.AGREEMENT, text) for text in skipped),
     ]
-
-
-# --- private ------------------------------------------------------------------------------------
 
 
 async def _request(
@@ -288,17 +328,41 @@ async def _differences(
     return found, subscription_errors
 
 
-async def _risks(
-    remoting: RemotingClient, leaders: Sequence[Observation]
-) -> dict[str, RetentionRisks]:
-    """Return the retention warnings by broker group. Older versions have none to report."""
-    code = RequestCode.GET_RETENTION_RISKS
-    responses = await asyncio.gather(*(_request(remoting, each.address, code) for each in leaders))
-    return {
-        leader.group: decode_retention_risks(response.body)
-        for leader, response in zip(leaders, responses, strict=True)
-        if isinstance(response, Command)
-    }
+async def _reports(remoting: RemotingClient, status: ClusterStatus) -> list[Finding]:
+    """Return the findings of all leaders, each with the name of its broker group."""
+    names, leaders = sorted({each.group for each in status.replicas}), status.leaders
+    reports = await asyncio.gather(*(_report(remoting, leaders.get(name)) for name in names))
+    return [
+        msgspec.structs.replace(finding, text=f"{name}: {finding.text}")
+        for name, findings in zip(names, reports, strict=True)
+        for finding in findings
+    ]
+
+
+async def _report(remoting: RemotingClient, leader: str | None) -> list[Finding]:
+    if leader is None:
+        return [unknown(Kind.SENDS, "its topics were not checked: its leader is unknown")]
+
+    async def ask(code: RequestCode, ext: Ext = None) -> bytes | None:
+        response = await remoting.request(leader, code, ext, timeout_s=REPORT_TIMEOUT_S)
+        if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            return None
+        if response.code != ResponseCode.SUCCESS:
+            raise response_error(response, leader)
+        return response.body
+
+    found: list[Finding] = []
+    try:
+        if (body := await ask(RequestCode.GET_FINDINGS)) is not None:
+            found += decode_body(body, list[Finding])
+        else:
+            text = "its leader runs an older version, which does not report all its limits"
+            found.append(Finding(kind=Kind.SENDS, level=Level.WARNING, text=text))
+        if body := await ask(RequestCode.GET_RETENTION_RISKS, {EXT_LOSSES_ONLY: "1"}):
+            found += retention_findings(decode_retention_risks(body))
+    except DLedgerError as error:
+        found.append(unknown(Kind.SENDS, f"its topics were not checked: {error}"))
+    return found
 
 
 def _responding(nameservers: Mapping[str, Routes | None]) -> list[str]:

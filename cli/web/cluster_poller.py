@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from cli.diagnosis.cluster_status import TIMEOUT_S, collect_status
+from cli.diagnosis.cluster_status import TIMEOUT_S, ClusterStatus, collect_status
 from cli.web.charts import History
 from cli.web.overview import Overview, make_overview
 from dledger.client.admin.partial_cluster import PartialAdmin
@@ -94,6 +94,7 @@ class ClusterPoller:
             config=AdminConfig(session=session),
         )
         self._newest: Overview | None = None
+        self._status: ClusterStatus | None = None
         self._polled_s = 0.0
         self._requested_s = float("-inf")
         self._pause_s = POLL_INTERVAL_S
@@ -241,6 +242,7 @@ class ClusterPoller:
         if self._poll_task is not None:
             self._poll_task.cancel()
             self._poll_task = None
+        self._status = None
         self._polled_s = float("-inf")
 
     async def _poll_loop(self) -> None:
@@ -283,12 +285,14 @@ class ClusterPoller:
         nameservers, planned = self._cluster.nameservers, self._cluster.planned
         try:
             (backlogs, missing, error), examination = await asyncio.gather(
-                self._backlogs(), collect_status(self._remoting, nameservers, planned)
+                self._backlogs(),
+                collect_status(self._remoting, nameservers, planned, previous=self._status),
             )
         except DLedgerError as failure:
             logger.warning("cannot poll the cluster's status: error=%s", failure)
             is_closed = self._newest is None or self._newest.is_closed
             return Overview(at_ms=_now_ms(), failure=str(failure), is_closed=is_closed)
+        self._status = examination
         text = "" if error is None else getattr(error, "remark", "") or str(error)
         if isinstance(error, NotPermittedError | NotAdmittedError):
             return make_overview(_now_ms(), examination, backlogs, missing, denial=text)

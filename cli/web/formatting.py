@@ -11,8 +11,8 @@ from markupsafe import Markup, escape
 from cli.diagnosis.causes import At, Reason, State
 from cli.output import duration
 from dledger.errors import InvalidParameterError
+from dledger.units import format_size
 
-_SIZES: Final = ("B", "KiB", "MiB", "GiB", "TiB")
 # Each state has a shape, so that it is not indicated by colour alone.
 MARKS: Final = {
     State.DONE: "✓",
@@ -39,11 +39,7 @@ def count(number: float | None) -> str:
 
 def size(number: float) -> str:
     """Format a byte count in binary units."""
-    for unit in _SIZES:
-        if number < 1024 or unit == _SIZES[-1]:
-            return f"{number:.0f} {unit}" if unit == "B" else f"{number:.1f} {unit}"
-        number /= 1024
-    return ""
+    return format_size(number)
 
 
 def moment(milliseconds: int) -> Markup:

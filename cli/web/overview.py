@@ -12,7 +12,7 @@ from cli.diagnosis.causes import LONG_MS, State, plural
 from cli.diagnosis.checks import Observation
 from cli.diagnosis.pending_messages import REFUSAL_RECENT_MS
 from cli.web.charts import Sample
-from dledger.findings import Finding, Level
+from dledger.findings import Finding, Level, Verdict, verdict
 
 if TYPE_CHECKING:
     from cli.diagnosis.cluster_status import ClusterStatus
@@ -157,7 +157,7 @@ class Overview:
 
     Attributes:
         at_ms: The time of the poll.
-        findings: The health check results, most severe first.
+        findings: The health check results, most important first.
         groups: The consumer groups, ordered by their oldest unconsumed message.
         topics: The topics by name, or None if a broker is too old to describe them.
         clients: The connected clients; `has_more_clients` if the list was truncated.
@@ -230,7 +230,7 @@ class Overview:
             return Status(State.WAITING, "Retention has deleted unconsumed messages")
         if self.warnings:
             return Status(State.WAITING, f"The cluster has {plural(len(self.warnings), 'warning')}")
-        if self.unchecked or self.denial or not self.findings:
+        if self.denial or verdict(self.findings) is Verdict.UNKNOWN:
             return Status(State.UNKNOWN, "The cluster's health is partly unknown")
         return Status(State.DONE, "The cluster is healthy")
 
@@ -285,7 +285,7 @@ def make_overview(
     }
     return Overview(
         at_ms=at_ms,
-        findings=sorted(examination.findings(), key=lambda finding: -finding.level),
+        findings=examination.findings(),
         groups=groups,
         topics=_topics(backlogs, groups),
         clients=[clients[key] for key in sorted(clients)],

@@ -26,6 +26,7 @@ from cli.web.middleware import SecurityMiddleware
 from cli.web.pages import (
     action,
     delayed_and_half_messages,
+    disk,
     group,
     home,
     login,
@@ -72,6 +73,7 @@ def make_app(console: Console, *, hosts: Collection[str], scheme: str) -> Starle
         Route("/topic", page(topic.topic)),
         Route("/waiting", page(delayed_and_half_messages.waiting)),
         Route("/delayed", page(delayed_and_half_messages.delayed)),
+        Route("/disk", page(disk.disk)),
         Route("/clients", page(home.clients)),
         Route("/teams", page(team.teams)),
         Route("/team", page(team.team)),

@@ -37,13 +37,14 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "dledger.teams": ("Quota", "QuotaUsage"),
     "dledger.client.admin.users": ("UserDescription", "UserRule"),
     "dledger.remoting.bodies.lite_reports": ("LiteProgress", "LiteTopicInfo", "LiteTopicList"),
+    "dledger.remoting.bodies.disk_usage": ("DiskUsage", "TopicDiskUsage"),
     "dledger.retention": ("RetentionPolicy",),
 }
 # A name is on the first page whose pattern matches the module that defines it.
 PAGES: Final = {
     "api-producers.md": ("Producers", r"producer|transactions"),
     "api-consumers.md": ("Consumers", r"consumer|application"),
-    "api-admin.md": ("Administration", r"admin|retention|lite_reports"),
+    "api-admin.md": ("Administration", r"admin|disk_usage|retention|lite_reports"),
     "api-testing.md": ("Test clusters", r"testing"),
     "api-integrations.md": (
         "Outbox, inbox, Taskiq and OpenTelemetry",

@@ -35,6 +35,7 @@ PAGES = MappingProxyType(
         "/topic": {"name": "topic"},
         "/waiting": {},
         "/delayed": {"topic": "topic", "id": "delayed"},
+        "/disk": {},
         "/clients": {},
         "/teams": {},
         "/team": {"name": "text"},

@@ -102,7 +102,7 @@ class Waiting:
 
     async def backlogs(self) -> Parts[Backlogs]:
         """Return the lag of every consumer group that the authenticated user may see."""
-        return await self._query_all(RequestCode.GET_BACKLOGS, None, decode_backlogs)
+        return await query_leaders(self._session, RequestCode.GET_BACKLOGS, None, decode_backlogs)
 
     async def backlog(self, group: str, message: ReceivedMessage | None = None) -> Parts[Backlog]:
         """Return a consumer group's offsets and lag in each queue, and the lease of `message`."""
@@ -110,7 +110,9 @@ class Waiting:
         if message is not None:
             header.topic, header.queue_id = message.topic, message.queue_id
             header.offset = message.queue_offset
-        return await self._query_all(RequestCode.GET_BACKLOG, to_ext(header), decode_backlog)
+        return await query_leaders(
+            self._session, RequestCode.GET_BACKLOG, to_ext(header), decode_backlog
+        )
 
     async def timers(
         self, topic: str = "", *, unique_key: str = "", key: str = "", count_max: int = 100
@@ -126,7 +128,7 @@ class Waiting:
             timers = [timer for timer in found.timers if not key or key in timer.keys.split()]
             return msgspec.structs.replace(found, timers=timers)
 
-        return await self._query_all(RequestCode.LIST_TIMERS, to_ext(header), decode)
+        return await query_leaders(self._session, RequestCode.LIST_TIMERS, to_ext(header), decode)
 
     async def delayed(self, topic: str, unique_key: str) -> tuple[TimerInfo, ReceivedMessage]:
         """Return a delayed message that is not due yet, with its timer.
@@ -135,7 +137,9 @@ class Waiting:
             NotFoundError: No such message is waiting. Nothing took effect.
         """
         header = ListTimersHeader(topic=topic, unique_key=unique_key, count=1, with_message=True)
-        parts = await self._query_all(RequestCode.LIST_TIMERS, to_ext(header), decode_timers)
+        parts = await query_leaders(
+            self._session, RequestCode.LIST_TIMERS, to_ext(header), decode_timers
+        )
         for name, each in parts.found.items():
             for timer in each.timers if unique_key else ():
                 if not timer.stored:  # an older broker, whose log may still have the message
@@ -149,7 +153,7 @@ class Waiting:
 
     async def halves(self) -> Parts[HalfList]:
         """Return the uncommitted ("half") messages of open transactions, oldest first."""
-        return await self._query_all(RequestCode.LIST_HALVES, None, decode_half_list)
+        return await query_leaders(self._session, RequestCode.LIST_HALVES, None, decode_half_list)
 
     async def standing(self, group: str, message: ReceivedMessage | None = None) -> GroupStanding:
         """Return a consumer group's status, including the state reported by its members.
@@ -184,7 +188,7 @@ class Waiting:
     async def find(self, key: str) -> Parts[list[ReceivedMessage]]:
         """Search all topics for the newest messages whose key or unique key equals `key`."""
         header = FindMessagesHeader(key=key)
-        parts = await self._query_all(RequestCode.FIND_MESSAGES, to_ext(header), bytes)
+        parts = await query_leaders(self._session, RequestCode.FIND_MESSAGES, to_ext(header), bytes)
         found = {name: decode_messages(body, name) for name, body in parts.found.items()}
         return Parts(found, parts.missing)
 
@@ -211,23 +215,6 @@ class Waiting:
 
     # --- internals ----------------------------------------------------------------------------
 
-    async def _query_all(
-        self, code: RequestCode, ext: Ext, decode: Callable[[bytes], T]
-    ) -> Parts[T]:
-        names = await self._session.broker_names()
-
-        async def request(name: str) -> Command:
-            return await self._session.call_leader(name, code, ext)
-
-        responses, down = await asyncio.gather(
-            asyncio.gather(*map(request, names), return_exceptions=True),
-            self._session.missing_groups(names),
-        )
-        if down and not names:
-            raise ConnectFailedError(f"no broker group is available; down: {', '.join(down)}")
-        parts = _parts(names, responses, decode)
-        return Parts(parts.found, parts.missing | down)
-
     async def _running_info(
         self, broker_name: str, group: str, client_id: str
     ) -> RunningInfo | None:
@@ -245,6 +232,25 @@ class Waiting:
             return await query
         except DLedgerError:
             return None
+
+
+async def query_leaders(
+    session: ClientSession, code: RequestCode, ext: Ext, decode: Callable[[bytes], T]
+) -> Parts[T]:
+    """Send a request to every broker group's leader. Raise only if all of them fail."""
+    names = await session.broker_names()
+
+    async def request(name: str) -> Command:
+        return await session.call_leader(name, code, ext)
+
+    responses, down = await asyncio.gather(
+        asyncio.gather(*map(request, names), return_exceptions=True),
+        session.missing_groups(names),
+    )
+    if down and not names:
+        raise ConnectFailedError(f"no broker group is available; down: {', '.join(down)}")
+    parts = _parts(names, responses, decode)
+    return Parts(parts.found, parts.missing | down)
 
 
 def _parts(

@@ -18,7 +18,7 @@ from dledger.attributes import (
     changes_for,
     check_owner,
 )
-from dledger.client.admin.backlogs import Waiting
+from dledger.client.admin.backlogs import Parts, Waiting, query_leaders
 from dledger.client.admin.dead_letters import DeadLetters
 from dledger.client.admin.group_config import group_config
 from dledger.client.admin.inspector import Inspector
@@ -70,9 +70,11 @@ from dledger.remoting.bodies.config_tables import (
     decode_topic_table,
     encode_group_config,
 )
+from dledger.remoting.bodies.disk_usage import DiskUsage
 from dledger.remoting.bodies.lists import decode_group_list, decode_kv_table, decode_topic_list
 from dledger.remoting.bodies.lite_reports import LiteTopicList
 from dledger.remoting.bodies.membership import GroupConfiguration, decode_group_configuration
+from dledger.remoting.bodies.migration import decode_body
 from dledger.remoting.bodies.queue_stats import decode_consume_stats
 from dledger.remoting.bodies.routes import ClusterInfo
 from dledger.remoting.commands import Command
@@ -182,6 +184,16 @@ class AsyncAdmin(AsyncLifetime):
     def interventions(self) -> Interventions:
         """Return the interface for retrying, skipping or dead-lettering a single message."""
         return Interventions(self._session, self, self._resets)
+
+    async def disk_usage(self) -> Parts[DiskUsage]:
+        """Return the largest topics of each broker group, with the consumer groups that pin them.
+
+        The result's `found` has a `DiskUsage` by broker group. Its `missing` has the reason for
+        each broker group that is down or runs an older version.
+        """
+        return await query_leaders(
+            self._session, RequestCode.GET_DISK_USAGE, None, lambda b: decode_body(b, DiskUsage)
+        )
 
     def waiting(self) -> Waiting:
         """Return the interface for querying consumer lag and its causes."""

@@ -35,6 +35,7 @@ class Admin(BlockingClient[AsyncAdmin]):
     delete_topic = blocking(AsyncAdmin.delete_topic)
     topics = blocking(AsyncAdmin.topics)
     topic = blocking(AsyncAdmin.topic)
+    disk_usage = blocking(AsyncAdmin.disk_usage)
     describe_topics = blocking(AsyncAdmin.describe_topics)
     queues = blocking(AsyncAdmin.queues)
     bounds = blocking(AsyncAdmin.bounds)

@@ -51,7 +51,7 @@ MACHINES: Final = ("producer", "consumer-0", "consumer-1", "operator")
 OFFSET_FILES: Final = "offsets"  # the directory of broadcasting consumers
 OUT_OF_SERVICE: Final = "its broker group is out of service"  # value of `Host.refused`
 _DISK_UNIT_BYTES: Final = 4 * SEGMENT_BYTES
-_REPORTED_S: Final = 4.0  # how long `doctor` reports a refusal
+_REPORTED_S: Final = 4.0  # how long a leader keeps the state of a refusal
 _RETRY_S: Final = 0.2
 _LEADER_CALL_S: Final = 10.0
 
@@ -161,7 +161,7 @@ class SimulatedCluster:
                     (ack_and_send, "UniqueKeyGenerator", self.unique_keys),
                     (new_rows, "_unique_keys", self.unique_keys),
                     *((each, "time", time) for each in (dispatcher, new_rows, rounds, sql_store)),
-                    (backlog_limits, "REPORTED_S", _REPORTED_S),
+                    (backlog_limits, "REFRESH_AFTER_REFUSAL_S", _REPORTED_S),
                     (task_health, "INSTANCE_IDLE_S", 4 * _REPORTED_S),
                     (export, "BATCH_BYTES_MAX", _DISK_UNIT_BYTES // 8),  # to fit the small margins
                 )(),

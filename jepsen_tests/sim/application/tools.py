@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from random import Random
 from typing import Final
 
 from cli.diagnosis.causes import Reason, moment
-from cli.diagnosis.cluster_status import check_agreement, collect_status
+from cli.diagnosis.cluster_status import collect_status
 from cli.diagnosis.group_report import explain_group
 from cli.diagnosis.outcomes import outcome_of
 from dledger.client.admin.client import AsyncAdmin
@@ -86,7 +85,6 @@ async def run_doctor(cluster: SimulatedCluster) -> Diagnosis:
     begin_s = journal.now()
     try:
         status = await collect_status(remoting, [NAMESERVER_ADDRESS], {}, cluster.clock)
-        status = replace(status, agreement=await check_agreement(remoting, status))
     finally:
         await remoting.close()
     problems = [

@@ -32,7 +32,6 @@ _FORGETTING: Final[list[Action]] = [
 _NEVER: Final = frozenset({"Skipped", "Routed", "Paused", "Disabled"})
 _REFUSING: Final[list[Action]] = ["delete-group", "delete-topic", "retire", "restore"]
 _ANSWERED_S: Final = 0.5  # the first attempt of a send has its response by then
-_REPORTED_S: Final = 2.0  # `doctor` reports a refusal for longer than this
 _SETTLED_S: Final = 2.0  # after this time, every replica shows an acknowledgement
 
 
@@ -111,14 +110,15 @@ def causes(journal: Journal) -> Iterator[str]:
 def diagnoses(journal: Journal) -> Iterator[str]:
     """`doctor` reports a problem while a topic refuses sends for its backlog."""
     if journal.scenario.faults:
-        return  # a new leader does not know what its predecessor has refused
-    refusals = journal.failures("would exceed backlog")
+        return  # the leader may not have responded to `doctor`
+    # A batch or a large message is also refused by a backlog that is far from full.
+    refusals = journal.failures("plus 1 would exceed backlog")
     for diagnosis, (sent, refusal) in itertools.product(journal.diagnoses, refusals):
         topic, at_s = sent.topic, diagnosis.begin_s
         # A producer repeats a refused send, unless it waits behind one that another limit refuses.
         may_wait = journal.scenario.may_lack_room
         first_s = refusal.end_s if may_wait else refusal.begin_s + _ANSWERED_S
-        is_refusing = first_s <= at_s <= refusal.end_s + _REPORTED_S
+        is_refusing = first_s <= at_s <= refusal.end_s - _ANSWERED_S
         if not is_refusing or any(topic in text for _, text in diagnosis.problems):
             continue
         since_s = refusal.begin_s - _SETTLED_S

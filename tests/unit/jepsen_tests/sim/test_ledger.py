@@ -259,7 +259,7 @@ def test_doctor_must_report_a_topic_that_refuses_sends():
     story = Story(policy={"backlog_messages_max": 0})
     error = "its backlog of 0 plus 1 would exceed backlog.messages.max = 0"
     story.send("refused", 10.0, status="refused", error=error, failures=[Failure(7.0, 10.0, error)])
-    story.journal.diagnoses.append(Diagnosis(begin_s=10.5, problems=[]))
+    story.journal.diagnoses.append(Diagnosis(begin_s=8.5, problems=[]))
     assert story.broken == ["doctor"]
 
 

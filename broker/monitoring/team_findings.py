@@ -1,0 +1,95 @@
+"""Findings about the teams that are at or near a quota. Serving leader only."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from msgspec.structs import replace
+
+from broker.context import BrokerContext
+from broker.disk.queue_walk import paced
+from broker.messages.retention_policy import policy_of
+from broker.monitoring.disk_usage import find_pin
+from broker.monitoring.finding_texts import describe_pin
+from broker.monitoring.viewer import Viewer
+from broker.runtime.message_reader import MessageReader
+from broker.runtime.team_usage import HELD
+from broker.teams.reports import usage_of
+from broker.topics.consumption import Consumption
+from dledger.findings import WARNING_SHARE, Finding, Kind, Level
+from dledger.teams import AMOUNTS, DELIVERY_RATES, Quota, QuotaUsage, Team
+
+
+class TeamFindings:
+    """The source of the findings about the quotas of teams."""
+
+    def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
+        self._context = context
+        self._reader = reader
+
+    async def __call__(self, viewer: Viewer) -> list[Finding]:
+        """Return the findings about the teams of which a viewer may see a topic or a group."""
+        context, pressed = self._context, list[tuple[Team, Quota, QuotaUsage]]()
+        async for quota in paced(Quota):
+            teams = [team for team in context.teams.by_name.values() if quota in team.quotas]
+            pressed += [
+                (team, quota, usage)
+                for team, usage in zip(teams, usage_of(context, teams, quota), strict=True)
+                if usage.is_reached
+                or (quota in AMOUNTS and usage.used >= WARNING_SHARE * team.quotas[quota])
+            ]
+        if not pressed:
+            return []
+        topics = await self._examples(context.store.topics, viewer.sees_topic)
+        groups = await self._examples(context.store.groups, viewer.sees_group)
+        consumption, found = await Consumption.load(context), []
+        async for team, quota, usage in paced(sorted(pressed, key=lambda it: not it[2].is_reached)):
+            if not (viewer.sees_all or team.name in topics or team.name in groups):
+                continue
+            if quota is Quota.GROUPS or quota in DELIVERY_RATES:
+                group = usage.largest or groups.get(team.name, "")
+                found.append(_finding(team, quota, usage, group=group * viewer.sees_group(group)))
+                continue
+            topic = usage.largest or topics.get(team.name, "")
+            finding = _finding(team, quota, usage, topic=topic * viewer.sees_topic(topic))
+            if quota is Quota.STORED_BYTES:
+                finding = await self._with_pin(finding, consumption, viewer)
+            found.append(finding)
+        return found
+
+    async def _examples(self, names: Iterable[str], sees: Callable[[str], bool]) -> dict[str, str]:
+        """Return one visible name for each team that has any."""
+        owner = self._context.teams.owner
+        return {
+            team.name: name async for name in paced(names) if (team := owner(name)) and sees(name)
+        }
+
+    async def _with_pin(
+        self, finding: Finding, consumption: Consumption, viewer: Viewer
+    ) -> Finding:
+        topic = self._context.store.topic(finding.topic)
+        if topic is None or not policy_of(topic).keep_until_consumed:
+            return finding
+        pin = await find_pin(self._context, self._reader, consumption, topic, viewer)
+        if not pin.message_count:
+            return finding
+        return replace(finding, text=f"{finding.text}, {describe_pin(pin)}", group=pin.group or "")
+
+
+def _finding(
+    team: Team, quota: Quota, usage: QuotaUsage, *, topic: str = "", group: str = ""
+) -> Finding:
+    verb = "has reached" if usage.is_reached else "is near"
+    amounts = f"{quota.show(usage.used)} of " * (quota in AMOUNTS) + quota.show(team.quotas[quota])
+    text = f"team {team.name} {verb} its quota of {quota.label} ({amounts})"
+    if usage.is_reached:
+        text += ", so more are refused" if quota in AMOUNTS else ", so its clients have to wait"
+    if topic or group:
+        subject = f"topic {topic}" if topic else f"consumer group {group}"
+        text += (
+            f"; {subject} uses the most" if usage.largest else f"; it has {subject}, for example"
+        )
+    level = Level.PROBLEM if usage.is_reached and quota in HELD else Level.WARNING
+    return Finding(
+        kind=Kind.TEAM_QUOTA, level=level, text=text, topic=topic, group=group, team=team.name
+    )
