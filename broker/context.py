@@ -16,6 +16,7 @@ from broker.replicated.group_clock import GroupClock
 from broker.replicated.teams import read_teams
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.consumer_activity import Activity
+from broker.runtime.dropped_duplicates import DroppedDuplicates
 from broker.runtime.fence import Fence, RetiredError
 from broker.runtime.message_ages import MessageAges
 from broker.runtime.quotas import Quotas
@@ -65,6 +66,7 @@ class BrokerContext:
         unrecorded_subscriptions: The consumer groups whose subscription is not replicated yet, by
             topic. Only `Subscribers` changes it.
         releases: The consumer groups that were recently released or deleted.
+        duplicates: The messages that were dropped for their deduplication ids.
         activity: Recent consumer activity, for diagnostics.
         topic_orders: The fixed queue counts of order topics.
         authorizer: The authorizer; None if access control is off.
@@ -100,6 +102,7 @@ class BrokerContext:
     waiting_tables: list[Sized] = field(default_factory=list)
     unrecorded_subscriptions: dict[str, set[str]] = field(default_factory=dict)
     releases: RecentReleases = field(default_factory=RecentReleases)
+    duplicates: DroppedDuplicates = field(default_factory=DroppedDuplicates)
     activity: Activity = field(default_factory=Activity)
     topic_orders: TopicOrders = field(default_factory=TopicOrders)
     authorizer: Authorizer | None = None

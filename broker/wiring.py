@@ -66,6 +66,7 @@ from broker.monitoring.consume_stats import StatisticsHandlers
 from broker.monitoring.consumer_status import ConsumerStatusHandlers
 from broker.monitoring.delivery_holds import DeliveryServices
 from broker.monitoring.disk_usage import DiskUsageHandlers
+from broker.monitoring.duplicates import DuplicateHandlers
 from broker.monitoring.findings import FindingsHandlers
 from broker.monitoring.inspection import InspectionHandlers
 from broker.monitoring.pending_messages import PendingMessagesHandlers
@@ -497,6 +498,7 @@ def make_services(
         LitePurgeHandlers(context),
         LiteTools(context, reader, lite_subscriptions, lite),
         BindingHandlers(context, exchanges, peer_groups),
+        DuplicateHandlers(context, ids),
         DedupHandlers(context, ids, peers, admission, other_groups),
         AckAndSendHandlers(
             context,

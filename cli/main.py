@@ -22,6 +22,7 @@ from cli.commands import (
     config,
     consumer,
     dlq,
+    lite_topics,
     message,
     outbox,
     quota,
@@ -39,6 +40,7 @@ from cli.commands.console import console
 from cli.commands.consume import consume
 from cli.commands.demo import demo
 from cli.commands.doctor import doctor
+from cli.commands.duplicates import duplicates
 from cli.commands.message import explain, trace, waiting
 from cli.commands.produce import produce
 from cli.commands.servers import broker_app, nameserver_app
@@ -120,9 +122,10 @@ def add_commands(name: str, commands: typer.Typer) -> None:
     app.add_typer(commands, name=name, cls=CommandGroup)
 
 
-topic.app.command("lite")(topic.lite)
-topic.app.command("purge")(topic.purge)
 topic.app.command("disk")(topic_disk.disk)
+topic.app.command("duplicates")(duplicates)
+topic.app.command("lite")(lite_topics.lite)
+topic.app.command("purge")(lite_topics.purge)
 topic.app.command("quota")(quota.topic_quota)
 consumer.app.command("quota")(quota.group_quota)
 consumer.app.command("guard")(quota.group_guard)

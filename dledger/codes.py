@@ -188,6 +188,10 @@ class RequestCode(IntEnum):
     GET_TEAMS = 30_247
     GET_FINDINGS = 30_250
     GET_DISK_USAGE = 30_251
+    GET_DUPLICATES = 30_260
+    FIND_LITE_TOPIC = 30_261
+    READ_LITE_TOPIC = 30_262
+    RANK_LITE_LAGS = 30_263
 
 
 class ResponseCode(IntEnum):

@@ -338,7 +338,7 @@ class Authorizer:
 
     def _allowed(self, name: str, connection: Connection, command: Command, text: str) -> None:
         ext, request = command.ext, RequestCode(command.code).name
-        details = {field: ext[field] for field in _AUDITED_FIELDS if field in ext}
+        details: dict[str, str] = {field: ext[field] for field in _AUDITED_FIELDS if field in ext}
         if (
             "value" in ext and ext.get("namespace") == ORDER_TOPIC_NAMESPACE
         ):  # others may hold secrets

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import NamedTuple
 
 from broker.context import BrokerContext
 from broker.messages.lite_rules import group_rules
+from broker.messages.retention_policy import policy_of
 from broker.replicated.lite_commands import lite_name
-from broker.replicated.lite_table import QUEUE_ID, InFlight, LiteTable, Progress, TopicRow
+from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable, Progress, TopicRow
 from broker.replicated.pop_leases import holder_of
+from broker.replicated.pop_table import runs_of_queue
 from broker.runtime.message_reader import MessageReader
 from dledger.lite import WILDCARD
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.backlogs import LiteMessage
-from dledger.remoting.bodies.lite_reports import LiteProgress, LiteTopicInfo
+from dledger.remoting.bodies.lite_reports import LiteLag, LiteProgress, LiteTopicInfo
 
 
 class Lag(NamedTuple):
@@ -39,6 +42,7 @@ class LiteReport:
             return
         offset = store.consumer_offset(group, parent.name, QUEUE_ID)
         self._start = max(offset or 0, self._low)
+        self._is_kept = policy_of(parent).keep_until_consumed
         # After an offset reset, the positions are void, though only the next pop replaces them.
         self._state = table.current_group(group, offset)
         self._wildcards = set(table.subscribers(WILDCARD, group))
@@ -70,6 +74,45 @@ class LiteReport:
                 offsets.append(offset)
                 count += topic.count - earlier
         return Lag(count, min(offsets, default=None))
+
+    def counted_lag(self, name: str) -> int:
+        """Return what a lite topic adds to the consumer group's lag; see `broker.lite.sweeper`."""
+        table, group = self.table, self._group
+        if (topic := table.topic(name)) is None or not (lag := self.lag(name, topic).messages):
+            return 0
+        return (
+            lag if self._is_kept or group in (table.followers(name, self._groups) or [group]) else 0
+        )
+
+    def describe_lag(self, name: str, topic: TopicRow) -> LiteLag:
+        """Describe the consumer group's lag in a lite topic."""
+        oldest = self.lag(name, topic).first
+        return LiteLag(
+            name=name,
+            group=self._group,
+            progress=self._describe_progress(name, topic),
+            oldest_offset=oldest,
+            oldest_stored_ms=self.stored_ms(oldest),
+        )
+
+    @property
+    def backlog(self) -> range:
+        """The parent's offsets among which the consumer group has its unfinished messages."""
+        return range(self._start, self._high)
+
+    def in_flight_offsets(self, limit: int) -> list[int]:
+        """Return the lowest offsets of the consumer group's messages in flight."""
+        queue = self.table.queue_key(self._group)
+        return [offset for offset, _ in runs_of_queue(self._context.store.rows, queue, limit)]
+
+    def name_at(self, offset: int) -> str:
+        """Return a message's lite topic, or "" if it is not retained. Also valid after a yield."""
+        stored = self._reader.stored(self.table.topic_id, QUEUE_ID, offset)
+        return "" if stored is None else lite_name(stored)
+
+    @cached_property
+    def _groups(self) -> dict[str, GroupRow]:
+        return self.table.groups()
 
     def message(self, offset: int) -> LiteMessage | None:
         """Return the consumer group's state of a message, or None if it is not retained."""

@@ -1,4 +1,4 @@
-"""Handlers that report lite topics: LIST_LITE_TOPICS and the requests of mqadmin. Leader only.
+"""Handlers that report lite topics to dledger's tools and to mqadmin. Leader only.
 
 RocketMQ's tools subtract offsets to count messages, but a lite topic's offsets have gaps here. The
 responses to these tools therefore number a lite topic's messages from 0 instead.
@@ -27,12 +27,14 @@ from broker.access.permissions import (
     on_topic,
 )
 from broker.context import BrokerContext
+from broker.disk.queue_walk import paced
 from broker.handler_registry import HandledBy, handles
 from broker.lite.delivery import LiteDelivery
+from broker.lite.lag_ranking import rank_lags
 from broker.lite.reports import Lag, LiteReport
 from broker.lite.subscriptions import LiteSubscriptions
 from broker.messages.lite_rules import expiration_ms, group_rules, not_a_parent
-from broker.replicated.lite_table import LiteTable, TopicRow
+from broker.replicated.lite_table import QUEUE_ID, LiteTable, TopicRow
 from broker.replicated.pop_leases import holder_of
 from broker.runtime.message_reader import MessageReader
 from dledger.access.policies import Kind, RequiredPermission
@@ -42,9 +44,14 @@ from dledger.lite import BIND_TOPIC, WILDCARD, check_lite_name
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.lite_reports import (
     PAGE_MAX,
+    FindLiteTopicHeader,
     ListLiteTopicsHeader,
     LiteTopicInfo,
     LiteTopicList,
+    LiteTopicStatus,
+    RankLiteLagsHeader,
+    ReadLiteTopicHeader,
+    check_page_size,
     encode_lite_topics,
 )
 from dledger.remoting.commands import Command
@@ -52,6 +59,7 @@ from dledger.remoting.headers import Int32
 from dledger.remoting.server import Connection
 
 NAMES_PER_ITERATION: Final = 100  # a few ms of work between yields to the event loop
+READ_BYTES_MAX: Final = 4 * 1024 * 1024
 _PARENT_OF_GROUP: Final = checks("Sub or Get on the group's parent topic")
 
 
@@ -100,14 +108,16 @@ class LiteTools:
     async def list_topics(self, connection: Connection, command: Command) -> None:
         """Report a page of a parent's lite topics, and a consumer group's progress in them."""
         header = command.header(ListLiteTopicsHeader)
-        if not 0 < header.count <= PAGE_MAX:
-            raise InvalidParameterError(f"invalid count {header.count}: expected 1 to {PAGE_MAX}")
+        check_page_size(header.count)
         table = self._table(self._parent(header.topic))
         if header.group:
             self._check_group(header.group)
         after = header.after and check_lite_name(header.after)
+        prefix = header.prefix and check_lite_name(header.prefix)
         found: list[LiteTopicInfo] = []
-        async for report, page in self._pages(connection, header.topic, header.group, after):
+        async for report, page in self._pages(
+            connection, header.topic, header.group, after, prefix
+        ):
             found += [report.describe(*each) for each in page[: header.count + 1 - len(found)]]
             if len(found) > header.count:
                 break
@@ -117,6 +127,67 @@ class LiteTools:
             has_more=len(found) > header.count,
         )
         connection.reply(command, body=encode_lite_topics(body))
+
+    @handles(
+        Code.FIND_LITE_TOPIC,
+        at=HandledBy.LEADER,
+        requires=[checks("Sub or Get on the parents; lists the groups that the user may see")],
+    )
+    async def find(self, connection: Connection, command: Command) -> None:
+        """Report a lite topic with each consumer group's lag, or search all parents for it."""
+        context, header = self._context, command.header(FindLiteTopicHeader)
+        if header.topic:
+            context.require(command, of_topic(header.topic, SEE))
+        name, found = check_lite_name(header.lite_topic), list[LiteTopicStatus]()
+        await context.raft.read_barrier()  # a deposed leader would miss a new lite topic
+        async for parent in paced(
+            [self._parent(header.topic)] if header.topic else self._parents()
+        ):
+            table = self._table(parent)
+            if (row := table.topic(name)) is None or not context.may(
+                command, of_topic(parent.name, SEE)
+            ):
+                continue
+            info = LiteReport(context, self._reader, parent).describe(name, row)
+            lags = [
+                LiteReport(context, self._reader, parent, group).describe_lag(name, current)
+                async for group in paced(self._groups(command, parent) if header.topic else ())
+                if (current := table.topic(name)) is not None
+            ]
+            found.append(
+                LiteTopicStatus(parent=parent.name, topic=info, end_offset=row.end, lags=lags)
+            )
+            if len(found) == PAGE_MAX:
+                break
+        connection.reply(command, body=msgspec.json.encode(found))
+
+    @handles(Code.READ_LITE_TOPIC, at=HandledBy.LEADER, requires=[on_topic(SUB)])
+    async def read(self, connection: Connection, command: Command) -> None:
+        """Respond with a lite topic's messages from an offset on, without consuming them."""
+        header = command.header(ReadLiteTopicHeader)
+        check_page_size(header.count)
+        parent, name = self._parent(header.topic), check_lite_name(header.lite_topic)
+        low, _ = self._context.store.queue_bounds(parent.topic_id, QUEUE_ID)
+        body = bytearray()
+        offsets = self._table(parent).offsets(name, max(low, header.offset), header.count)
+        async for offset in paced(offsets):
+            stored = self._reader.stored(parent.topic_id, QUEUE_ID, offset) or b""
+            if body and len(body) + len(stored) > READ_BYTES_MAX:
+                break
+            body += stored
+        connection.reply(command, body=bytes(body))
+
+    @handles(
+        Code.RANK_LITE_LAGS, at=HandledBy.LEADER, requires=[on_group(SEE, "group"), on_topic(SEE)]
+    )
+    async def rank(self, connection: Connection, command: Command) -> None:
+        """Report the lite topics in which a consumer group lags most."""
+        header = command.header(RankLiteLagsHeader)
+        check_page_size(header.count)
+        parent, group = self._parent(header.topic), header.group
+        self._check_group(group)
+        found = await rank_lags(self._context, self._reader, parent, group, header.count)
+        connection.reply(command, body=msgspec.json.encode(found))
 
     @handles(Code.GET_BROKER_LITE_INFO, at=HandledBy.LEADER, requires=[on_cluster(GET)])
     def broker_info(self, connection: Connection, command: Command) -> None:
@@ -274,12 +345,12 @@ class LiteTools:
         }
 
     async def _pages(
-        self, connection: Connection, parent: str, group: str, after: str = ""
+        self, connection: Connection, parent: str, group: str, after: str = "", prefix: str = ""
     ) -> AsyncIterator[tuple[LiteReport, list[tuple[str, TopicRow]]]]:
         """Yield a parent's lite topics in pages, and yield to the event loop between them."""
         while not connection.is_closing:
             report = LiteReport(self._context, self._reader, self._parent(parent), group)
-            page = report.table.topics(after=after, limit=NAMES_PER_ITERATION)
+            page = report.table.topics(after=after, prefix=prefix, limit=NAMES_PER_ITERATION)
             yield report, page
             if len(page) < NAMES_PER_ITERATION:
                 return

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 import resource
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -36,6 +37,7 @@ from broker.replicated import dedup_table
 from broker.replicated.lite_table import LiteTable
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import (
+    KEYS_MAX,
     LATENCY_BUCKETS_S,
     Counters,
     Flow,
@@ -429,6 +431,13 @@ class BrokerMetrics(Collector):
             "dledger_deduplicated",
             "Duplicate messages that were not stored again.",
             counters.deduplicated,
+        )
+        duplicates = islice(self._context.duplicates.counts.items(), KEYS_MAX)
+        yield from _counters(
+            "dledger_topic_duplicates",
+            "Messages dropped because their deduplication id was known, for up to 10,000 topics.",
+            ["topic"],
+            {(name,): count for name, count in duplicates},
         )
         yield _counter(
             "dledger_abandoned_transactions",

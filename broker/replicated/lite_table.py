@@ -229,11 +229,14 @@ class LiteTable:
         raw = self.rows.get(LITE, self.topic_key(name))
         return None if raw is None else _decode_topic(raw)
 
-    def topics(self, *, after: str = "", limit: int) -> list[tuple[str, TopicRow]]:
-        """Return up to `limit` lite topics whose names sort after `after`, in order."""
-        prefix, start = self.topic_key(""), self.topic_key(after) + b"\0"
-        found = self.rows.scan(LITE, prefix, start=start, limit=limit)
-        return [(key[len(prefix) :].decode(), _decode_topic(raw)) for key, raw in found]
+    def topics(
+        self, *, after: str = "", prefix: str = "", limit: int
+    ) -> list[tuple[str, TopicRow]]:
+        """Return up to `limit` lite topics with a name prefix that sort after `after`, in order."""
+        first, name_at = self.topic_key(prefix), len(self.topic_key(""))
+        start = max(first, self.topic_key(after) + b"\0")
+        found = self.rows.scan(LITE, first, start=start, limit=limit)
+        return [(key[name_at:].decode(), _decode_topic(raw)) for key, raw in found]
 
     def messages(self, name: str, start: int, limit: int) -> list[tuple[int, int]]:
         """Return up to `limit` messages from an offset on, as (offset, count of earlier ones)."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,20 +27,26 @@ from broker.replicated.uniform_messages import UniformMessages
 from broker.send.admission import SendAdmission
 from broker.send.encoding import EncodedSend, Origin, SendEncoder
 from dledger.codes import DEDUP_ID_PROPERTY
-from dledger.dedup import UNIQUE_KEY_BYTES_MAX, check_dedup_id
+from dledger.dedup import ID_LENGTH_MAX, UNIQUE_KEY_BYTES_MAX, check_dedup_id
 from dledger.errors import DLedgerError, MessageRejectedError, TopicNotFoundError
 from dledger.message import (
     Property,
     decode_properties,
     encode_batch_element,
     encode_properties,
+    get_property,
     iter_batch,
 )
 from dledger.message.send_rules import check_accepts_ids
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.dedup import StoredSend
+from dledger.remoting.bodies.duplicates import DroppedDuplicate
 from dledger.remoting.send_codec import SendHeader
 from dledger.resources import Resource
+
+_KEYS_BYTES_MAX: Final = 256  # that are remembered of a duplicate
+_KEYS: Final = Property.KEYS.encode()
+_UNIQUE_KEY: Final = Property.UNIQUE_KEY.encode()
 
 
 class Send:
@@ -81,6 +88,7 @@ class Send:
         self.origin = origin
         self.is_delayed = is_delayed
         self.due_ms: Sequence[int] = ()
+        self.ids = ids
         self.digests = digests_of(topic.name, ids)
         self.rows: list[IdRow] = []
         self.queue_offset = 0
@@ -218,9 +226,10 @@ class DeduplicatedSends:
         context, seen = self._context, set(found)
         prepared = [each for send in sends if (each := self._prepare(send, seen, born_host))]
         digests = [digest for each in prepared for digest in each.digests]
-        if not is_trial:
-            context.counters.deduplicated += sum(len(send.digests) for send in sends) - len(digests)
+        has_duplicates = sum(len(send.digests) for send in sends) > len(digests)
         if not prepared:
+            if not is_trial:
+                self._record_duplicates(sends, found)
             return False
         if not has_room:
             self._check_room(prepared, len(digests) + len(others))
@@ -244,6 +253,8 @@ class DeduplicatedSends:
                 charge.end(outcome)
                 self._count_in_flight(prepared, -1)
                 self._admission.end(append, outcome)
+                if has_duplicates and outcome is None:
+                    self._record_duplicates(sends, found)
                 callback(outcome)
 
         items = [
@@ -278,6 +289,33 @@ class DeduplicatedSends:
                     results.append(next(new))
                     known[digest] = replace(results[-1], is_duplicate=True)
         return results
+
+    def _record_duplicates(self, sends: Sequence[Send], found: Found) -> None:
+        """Count and remember the messages that a successful request has not stored."""
+        context, now_ms = self._context, self._context.clock.wall_ms()
+        stored: dict[bytes, str] = {}  # the ids of this request's new messages, by digest
+        for send in sends:
+            dropped = []
+            for digest, dedup_id, raw in zip(
+                send.digests, send.ids, _properties(send), strict=False
+            ):
+                unique_key = (get_property(raw, _UNIQUE_KEY) or b"")[:UNIQUE_KEY_BYTES_MAX]
+                message_id = unique_key.decode(errors="replace")
+                original_id = found[digest].unique_key if digest in found else stored.get(digest)
+                if original_id is None:
+                    stored[digest] = message_id
+                    continue
+                duplicate = DroppedDuplicate(
+                    topic=send.topic.name,
+                    dedup_id=dedup_id.decode(errors="replace")[:ID_LENGTH_MAX],
+                    message_id=message_id,
+                    keys=_first_keys(raw),
+                    original_id=original_id,
+                    dropped_ms=now_ms,
+                )
+                dropped.append(duplicate)
+            context.counters.deduplicated += len(dropped)
+            context.duplicates.add(send.topic.name, dropped)
 
     def _stored(self, send: Send) -> Iterator[StoredSend]:
         for relative in send.rows:
@@ -342,6 +380,22 @@ class DeduplicatedSends:
             rows.append(row)
             position += sum(row.sizes)
         return rows
+
+
+def _properties(send: Send) -> Iterator[bytes]:
+    """Yield the properties of each message. A batch of duplicates only has not been validated."""
+    if not send.header.batch:
+        yield send.header.properties.encode(errors="replace")
+        return
+    with suppress(MessageRejectedError):
+        yield from (raw for _, _, raw in iter_batch(send.body))
+
+
+def _first_keys(properties: bytes) -> tuple[str, ...]:
+    keys = get_property(properties, _KEYS) or b""
+    if len(keys) > _KEYS_BYTES_MAX:
+        keys = keys[: _KEYS_BYTES_MAX + 1].rpartition(b" ")[0]
+    return tuple(keys.decode(errors="replace").split())
 
 
 def _row_parts(new: EncodedSend) -> Iterator[tuple[slice, int]]:

@@ -43,6 +43,7 @@ class DeletionCleanup(Service):
         self._topics, self._groups = set(), set()
         live_topic_ids = {topic.topic_id for topic in store.topics.values()}
         context.statistics.forget(topics, groups, live_topic_ids)
+        context.duplicates.forget(topics)
         context.counters.forget(topics, groups)
         context.activity.forget(topics, groups)
         context.clients.histories.forget(groups)

@@ -10,8 +10,11 @@ import msgspec
 import typer
 
 from broker.system_topics import CARRIER_TOPICS
+from cli.commands.duplicates import query_dedup_id
 from cli.commands.stuck_consumers import advice_to_json, print_remedies
 from cli.diagnosis.causes import Reason, moment
+from cli.diagnosis.duplicates import not_found
+from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
 from cli.output import print_body, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
@@ -44,7 +47,10 @@ def get(
     """Show a message."""
 
     async def operation(admin: AsyncAdmin) -> ReceivedMessage:
-        return await admin.message(message_id, topic)
+        try:
+            return await admin.message(message_id, topic)
+        except NotFoundError as error:
+            raise await not_found(admin, topic or "", message_id, str(error)) from error
 
     message = run_admin(
         nameserver, operation, needs=()
@@ -63,7 +69,16 @@ def query(
     topic: Annotated[str, typer.Argument(metavar="TOPIC")],
     key: Annotated[
         str, typer.Option("--key", help="One of the keys that the message was sent with.")
-    ],
+    ] = "",
+    dedup_id: Annotated[
+        str, typer.Option("--dedup-id", help="Show the message with this id, and its duplicates.")
+    ] = "",
+    lite_topic: Annotated[
+        str, typer.Option("--lite-topic", metavar="NAME", help="List this lite topic's messages.")
+    ] = "",
+    start: Annotated[
+        int, typer.Option("--offset", min=0, help="With --lite-topic: start at this offset.")
+    ] = 0,
     unique: Annotated[
         bool,
         typer.Option(
@@ -76,17 +91,29 @@ def query(
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Find messages by key, oldest first."""
+    """Find messages by key, deduplication id or lite topic, oldest first."""
+    if sum(map(bool, (key, dedup_id, lite_topic))) != 1:
+        raise UsageError("give one of --key, --dedup-id and --lite-topic")
+    if (unique and not key) or (start and not lite_topic):
+        raise UsageError("--unique needs --key, and --offset needs --lite-topic")
+    if dedup_id:
+        query_dedup_id(topic, dedup_id, nameserver, json_output=json_output)
+        return
 
     async def operation(admin: AsyncAdmin) -> list[ReceivedMessage]:
-        return await admin.messages_by_key(topic, key, unique=unique, count_max=count)
+        if lite_topic:
+            return await admin.lite_messages(topic, lite_topic, start=start, count_max=count)
+        found = await admin.messages_by_key(topic, key, unique=unique, count_max=count)
+        if not found and not json_output:
+            raise await not_found(admin, topic, key, f"no message of {topic} has the key {key}")
+        return found
 
     messages = run_admin(nameserver, operation)
     if json_output:
         print_json([message_to_json(message) for message in messages])
         return
     if not messages:
-        raise NotFoundError(f"no message of {topic} has the key {key}")
+        raise NotFoundError(f"lite topic {lite_topic} has no messages from offset {start} on")
     print_table(
         ["id", "broker group", "queue", "offset", "stored", "tags", "bytes"],
         [

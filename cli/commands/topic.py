@@ -1,4 +1,4 @@
-"""`dledger topic create|update|list|show|delete|extend|order|lite|purge`."""
+"""`dledger topic create|update|list|show|delete|extend|order`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import typer
 from broker.messages.lite_rules import expiration_ms
 from broker.messages.retention_policy import policy_of
 from broker.system_topics import is_system_topic
-from cli.diagnosis.causes import moment
 from cli.errors import CommandError, UsageError
 from cli.operations.extend import extend_topics
 from cli.operations.retire import move_delayed
@@ -29,22 +28,17 @@ from cli.topic_options import (
 from dledger.attributes import TOPIC_OPTIONS, Owner, check_owner
 from dledger.client.cluster.routes import parse_order
 from dledger.errors import InvalidParameterError, RemoteProtocolError, TopicNotFoundError
-from dledger.lite import check_lite_name
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.results import QueueBounds, TopicDescription
     from dledger.model import TopicConfig
-    from dledger.remoting.bodies.lite_reports import LiteTopicInfo
     from dledger.remoting.bodies.routes import ClusterInfo
 
 PERMISSIONS = {"rw": 6, "r": 4, "w": 2}
 app = typer.Typer(help="Create, change, show and delete topics.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="TOPIC")]
-
-_LITE_COLUMNS = ("lite topic", "messages", "last stored")
-_LITE_GROUP_COLUMNS = ("lag", "in flight", "blocked until", "subscribers")
 
 
 @app.command("update", help="Change the given settings of an existing topic.")
@@ -433,73 +427,3 @@ def _settings(config: TopicConfig) -> dict[str, object]:
 
 def _permission(bits: int) -> str:
     return ("r" if bits & 4 else "") + ("w" if bits & 2 else "") or "none"
-
-
-def lite(
-    parent: Annotated[str, typer.Argument(metavar="PARENT")],
-    group: Annotated[
-        str, typer.Option("--group", help="Also show this consumer group's progress.")
-    ] = "",
-    after: Annotated[
-        str, typer.Option("--after", metavar="NAME", help="Start after this lite topic.")
-    ] = "",
-    limit: Annotated[
-        int, typer.Option("--limit", min=1, help="List at most this many lite topics.")
-    ] = 1000,
-    nameserver: NameserverOption = None,
-    json_output: JsonOption = False,
-) -> None:
-    """List the lite topics of a parent topic, sorted by name."""
-    found = run_admin(
-        nameserver,
-        lambda admin: admin.lite_topics(parent, group=group, after=after, count_max=limit),
-    )
-    records = [_lite_record(each) for each in found.topics]
-    if json_output:
-        listing = {"total": found.total, "has_more": found.has_more, "lite_topics": records}
-        print_json({"topic": parent, "group": group or None, **listing})
-    elif records:
-        print_table(_LITE_COLUMNS + _LITE_GROUP_COLUMNS * bool(group), map(_lite_cells, records))
-    else:
-        print_line(f"topic {parent} has no lite topics" + f" after {after}" * bool(after))
-    if found.has_more:
-        print_notice(
-            f"{len(records):,} of {found.total:,} lite topics are listed; raise --limit, or "
-            f"continue with --after={found.topics[-1].name}"
-        )
-
-
-def purge(
-    parent: Annotated[str, typer.Argument(metavar="PARENT")],
-    name: Annotated[str, typer.Option("--lite-topic", metavar="NAME", help="The lite topic.")],
-    yes: YesOption = False,
-    nameserver: NameserverOption = None,
-    json_output: JsonOption = False,
-) -> None:
-    """Remove the messages of one lite topic, for the lite consumers of all consumer groups.
-
-    The parent stores the messages until retention deletes them.
-    """
-    with _as_usage_error():
-        check_lite_name(name)
-    if not yes and not confirm(f"Remove all messages of lite topic {name} in {parent}?"):
-        print_notice(f"{name} was not purged")
-        raise typer.Abort
-    count = run_admin(nameserver, lambda admin: admin.purge_lite_topic(parent, name), changes=True)
-    if json_output:
-        print_json({"topic": parent, "lite_topic": name, "purged": count})
-    else:
-        print_line(f"purged {count:,} message{'s' * (count != 1)} of {name} in {parent}")
-
-
-def _lite_record(topic: LiteTopicInfo) -> dict[str, str | int]:
-    record = msgspec.structs.asdict(topic)
-    progress = record.pop("progress")
-    return record if progress is None else record | msgspec.structs.asdict(progress)
-
-
-def _lite_cells(record: dict[str, str | int]) -> list[object]:
-    return [
-        (moment(int(value)) if value else None) if name.endswith("_ms") else value
-        for name, value in record.items()
-    ]

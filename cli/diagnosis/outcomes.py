@@ -10,6 +10,7 @@ import msgspec
 
 from broker.system_topics import CARRIER_TOPICS
 from cli.diagnosis.causes import At, Cause, Reason, State, because, moment, times, unknown
+from cli.diagnosis.duplicates import not_found
 from cli.diagnosis.reasons import Reasons
 from dledger.client.admin.inspector import Explanation, GroupView
 from dledger.errors import BrokerResponseError, NotFoundError
@@ -56,7 +57,7 @@ async def find_message(admin: AsyncAdmin, message_id: str, topic: str | None) ->
         return await admin.message(message_id, topic)
     except NotFoundError as error:
         if (why := await _why_waiting(admin, message_id, topic or "")) is None:
-            raise
+            raise await not_found(admin, topic or "", message_id, str(error)) from error
         raise NotFoundError(f"message {message_id} is {why.to_text(moment)}") from error
 
 

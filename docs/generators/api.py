@@ -36,7 +36,15 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "dledger.client.admin.teams": ("TeamDescription",),
     "dledger.teams": ("Quota", "QuotaUsage"),
     "dledger.client.admin.users": ("UserDescription", "UserRule"),
-    "dledger.remoting.bodies.lite_reports": ("LiteProgress", "LiteTopicInfo", "LiteTopicList"),
+    "dledger.remoting.bodies.lite_reports": (
+        "LiteLag",
+        "LiteLagList",
+        "LiteProgress",
+        "LiteTopicInfo",
+        "LiteTopicList",
+        "LiteTopicStatus",
+    ),
+    "dledger.remoting.bodies.duplicates": ("DedupRecord", "DroppedDuplicate", "Duplicates"),
     "dledger.remoting.bodies.disk_usage": ("DiskUsage", "TopicDiskUsage"),
     "dledger.retention": ("RetentionPolicy",),
 }
@@ -44,7 +52,7 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
 PAGES: Final = {
     "api-producers.md": ("Producers", r"producer|transactions"),
     "api-consumers.md": ("Consumers", r"consumer|application"),
-    "api-admin.md": ("Administration", r"admin|disk_usage|retention|lite_reports"),
+    "api-admin.md": ("Administration", r"admin|disk_usage|retention|duplicates|lite_reports"),
     "api-testing.md": ("Test clusters", r"testing"),
     "api-integrations.md": (
         "Outbox, inbox, Taskiq and OpenTelemetry",

@@ -112,7 +112,9 @@ def _make_hasty_resets(self: ResetHandlers, *parts: Any) -> None:
     """Initialize a reset handler that does not flush pending offset commits first."""
     _make_resets(self, *parts)
     hasty: Any = SimpleNamespace(
-        flush=lambda: None, discard_proposed=self._commits.discard_proposed
+        flush=lambda: None,
+        discard_proposed=self._commits.discard_proposed,
+        latest=self._commits.latest,
     )
     self._commits = hasty
 

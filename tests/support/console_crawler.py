@@ -33,6 +33,8 @@ PAGES = MappingProxyType(
         "/message/body": {"id": "id"},
         "/topics": {"filter": "topic"},
         "/topic": {"name": "topic"},
+        "/lite": {"topic": "topic", "name": "text"},
+        "/lite/lag": {"topic": "topic", "group": "group"},
         "/waiting": {},
         "/delayed": {"topic": "topic", "id": "delayed"},
         "/disk": {},

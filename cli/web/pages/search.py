@@ -16,12 +16,15 @@ from cli.web.formatting import link
 from cli.web.pages.topic import topic_rows
 from cli.web.sessions import Session
 from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterError, NotFoundError
+from dledger.lite import is_lite_name
+from dledger.remoting.bodies.duplicates import Duplicates
 
 if TYPE_CHECKING:
     from dledger.client.admin.backlogs import Parts
     from dledger.client.admin.client import AsyncAdmin
     from dledger.message import ReceivedMessage
     from dledger.remoting.bodies.backlogs import HalfInfo, TimerInfo
+    from dledger.remoting.bodies.lite_reports import LiteTopicStatus
 
 SHOWN_MAX: Final = 50
 
@@ -29,14 +32,19 @@ T = TypeVar("T")
 
 
 async def search(console: Console, request: Request, session: Session) -> Response:
-    """Search groups and topics by name; messages, timers and transactions by id or key."""
+    """Search groups, topics and lite topics by name, and messages in any state by id or key."""
     text = request.query_params.get("q", "").strip()[:KEY_LENGTH_MAX]
     if not text:
         return RedirectResponse("/", status_code=303)
     admin = session.viewer.admin
     lookup = _Lookup(admin, text)
-    overview, messages, timers, halves = await asyncio.gather(
-        session.viewer.overview(), lookup.messages(), lookup.timers(), lookup.halves()
+    overview, messages, timers, halves, duplicates, lite = await asyncio.gather(
+        session.viewer.overview(),
+        lookup.messages(),
+        lookup.timers(),
+        lookup.halves(),
+        lookup.duplicates(),
+        lookup.lite_topics(),
     )
     if unlisted := overview.failure or overview.denial:
         lookup.gaps.append(f"Names were not searched: {unlisted}")
@@ -52,9 +60,12 @@ async def search(console: Console, request: Request, session: Session) -> Respon
         for r in rows
         if text == r.name or (text.casefold() in r.name.casefold() and not r.is_internal)
     ]
-    if (text in groups) != (text in topics):
+    # A repeated send of the stored message itself needs no explanation.
+    dropped = [each for each in duplicates.dropped if each.message_id not in known]
+    has_more = dropped or duplicates.records or lite
+    if (text in groups) != (text in topics) and not has_more:
         return RedirectResponse(link("/group" if text in groups else "/topic", name=text), 303)
-    if len(messages) == 1 and not (groups or topics or timers or halves):
+    if len(messages) == 1 and not (groups or topics or timers or halves or has_more):
         return RedirectResponse(link("/message", id=messages[0].offset_message_id), 303)
     return console.render(
         "search.html",
@@ -68,6 +79,9 @@ async def search(console: Console, request: Request, session: Session) -> Respon
         messages=messages,
         timers=timers,
         halves=halves,
+        records=duplicates.records,
+        dropped=dropped,
+        lite=lite,
         gaps=lookup.gaps,
     )
 
@@ -117,6 +131,23 @@ class _Lookup:
             self.gaps.append("Only the oldest open transactions were searched.")
         halves = (half for part in parts for half in part.halves)
         return [half for half in halves if self._text in (half.unique_key, *half.keys.split())]
+
+    async def duplicates(self) -> Duplicates:
+        """Return the deduplication ids and the dropped duplicates."""
+        try:
+            found = await self._admin.duplicates(search=self._text)
+        except BrokerResponseError as error:
+            self.gaps.append(f"Duplicates were not searched: {error.remark}")
+            return Duplicates()
+        self.missing.update(found.missing)
+        return found
+
+    async def lite_topics(self) -> list[LiteTopicStatus]:
+        """Return the lite topics with exactly this name."""
+        if not is_lite_name(self._text):
+            return []
+        parts = await self._ask("Lite topics", self._admin.waiting().find_lite_topic(self._text))
+        return [each for part in parts for each in part]
 
     async def _by_offset_id(self) -> list[ReceivedMessage]:
         try:

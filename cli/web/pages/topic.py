@@ -31,6 +31,7 @@ from dledger.errors import BrokerResponseError, InvalidParameterError
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.results import QueueBounds
+    from dledger.remoting.bodies.duplicates import Duplicates
     from dledger.remoting.bodies.lite_reports import LiteTopicList
 
 KEY_MATCHES_MAX: Final = 64
@@ -79,8 +80,8 @@ async def topic(console: Console, request: Request, session: Session) -> Respons
     bounds, (settings, is_lite), overview = await asyncio.gather(
         admin.bounds(name), _settings(admin, name), session.viewer.overview()
     )
-    lite_after = query.get("lite_after", "")
-    lite = await _lite_topics(admin, name, lite_after) if is_lite else None
+    lite_after, lite_prefix = query.get("lite_after", ""), query.get("lite_prefix", "").strip()
+    lite = await _lite_topics(admin, name, lite_after, lite_prefix) if is_lite else None
     wanted = Filter(**{field: query.get(field, "").strip() for field in _FILTERS})
     found, failure = Found([]), ""
     try:
@@ -113,6 +114,9 @@ async def topic(console: Console, request: Request, session: Session) -> Respons
         settings=settings,
         lite=lite,
         lite_after=lite_after,
+        lite_prefix=lite_prefix,
+        duplicates=await _duplicates(admin, name),
+        key_duplicates=await _duplicates(admin, name, wanted.key) if wanted.key else None,
         found=found,
         failure=failure,
         kept=kept,
@@ -147,14 +151,26 @@ async def _messages(
     )
 
 
-async def _lite_topics(admin: AsyncAdmin, name: str, after: str) -> LiteTopicList | str:
+async def _lite_topics(
+    admin: AsyncAdmin, name: str, after: str, prefix: str
+) -> LiteTopicList | str:
     """Return a page of a parent's lite topics, or the reason why there is none."""
     try:
-        return await admin.lite_topics(name, after=after, count_max=LITE_TOPICS_SHOWN)
+        return await admin.lite_topics(
+            name, after=after, prefix=prefix, count_max=LITE_TOPICS_SHOWN
+        )
     except BrokerResponseError as error:
         return error.remark
     except InvalidParameterError as error:
         return str(error)
+
+
+async def _duplicates(admin: AsyncAdmin, name: str, search: str = "") -> Duplicates | None:
+    """Return a topic's duplicates, or None if the brokers refuse or are too old to tell."""
+    try:
+        return await admin.duplicates(name, search=search)
+    except BrokerResponseError:
+        return None
 
 
 async def _settings(admin: AsyncAdmin, name: str) -> tuple[dict[str, str], bool]:

@@ -40,6 +40,8 @@ from dledger.remoting.bodies.backlogs import (
     decode_timers,
 )
 from dledger.remoting.bodies.clients import ConnectionList
+from dledger.remoting.bodies.codec import decode_json
+from dledger.remoting.bodies.lite_reports import FindLiteTopicHeader, LiteTopicStatus
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.headers import to_ext
 
@@ -191,6 +193,13 @@ class Waiting:
         parts = await query_leaders(self._session, RequestCode.FIND_MESSAGES, to_ext(header), bytes)
         found = {name: decode_messages(body, name) for name, body in parts.found.items()}
         return Parts(found, parts.missing)
+
+    async def find_lite_topic(self, name: str) -> Parts[list[LiteTopicStatus]]:
+        """Search all parents for a lite topic. The results have no lags."""
+        code, ext = RequestCode.FIND_LITE_TOPIC, to_ext(FindLiteTopicHeader(lite_topic=name))
+        return await query_leaders(
+            self._session, code, ext, lambda raw: decode_json(raw, list[LiteTopicStatus])
+        )
 
     async def message_at(self, queue: MessageQueue, offset: int) -> ReceivedMessage | None:
         """Return the message at an offset, or None if the queue has no message there."""

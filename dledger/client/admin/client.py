@@ -20,10 +20,17 @@ from dledger.attributes import (
 )
 from dledger.client.admin.backlogs import Parts, Waiting, query_leaders
 from dledger.client.admin.dead_letters import DeadLetters
+from dledger.client.admin.duplicates import query_duplicates
 from dledger.client.admin.group_config import group_config
 from dledger.client.admin.inspector import Inspector
 from dledger.client.admin.lite_parents import lite_parent_groups
-from dledger.client.admin.lite_topics import list_lite_topics, purge_lite_topic
+from dledger.client.admin.lite_topics import (
+    describe_lite_topic,
+    list_lite_topics,
+    purge_lite_topic,
+    rank_lite_lags,
+    read_lite_topic,
+)
 from dledger.client.admin.message_actions import Interventions
 from dledger.client.admin.migration import Migration
 from dledger.client.admin.offset_resets import OffsetResets
@@ -42,8 +49,10 @@ from dledger.client.results import QueueBounds, QueueProgress, TopicDescription
 from dledger.client.retry import Step, classify_error
 from dledger.clock import Clock, SystemClock
 from dledger.codes import Permission, RequestCode, ResponseCode
+from dledger.dedup import check_dedup_id
 from dledger.errors import (
     BrokerResponseError,
+    ConnectFailedError,
     DLedgerError,
     InvalidParameterError,
     NotFoundError,
@@ -71,8 +80,9 @@ from dledger.remoting.bodies.config_tables import (
     encode_group_config,
 )
 from dledger.remoting.bodies.disk_usage import DiskUsage
+from dledger.remoting.bodies.duplicates import DedupRecord, Duplicates
 from dledger.remoting.bodies.lists import decode_group_list, decode_kv_table, decode_topic_list
-from dledger.remoting.bodies.lite_reports import LiteTopicList
+from dledger.remoting.bodies.lite_reports import LiteLagList, LiteTopicList, LiteTopicStatus
 from dledger.remoting.bodies.membership import GroupConfiguration, decode_group_configuration
 from dledger.remoting.bodies.migration import decode_body
 from dledger.remoting.bodies.queue_stats import decode_consume_stats
@@ -378,7 +388,13 @@ class AsyncAdmin(AsyncLifetime):
         ]
 
     async def lite_topics(
-        self, parent: str, *, group: str = "", after: str = "", count_max: int = 1000
+        self,
+        parent: str,
+        *,
+        group: str = "",
+        after: str = "",
+        prefix: str = "",
+        count_max: int = 1000,
     ) -> LiteTopicList:
         """Return the lite topics of a parent topic, sorted by name. The list is not a snapshot.
 
@@ -386,6 +402,7 @@ class AsyncAdmin(AsyncLifetime):
             parent: The parent topic.
             group: A consumer group whose progress to include.
             after: Return only names that sort after this one.
+            prefix: Return only names that start with this.
             count_max: The maximum number of lite topics; see `LiteTopicList.has_more`.
 
         Raises:
@@ -394,8 +411,46 @@ class AsyncAdmin(AsyncLifetime):
                 took effect.
         """
         return await list_lite_topics(
-            self._session, await self.topic(parent), group=group, after=after, count_max=count_max
+            self._session,
+            await self.topic(parent),
+            group=group,
+            after=after,
+            prefix=prefix,
+            count_max=count_max,
         )
+
+    async def lite_topic(self, parent: str, name: str) -> LiteTopicStatus:
+        """Return one lite topic, with each consumer group's lag in it.
+
+        Raises:
+            NotFoundError: The parent has no such lite topic. Nothing took effect.
+            TopicNotFoundError, InvalidParameterError: As for `lite_topics`.
+        """
+        return await describe_lite_topic(self._session, await self.topic(parent), name)
+
+    async def lite_messages(
+        self, parent: str, name: str, *, start: int = 0, count_max: int = 64
+    ) -> list[ReceivedMessage]:
+        """Return a lite topic's messages, oldest first, without consuming them.
+
+        Args:
+            parent, name: The parent topic and the lite topic.
+            start: The lowest `queue_offset`. To continue, pass that of the last message plus 1.
+            count_max: From 1 to 1,000. The result also ends after about 4 MiB.
+        """
+        return await read_lite_topic(
+            self._session, await self.topic(parent), name, start, count_max
+        )
+
+    async def lagging_lite_topics(
+        self, parent: str, group: str, *, count_max: int = 20
+    ) -> LiteLagList:
+        """Return the lite topics in which a consumer group lags most, at most 1,000.
+
+        In a parent of more than 10,000 lite topics, the broker examines those of the messages in
+        flight and of a sample of the backlog. See `LiteLagList.is_complete`.
+        """
+        return await rank_lite_lags(self._session, await self.topic(parent), group, count_max)
 
     async def purge_lite_topic(self, parent: str, name: str) -> int:
         """Remove the messages of one lite topic, for all groups of lite consumers.
@@ -732,6 +787,34 @@ class AsyncAdmin(AsyncLifetime):
             and (message.unique_key == key if unique else key in message.keys)
         ]
         return sorted(matching, key=lambda message: message.store_timestamp_ms)
+
+    async def find_dedup_id(self, topic: str, dedup_id: str) -> DedupRecord | None:
+        """Return the record of a deduplication id, or None if a send with it would be stored.
+
+        Raises:
+            ConnectFailedError: The result is unknown, because a broker group did not respond.
+                Nothing took effect.
+        """
+        validate_topic(topic)
+        found = await self.duplicates(topic, search=check_dedup_id(dedup_id))
+        if found.missing and not found.records:
+            reasons = "; ".join(f"{name}: {why}" for name, why in found.missing.items())
+            raise ConnectFailedError(
+                f"it is unknown whether topic {topic} has the deduplication id {dedup_id} "
+                f"({reasons})"
+            )
+        return next(iter(found.records), None)
+
+    async def duplicates(self, topic: str = "", *, search: str = "") -> Duplicates:
+        """Return the messages that were dropped for their deduplication id, and their numbers.
+
+        Ids and keys need the permission Sub on their topic.
+
+        Args:
+            topic: The topic. Defaults to all that the user may see.
+            search: A deduplication id, or the message id or a key of a dropped message.
+        """
+        return await query_duplicates(self._session, topic, search)
 
     async def _find_by_offset_id(self, message_id: str) -> ReceivedMessage | None:
         """Look up an offset message id on every replica that could have the message.

@@ -35,9 +35,9 @@ async def test_no_lite_request_reaches_another_team(tmp_path):
     handlers = {
         code: method
         for code, method in every_answer().items()
-        if first <= code <= last or code in (Code.LIST_LITE_TOPICS, Code.PURGE_LITE_TOPIC)
+        if first <= code <= last or "_LITE_" in code.name
     }
-    assert len(handlers) == 10
+    assert len(handlers) == 13
     async with two_teams(tmp_path) as teams:
         for name in ("orders", "bills"):
             await done(teams.root, Code.DELETE_TOPIC_IN_BROKER, {"topic": name})
@@ -50,6 +50,10 @@ async def test_no_lite_request_reaches_another_team(tmp_path):
         assert await walk_requests(teams, handlers) == []
         own = await done(teams.ben, Code.LIST_LITE_TOPICS, {"topic": "bills"})
         assert json.loads(own.body)["total"] == 1
+        for fields in ({}, {"topic": "bills"}):
+            own = await done(teams.ben, Code.FIND_LITE_TOPIC, {"liteTopic": "a", **fields})
+            assert [each["parent"] for each in json.loads(own.body)] == ["bills"]
+            assert b"shop-night" not in own.body
 
 
 async def test_metrics_count_lite_topics_and_subscriptions_by_parent(tmp_path):

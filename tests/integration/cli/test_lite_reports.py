@@ -4,10 +4,12 @@ import asyncio
 import itertools
 import json
 import re
+import sys
 import time
 
 import pytest
 
+from broker.lite.lag_ranking import spread
 from cli.diagnosis.causes import Cause, moment
 from cli.diagnosis.outcomes import outcome_of
 from cli.main import run
@@ -15,7 +17,12 @@ from dledger import AsyncAdmin, ConsumeFrom
 from dledger.client.admin import lite_topics
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
-from dledger.errors import BrokerResponseError, InvalidParameterError, TopicNotFoundError
+from dledger.errors import (
+    BrokerResponseError,
+    InvalidParameterError,
+    NotFoundError,
+    TopicNotFoundError,
+)
 from dledger.testing import LocalCluster
 from tests.integration.cli.web.test_evidence import Visitor
 from tests.integration.client.test_lite_topics import Parent, drain, shown
@@ -206,6 +213,73 @@ def test_the_console_shows_lite_topics(busy, cluster):
         assert re.findall(r'data-key="n(\d+)"', visitor.source) == [f"0{n}" for n in range(22, 30)]
         assert "invalid lite topic '<'" in visitor.open(f"/topic?name={busy.name}&lite_after=%3C")
         page = visitor.open(f"/message?id={busy.sent['a'][1].offset_message_id}")
-        assert "<dt>Lite topic</dt><dd>a</dd>" in visitor.source
+        assert visitor.link("a") == f"/lite?topic={busy.name}&name=a"
         assert "its lite topic a is blocked" in page
         assert "in lite topic a: delivered" in visitor.open(f"/group?name={busy.name}")
+
+
+def test_lite_topics_are_found_by_prefix(parent, dledger):
+    for name in ("a", "b", "b1", "b2", "c"):
+        parent.send(name, 1)
+
+    def names(options):
+        found = dledger(f"topic lite {parent.name} --prefix b {options} --json")
+        return [each["name"] for each in found["lite_topics"]], found["has_more"]
+
+    assert names("--limit 2") == (["b", "b1"], True)
+    assert names("--after b1") == (["b2"], False)
+    assert names("--after c") == ([], False)
+
+
+def test_one_lite_topic_shows_its_messages_and_the_lag_of_each_group(busy, dledger):
+    busy.consumer("b", group=f"{busy.name}x")
+    found = dledger(f"topic lite {busy.name} --lite-topic b --json")
+    assert [(each["lag"], each["oldest_offset"]) for each in found["groups"]] == [(0, None), (1, 3)]
+    assert f"{busy.name}x" in dledger(f"topic lite {busy.name} --lite-topic b")
+    assert shown(busy.admin.lite_messages(busy.name, "a", start=1)) == ["a:2", "a:3"]
+    assert busy.sent["c"][0].message_id in dledger(f"message query {busy.name} --lite-topic c")
+    busy.admin.purge_lite_topic(busy.name, "c")
+    assert "no messages" in dledger(f"message query {busy.name} --lite-topic c", 1)
+    with pytest.raises(NotFoundError, match="has no lite topic d"):
+        busy.admin.lite_topic(busy.name, "d")
+
+
+def test_the_most_lagging_lite_topics_omit_those_of_other_groups(busy, dledger):
+    busy.send("d", 1, 2, 3, 4)
+    busy.consumer("c", group=f"{busy.name}x")
+    found = dledger(f"topic lite {busy.name} --group {busy.name} --lagging --json")
+    assert [(each["name"], each["lag"]) for each in found["lite_topics"]] == [("d", 4), ("a", 3)]
+    assert found["is_complete"]
+    assert "needs --group" in dledger(f"topic lite {busy.name} --lagging", 2)
+
+
+def test_a_sample_of_a_large_parent_finds_the_heavy_and_the_blocked(busy, dledger, monkeypatch):
+    for name, module in list(sys.modules.items()):  # a test cluster has its own copy
+        if name.endswith("broker.lite.lag_ranking"):
+            monkeypatch.setattr(module, "EXAMINED_MAX", 10)
+    send_to_many(busy, 60)
+    busy.send("z", *range(20))
+    found = busy.admin.lagging_lite_topics(busy.name, busy.name)
+    assert [(each.name, each.progress.lag) for each in found.lags[:2]] == [("z", 20), ("a", 3)]
+    assert len(found.lags) <= 11
+    assert "only a sample" in dledger(f"topic lite {busy.name} --group {busy.name} --lagging")
+
+
+@pytest.mark.parametrize("size", [0, 1, 2, 100])
+def test_a_full_sample_has_each_offset_once(size):
+    assert sorted(spread(range(7, 7 + size))) == list(range(7, 7 + size))
+
+
+def test_the_console_finds_a_lite_topic_and_its_lag(busy, cluster):
+    busy.send("zoe", *range(51))
+    with served(cluster.nameserver) as address:
+        visitor = Visitor(address)
+        visitor.open("/search?q=zoe")
+        assert f"{busy.name} 51" in visitor.open(visitor.link(f"zoe in {busy.name}"))
+        visitor.open(visitor.link("Newer"))
+        assert (visitor.source.count("/message?id="), visitor.link("Newer")) == (1, None)
+        visitor.open(f"/topic?name={busy.name}&lite_prefix=z")
+        assert visitor.source.count('href="/lite?') == 1
+        assert "Subscribers zoe 51" in visitor.open(
+            f"/lite/lag?topic={busy.name}&group={busy.name}"
+        )

@@ -339,3 +339,14 @@ def test_report_mode_allows_reads_and_logs_would_be_denials(tmp_path, caplog):
     lines = [record.getMessage() for record in caplog.records if "would be" in record.message]
     assert any("user=(nobody)" in line for line in lines)
     assert any("user=ben" in line and "Topic:orders" in line for line in lines)
+
+
+async def test_the_audit_log_names_a_changed_key_but_no_arbitrary_value(tmp_path, caplog):
+    caplog.set_level(logging.INFO, "dledger.audit")
+    async with cluster(tmp_path) as made:
+        for namespace, value in ((ORDER_TOPIC_NAMESPACE, "a:1"), ("own", "private")):
+            await made.root.call(
+                Code.PUT_KV_CONFIG, {"namespace": namespace, "key": "k", "value": value}
+            )
+    assert "key=k value=a:1 needs=" in caplog.text
+    assert "namespace=own key=k needs=" in caplog.text
