@@ -137,7 +137,7 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.KEPT_DISK: Advice(
         f"{_RUNBOOKS}#unconsumed-messages-fill-the-disk",
         "let the consumer group catch up, or run `dledger consumer release` if it no longer reads "
-        "the topic; otherwise enlarge the disk",
+        "the topic; otherwise remove delayed messages or dead letters, or enlarge the disk",
     ),
     Kind.DISK: Advice(
         f"{_RUNBOOKS}#a-disk-is-full",

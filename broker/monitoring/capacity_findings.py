@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from typing import Final, NamedTuple
 
 from broker.append.kept_share import DELAYED, SHARE, TRANSACTIONS
@@ -155,12 +155,12 @@ class CapacityFindings:
             return is_kept and not gate.accepts_kept_topic(topic.name, is_output=False)
 
         state = (
-            f"messages that must stay take {format_size(kept.total_bytes)}, "
+            f"messages and ids that must stay take {format_size(kept.total_bytes)}, "
             f"and the disk has room for {format_size(limit)} of them"
         )
         # If even an empty log would leave no room, other files have filled the disk.
         is_effect = gate.is_disk_full and not limit
-        sends = "further such messages"
+        sends = "kept, delayed and transactional messages"
         return _Pressure(Kind.KEPT_DISK, Resource.KEPT_BYTES, state, sends, refuses, is_effect)
 
     async def _explain(self, pressure: _Pressure, viewer: Viewer) -> list[Finding]:
@@ -170,13 +170,15 @@ class CapacityFindings:
         refused = [
             topic.name async for topic in sendable_topics(context) if pressure.refuses(topic)
         ]
-        culprit = await self._culprit(held, refused)
+        culprit, total = await self._culprit(held)
         own = [name async for name in paced(refused) if viewer.sees_topic(name)]
         own.sort(key=lambda name: -held[name])
         clauses, group = [pressure.state], ""
         is_named = bool(culprit) and viewer.sees_topic(culprit)
         if is_named:
             clause, group = await self._holding(culprit, resource, held[culprit], viewer)
+            if viewer.sees_all and total > 2 * held[culprit]:
+                clause += f"; {self._owner(culprit)} has {amount_of(resource, total)} in all"
             clauses.insert(0, clause)
         elif not own and not viewer.sees_all:
             return []
@@ -188,29 +190,20 @@ class CapacityFindings:
             kind=pressure.kind,
             level=Level.PROBLEM if refused else Level.WARNING,
             text="; ".join(clauses),
-            topic=culprit if is_named else next(iter(own), ""),
+            topic=culprit if is_named else own[0] if culprit else "",
             group=group,
             is_effect=pressure.is_effect or (bool(culprit) and not is_named),
         )
         return [finding]
 
-    async def _culprit(self, held: Counter[str], refused: Sequence[str] = ()) -> str:
-        """Return the largest holder of the largest owner, which may spread over many names."""
-        totals, largest, is_refused = Counter[str](), dict[str, str](), set(refused).__contains__
+    async def _culprit(self, held: Counter[str]) -> tuple[str, int]:
+        """Return the largest topic of the largest owner, and the total of that owner's topics."""
+        totals, largest = Counter[str](), dict[str, str]()
         async for name in paced(held):
             owner = self._owner(name)
             totals[owner] += held[name]
-            rivals = (largest.get(owner, name), name)
-            largest[owner] = max(rivals, key=held.__getitem__)
-        # Whoever takes more than a fair share is refused first. Copies are never refused.
-        suspects = [
-            owner
-            for owner, name in largest.items()
-            if is_refused(name) or name.startswith(GROUP_TOPIC_PREFIXES)
-        ]
-        if not any(is_refused(largest[owner]) for owner in suspects):
-            suspects = list(totals)
-        return largest[max(suspects, key=totals.__getitem__)] if suspects else ""
+            largest[owner] = max(largest.get(owner, name), name, key=held.__getitem__)
+        return next(((largest[owner], total) for owner, total in totals.most_common(1)), ("", 0))
 
     def _owner(self, name: str) -> str:
         """Return the team of a topic or consumer group, or else the first word of its name."""

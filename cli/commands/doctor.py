@@ -18,7 +18,7 @@ from cli.options import (
     nameserver_list,
 )
 from cli.output import print_json, print_line, print_table
-from dledger.findings import Finding, Level, Verdict, verdict
+from dledger.findings import Finding, Kind, Level, Verdict, verdict
 
 if TYPE_CHECKING:
     from cli.diagnosis.cluster_status import ClusterStatus
@@ -43,7 +43,7 @@ def doctor(
     found = asyncio.run(_run_checks(addresses, planned))
     if not found.has_routes:
         raise CommandError(found.denial or f"no nameserver answers at {';'.join(addresses)}")
-    if found.denial and all(f.level is Level.GOOD or f.is_unknown for f in found.reported):
+    if found.denial and not any(f.advice and f.kind != Kind.SENDS for f in found.reported):
         raise CommandError(found.denial)
     findings = found.findings()
     result = verdict(findings)

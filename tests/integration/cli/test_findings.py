@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import contextmanager
+from unittest.mock import AsyncMock
 
 import pytest
 from typer.testing import CliRunner
@@ -11,7 +12,9 @@ from cli.diagnosis.cluster_status import collect_status
 from cli.main import app
 from dledger import Admin, AsyncAdmin, DLedgerError, GroupConfig, Message, Producer, ProducerConfig
 from dledger.access.credentials import Credentials
+from dledger.errors import FlowControlError
 from dledger.findings import Kind, Level
+from dledger.raft.node import RaftNode
 from dledger.remoting.client import RemotingClient
 from dledger.testing import LocalCluster
 from tests.support.users import cluster_with_users
@@ -23,6 +26,7 @@ LIMITS = {
     "limits": {"dedup_ids_max": 4, "lite_topics_max": 5, "topics_max": 30, "groups_max": 10},
     "timers": {"pending_max": 4},
 }
+BROKER = "dledger.testing.server_loader.broker"
 IMPATIENT = ProducerConfig(send_timeout_s=0.2)
 
 
@@ -128,6 +132,57 @@ def test_dedup_lookup_names_the_broker_group_that_is_down():
         [found] = findings(user, Kind.DEDUP_LOOKUP)
         assert (found.topic, "broker-b" in found.text) == ("orders", True)
         assert_refused(user, "looked up", Message("orders", b"x"), queue=queues[0], dedup_id="new")
+
+
+def test_conditions_of_the_whole_broker_group(monkeypatch):
+    settings = {
+        "store": {"retention_free_bytes": 0},
+        "timing": {"disk_check_s": 0.05},
+    }
+    with LocalCluster(1, settings=settings) as cluster:
+        user, message = {"nameserver": cluster.nameserver}, Message("orders", b"x")
+        with clients(user) as (_, producer):
+            producer.send(message)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(f"{BROKER}.disk.disk_budget.DiskBudget._free_bytes", lambda _: 0)
+            wait_until(lambda: "turned off" in repr(findings(user, Kind.DISK)))
+            first = findings(user)[0]
+            assert (first.kind, first.level, first.topic) == (Kind.DISK, Level.PROBLEM, "orders")
+            assert "early deletion of old messages is turned off on broker-a-0" in first.text
+            assert_refused(user, "disk full", message)
+        wait_until(lambda: not findings(user))
+
+        with monkeypatch.context() as patch:
+            patch.setattr(RaftNode, "pending_bytes", property(lambda _: 1 << 40))
+            assert findings(user)[0].kind == Kind.OVERLOAD
+            assert_refused(user, "[OVERLOAD]", message)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(
+                f"{BROKER}.runtime.usage.Usage.refresh",
+                AsyncMock(side_effect=FlowControlError("busy")),
+            )
+            result = run(cluster, "doctor", "--json")
+            report = json.loads(result.stdout)
+            assert (result.exit_code, report["healthy"], report["verdict"]) == (0, False, "unknown")
+
+        async def retire():
+            async with AsyncAdmin(**user) as admin:
+                await admin.migration().set_retired("broker-a", True)
+
+        asyncio.run(retire())
+        assert findings(user, Kind.FENCED)
+        assert_refused(user, "retired", message)
+
+
+def test_the_culprit_may_spread_over_topics_that_are_smaller_than_a_victim():
+    with LocalCluster(1, settings={"timers": {"pending_max": 20}}) as cluster:
+        user = {"nameserver": cluster.nameserver}
+        with clients(user) as (_, producer):
+            for topic in ["shop"] * 4 + ["ml-a", "ml-b", "ml-c", "ml-d"] * 3:
+                producer.send(Message(topic, b"x"), delay=9999)
+        assert findings(user)[0].topic.startswith("ml-")
 
 
 @pytest.fixture(scope="module")

@@ -11,9 +11,11 @@ from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
     ClientClosedError,
+    DLedgerError,
     FlowControlError,
     InvalidParameterError,
     MessageRejectedError,
+    RequestTimeoutError,
     RouteNotFoundError,
     TooLateToRecallError,
 )
@@ -50,6 +52,21 @@ def test_a_too_late_recall_is_not_definite_after_an_unknown_attempt() -> None:
     async def scenario(_: FakeCluster, producer: AsyncProducer) -> None:
         producer._session.call_leader = respond_too_late  # type: ignore[assignment,method-assign]
         with pytest.raises(TooLateToRecallError) as found:
+            await producer.recall(RecallHandle("t", "broker-a", 1, "key").encode())
+        assert not found.value.definite
+
+    run_producer(scenario)
+
+
+def test_a_recall_that_times_out_after_a_refusal_reports_both() -> None:
+    errors = iter([BrokerResponseError(ResponseCode.SYSTEM_BUSY, "disk full")])
+
+    async def fail(*_: object, **__: object) -> None:
+        raise next(errors, RequestTimeoutError("no response"))
+
+    async def scenario(_: FakeCluster, producer: AsyncProducer) -> None:
+        producer._session.request_leader = fail  # type: ignore[assignment,method-assign]
+        with pytest.raises(DLedgerError, match=r"last reason was: .*disk full") as found:
             await producer.recall(RecallHandle("t", "broker-a", 1, "key").encode())
         assert not found.value.definite
 
