@@ -89,10 +89,11 @@ def describe_parent(topic: TopicConfig) -> str:
     return f"parent of lite topics, which expire {f'after {idle} idle' if idle else 'by retention'}"
 
 
-def describe_policy(topic: TopicConfig) -> str:
-    """Describe a topic's retention and limits in one line."""
+def describe_policy(topic: TopicConfig, default_ms: int | None = None) -> str:
+    """Describe a topic's retention and limits in one line. `default_ms` is its broker group's."""
     policy, time = policy_of(topic), TOPIC_OPTIONS["retention_s"].type.show
-    age = time(policy.retention_ms) if policy.retention_ms else "as set by store.retention_hours"
+    default = f"{time(default_ms)} (default)" if default_ms else "as set by store.retention_hours"
+    age = time(policy.retention_ms) if policy.retention_ms else default
     parts = [f"retention {age}"]
     if policy.keep_until_consumed:
         parts.append("kept until consumed")

@@ -350,6 +350,7 @@ EXT_OUTPUT = "dlOutput"
 EXT_DELAYED = "dlDelayed"
 EXT_DUE_MS = "dlDueMs"
 EXT_LOSSES_ONLY = "dlLossesOnly"  # GET_RETENTION_RISKS may omit what GET_FINDINGS reports
+EXT_DEFAULT_RETENTION_MS = "dlDefaultRetentionMs"  # with a topic's configuration
 EXT_HAS_BINDINGS = "dlHasBindings"  # with a topic's configuration: whether a queue is bound
 BINDINGS_UNKNOWN = "?"  # its value besides 1 and 0
 EXT_HAS_HIDDEN_TOPICS = "dlHasHiddenTopics"  # a group's progress omits topics, for lack of rights

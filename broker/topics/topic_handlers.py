@@ -53,6 +53,7 @@ from dledger.codes import (
     EXCHANGE_AWAITS,
     EXCHANGE_SUFFIX,
     EXT_COPY,
+    EXT_DEFAULT_RETENTION_MS,
     EXT_HAS_BINDINGS,
     EXT_NO_FORWARD,
     Permission,
@@ -84,6 +85,7 @@ from dledger.remoting.headers import (
     QueryTopicConsumersHeader,
 )
 from dledger.remoting.server import Connection
+from dledger.retention import HOUR_MS
 from dledger.teams import Quota
 
 logger = logging.getLogger(__name__)
@@ -218,6 +220,8 @@ class TopicHandlers:
         # A broker group that is down may be the only one that knows the bindings.
         without = BINDINGS_UNKNOWN if self._has_silent_owner(topic.name) else "0"
         ext = {EXT_HAS_BINDINGS: "1" if has_bindings(store.rows, topic.topic_id) else without}
+        hours = self._context.config.store.retention_hours
+        ext[EXT_DEFAULT_RETENTION_MS] = str(int(hours * HOUR_MS))
         connection.reply(command, 0, ext, body=encode_topic_config(topic))
 
     @handles(

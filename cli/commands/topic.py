@@ -231,11 +231,13 @@ def list_(
 @app.command("show")
 def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOption = False) -> None:
     """Show a topic's settings and the offset range of each queue."""
+    defaults: dict[str, int] = {}
 
     async def operation(
         admin: AsyncAdmin,
     ) -> tuple[dict[str, TopicConfig], list[QueueBounds], list[str], list[str]]:
         settings, waiting = await admin.topic(name), await admin.retention().waiting_for(name)
+        defaults.update(await admin.retention().default_ms(name))
         awaited = sorted(set[str]().union(*waiting.values()))
         return settings, await admin.bounds(name), await admin.topic_consumers(name), awaited
 
@@ -264,7 +266,7 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
             f"{name} in {group}: {config.read_queue_count} read queues, "
             f"{config.write_queue_count} write queues, {_permission(config.permission)}"
         )
-        print_line(f"  {describe_policy(config)}")
+        print_line(f"  {describe_policy(config, defaults.get(group))}")
         if config.is_lite:
             print_line(f"  {describe_parent(config)}")
         if config.has_priorities:

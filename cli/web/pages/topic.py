@@ -180,13 +180,16 @@ async def _settings(admin: AsyncAdmin, name: str) -> tuple[dict[str, str], bool]
     """
     try:
         configs = await admin.topic(name)
+        defaults = await admin.retention().default_ms(name)
         waiting = await admin.retention().waiting_for(name)
     except BrokerResponseError as error:
         return {"Unknown": error.remark}, False
     found = {
         "Queues": [f"{config.write_queue_count} in {group}" for group, config in configs.items()],
         "Permission": [_permission(config.permission) for config in configs.values()],
-        "Retention": [describe_policy(config) for config in configs.values()],
+        "Retention": [
+            describe_policy(each, defaults.get(group)) for group, each in configs.items()
+        ],
         "Quota": [_quota(config.attributes) for config in configs.values()],
     }
     if any(policy_of(config).keep_until_consumed for config in configs.values()):

@@ -14,11 +14,11 @@ from dledger.attributes import (
 from dledger.client.admin.topology import Topology
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import EXT_DEFAULT_RETENTION_MS, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError, TopicNotFoundError
 from dledger.remoting.bodies.lists import decode_group_list
 from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
-from dledger.remoting.headers import QueryTopicConsumersHeader
+from dledger.remoting.headers import GetTopicConfigHeader, QueryTopicConsumersHeader
 from dledger.retention import RetentionPolicy
 
 if TYPE_CHECKING:
@@ -46,6 +46,18 @@ class TopicRetention:
             name: retention.parse_policy(config.attributes, default)
             for name, config in configs.items()
         }
+
+    async def default_ms(self, topic: str) -> dict[str, int]:
+        """Return the retention that applies unless the topic has its own, by broker group.
+
+        Older brokers do not report it, and are omitted.
+        """
+        found, header = {}, GetTopicConfigHeader(topic=topic)
+        for name in await self._admin.topic(topic):
+            response = await self._session.call_leader(name, RequestCode.GET_TOPIC_CONFIG, header)
+            if value := response.ext.get(EXT_DEFAULT_RETENTION_MS):
+                found[name] = int(value)
+        return found
 
     async def set(
         self,

@@ -132,6 +132,7 @@ class SyncTopicRetention:
         self._inner = inner
 
     get = blocking(TopicRetention.get)
+    default_ms = blocking(TopicRetention.default_ms)
     set = blocking(TopicRetention.set)
     waiting_for = blocking(TopicRetention.waiting_for)
     release = blocking(TopicRetention.release)

@@ -283,3 +283,7 @@ def test_the_console_finds_a_lite_topic_and_its_lag(busy, cluster):
         assert "Subscribers zoe 51" in visitor.open(
             f"/lite/lag?topic={busy.name}&group={busy.name}"
         )
+
+
+def test_the_default_retention_is_shown_as_a_duration(parent, dledger):
+    assert "retention 3d (default)" in dledger(f"topic show {parent.name}")
