@@ -64,6 +64,7 @@ from broker.migration.retries import RetryExportHandlers
 from broker.monitoring.capacity_findings import CapacityFindings
 from broker.monitoring.consume_stats import StatisticsHandlers
 from broker.monitoring.consumer_status import ConsumerStatusHandlers
+from broker.monitoring.delivery_findings import DeliveryFindings
 from broker.monitoring.delivery_holds import DeliveryServices
 from broker.monitoring.disk_usage import DiskUsageHandlers
 from broker.monitoring.duplicates import DuplicateHandlers
@@ -401,6 +402,7 @@ def make_services(
             TeamFindings(context, reader),
             TopicFindings(context, reader),
             LookupFindings(context, ids, peers),
+            DeliveryFindings(context, deliveries),
         ],
     )
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)

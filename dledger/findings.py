@@ -14,6 +14,9 @@ import msgspec
 
 WARNING_SHARE: Final = 0.7  # of a limit; its largest holder may be refused from 0.8
 
+# A message that waits or is processed for longer than this needs attention.
+LONG_MS: Final = 60_000
+
 
 class Level(IntEnum):
     """The severity of a finding."""
@@ -275,7 +278,7 @@ CATALOG: Final[Mapping[str, Advice]] = {
     ),
     Kind.CONSUMER_LAG: Advice(
         f"{_CONSUMERS}#unfinished-messages",
-        "look for the cause with `dledger consumer why`; add consumers if they are only slow",
+        "check that the application takes and finishes messages; if it is only slow, add consumers",
     ),
     Kind.TASKS: Advice(
         f"{_RUNBOOKS}#a-background-task-keeps-failing", "remove the cause that the error names"

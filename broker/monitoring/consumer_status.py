@@ -48,6 +48,7 @@ from dledger.remoting.server import Connection
 
 QUEUES_SHOWN_MAX: Final = 2000
 CLIENTS_SHOWN_MAX: Final = 5000
+DRY_RUN_QUEUES_MAX: Final = 4000  # beyond so many lagging queues, a listing has only groups' holds
 STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
 _ALL: Final = 1 << 62
 
@@ -207,6 +208,9 @@ class ConsumerStatusHandlers:
             low = max(low, store.consumer_offset(REPLAY_GROUP, letters.name, 0) or 0)
         config, online = store.group(name), context.clients.consumer_group(name)
         holds = DeliveryHolds(context, self._services, name)
+        hold = next(iter(holds.of_group), None)
+        if oldest[2] and len(seen) <= DRY_RUN_QUEUES_MAX:
+            hold = holds.first_at(oldest[2], oldest[0])
         return GroupBacklog(
             group=name,
             behind=sum(backlog.messages for backlog in backlogs),
@@ -223,7 +227,7 @@ class ConsumerStatusHandlers:
             rate=rate,
             lags={backlog.topic: backlog.messages for backlog in backlogs},
             refusal=self._refusal(command, name, holds),
-            hold=holds.first_at(oldest[2], oldest[0]) if oldest[2] else None,
+            hold=hold,
             is_disabled=config is not None and not config.consume_enable,
             is_broadcasting=context.clients.is_broadcasting(name),
         )

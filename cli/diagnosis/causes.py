@@ -14,9 +14,6 @@ from dledger.findings import CATALOG, Advice, Kind
 if TYPE_CHECKING:
     from dledger.remoting.bodies.backlogs import Hold
 
-# A message that waits or is processed for longer than this needs attention.
-LONG_MS: Final = 60_000
-
 
 class State(Enum):
     """The severity of an explanation, most urgent first."""

@@ -101,6 +101,11 @@ CHECKS: Final[Mapping[str, Check]] = {
         "too many writes wait for replication, so further ones are refused", _NEAR
     ),
     Kind.SENDS: Check("", "a leader did not report its limits"),
+    Kind.CONSUMER_LAG: Check(
+        "",
+        "a consumer group is stuck, or has left a message unconsumed for over a minute; a known "
+        "cause has [its own kind](stuck-consumers.md)",
+    ),
     Kind.RIGHTS: Check("", "your user lacks permission to check a nameserver or a replica"),
 }
 

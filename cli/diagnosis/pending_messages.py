@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from cli.diagnosis.causes import (
-    LONG_MS,
     At,
     Cause,
     Reason,
@@ -21,7 +20,7 @@ from cli.diagnosis.causes import (
     unknown,
 )
 from dledger.codes import RETRY_PREFIX
-from dledger.findings import Kind
+from dledger.findings import LONG_MS, Kind
 from dledger.member_events import LOOP_RUNS_MIN, Change, short_runs
 from dledger.model import MessageModel, MessageQueue
 from dledger.remoting.bodies.admin import PROP_ORDERED, PROP_PAUSED, PROP_REBALANCE_ERROR

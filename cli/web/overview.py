@@ -8,11 +8,12 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cli.diagnosis.causes import LONG_MS, State, plural
+from cli.diagnosis.causes import State, of_hold, plural
 from cli.diagnosis.checks import Observation
 from cli.diagnosis.pending_messages import REFUSAL_RECENT_MS
 from cli.web.charts import Sample
-from dledger.findings import Finding, Level, Verdict, verdict
+from dledger.findings import LONG_MS, Finding, Level, Verdict, verdict
+from dledger.remoting.bodies.backlogs import Hold
 
 if TYPE_CHECKING:
     from cli.diagnosis.cluster_status import ClusterStatus
@@ -37,6 +38,7 @@ class GroupRow:
     Attributes:
         since_ms: The store time of the oldest unconsumed message, or 0 if there is none.
         refusal: The text of a refusal within the last seconds, or "".
+        hold: The most decisive reason for which a broker group withholds messages, if any.
         now_ms: The current time on the broker that reported `since_ms`.
     """
 
@@ -52,6 +54,7 @@ class GroupRow:
     topic: str = ""
     members: int = 0
     refusal: str = ""
+    hold: Hold | None = None
     is_disabled: bool = False
     is_broadcasting: bool = False
     now_ms: int = 0
@@ -81,12 +84,14 @@ class GroupRow:
             )
         if self.is_disabled:
             return Status(State.STUCK, "Disabled", lost)
+        if self.hold is not None and self.hold.is_stuck:
+            return Status(State.STUCK, of_hold(self.hold).cause.value, self.hold.text)
         if self.refusal:
             return Status(State.STUCK, "Refused", self.refusal)
         if not self.members:
             return Status(State.STUCK, "No consumer", lost)
         if self.age_ms > LONG_MS:
-            return Status(State.STUCK, "Lagging", lost)
+            return Status(State.STUCK, "Lagging", lost or (self.hold.text if self.hold else ""))
         return Status(State.MOVING, "Online", lost)
 
 
@@ -323,6 +328,7 @@ def _group(name: str, timed: Sequence[tuple[int, GroupBacklog]]) -> GroupRow:
         for at_ms, part in timed
         if part.refusal is not None and at_ms - part.refusal.at_ms <= REFUSAL_RECENT_MS
     )
+    holds = (part.hold for part in sorted(parts, key=lambda part: part.oldest_ms) if part.hold)
     return GroupRow(
         name=name,
         lag=sum(part.behind for part in parts),
@@ -336,6 +342,7 @@ def _group(name: str, timed: Sequence[tuple[int, GroupBacklog]]) -> GroupRow:
         topic=topic,
         members=max(part.members for part in parts),
         refusal=next(refusals, ""),
+        hold=max(holds, key=lambda hold: hold.is_stuck, default=None),
         is_disabled=any(part.is_disabled for part in parts),
         is_broadcasting=any(part.is_broadcasting for part in parts),
         now_ms=now_ms,

@@ -52,7 +52,7 @@ class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         rate: Messages that this replica delivered per second, over the last minute.
         lags: The lag in each topic.
         refusal: The latest refusal, if any.
-        hold: The most decisive hold of the queue with the oldest unconsumed message, if any.
+        hold: The most decisive hold of the group, or of the queue with its oldest message.
         is_disabled: Whether consumption is switched off for the group.
         is_broadcasting: Whether the members keep their own offsets, so that the lag is unknown.
     """

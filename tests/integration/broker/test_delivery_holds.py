@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from broker.append.write_gate import WriteGate
-from broker.monitoring import delivery_holds
+from broker.monitoring import delivery_findings, delivery_holds
+from broker.monitoring.viewer import Viewer
 from broker.pop import selection
 from broker.replicated.bindings import ChangeBindings
 from broker.replicated.commands import encode_entry
@@ -268,6 +269,31 @@ def test_a_hold_lasts_as_long_as_its_cause(tmp_path, kind, pops, steps):
 
     with pytest.MonkeyPatch.context() as patch:
         asyncio.run(run(patch))
+
+
+@pytest.mark.parametrize("hidden", [None, "sees_topic", "sees_group"])
+def test_a_finding_needs_the_right_to_see_its_group_and_its_topic(tmp_path, monkeypatch, hidden):
+    async def run():
+        async with single_broker(tmp_path) as (broker, client):
+            rig = Rig(broker, client, monkeypatch)
+            await rig.start(pops=True)
+            await rig.popper.pop(count=1)
+            await rig.set_group(consume_enable=False)
+            return (await client.call(Code.GET_FINDINGS)).body
+
+    if hidden:
+        monkeypatch.setattr(Viewer, hidden, lambda _self, _name: False)
+    assert (b"consumer group g lags by 3 in t" in asyncio.run(run())) is (hidden is None)
+
+
+def test_groups_that_were_not_checked_in_time_are_unknown(tmp_path, monkeypatch):
+    async def run():
+        async with single_broker(tmp_path) as (broker, client):
+            await Rig(broker, client, monkeypatch).start(pops=True)
+            return (await client.call(Code.GET_FINDINGS)).body
+
+    monkeypatch.setattr(delivery_findings, "SCAN_MAX_S", -1)
+    assert b"too many consumer groups to check" in asyncio.run(run())
 
 
 def test_every_kind_of_hold_has_a_scenario():

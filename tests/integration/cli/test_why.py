@@ -83,6 +83,11 @@ def lagging(admin, producer, name):
     return sent.offset_message_id
 
 
+def findings_about(dledger, group):
+    found = dledger("doctor --json")["findings"]
+    return [each["kind"] for each in found if each.get("group") == group]
+
+
 def test_higher_priorities_keep_a_message_waiting(cluster, producer, dledger, console):
     sent = [producer.send(Message("reports", b"x"), priority=each) for each in (0, 0, 3, 3, 3)]
     cause = "messages with a priority above 0 go first: 2 waiting"
@@ -134,6 +139,18 @@ def test_a_crash_loop_differs_from_a_stopped_service(cluster, admin, producer, d
     page = console.open("/group?name=mail")
     assert "Crash loop" in page and page.count("Disconnected") == 3
     assert "<b>pod" not in console.source
+    assert findings_about(dledger, "mail") == ["crash-loop"]
+    wait_until(lambda: "lags by 1 in mail" in console.open("/"), "the console polls")
+    assert "Crash loop" in console.open("/groups")
+
+
+def test_doctor_reports_a_stopped_service_until_it_is_released(cluster, admin, producer, dledger):
+    lagging(admin, producer, "stopped")
+    assert findings_about(dledger, "stopped") == []
+    cluster.advance(seconds=90)
+    assert findings_about(dledger, "stopped") == ["no-consumer"]
+    dledger("consumer release --group stopped --topic stopped --yes")
+    assert findings_about(dledger, "stopped") == []
 
 
 def test_a_lite_topic_with_a_failing_message_is_stuck(lite, dledger):
@@ -157,6 +174,7 @@ def test_a_lite_topic_whose_handler_hangs_is_stuck(cluster, lite, dledger):
     reader.change_invisible_duration(message, 600)
     [row] = dledger(f"consumer why --group {lite.name} --json")["queues"]
     assert row["state"] == "stuck" and "it was stored 1 min" in row["cause"]
+    assert findings_about(dledger, lite.name) == ["in-flight"]
 
 
 @pytest.mark.parametrize(
