@@ -25,6 +25,7 @@ SECRETS = {name: f"the secret of {name}" for name in ("ann", "ben", "dan", "eve"
 HOSTILE = "<script>document.title='taken'</script>"
 # The others show one to himself, or ask for what one has to fill in.
 REFUSED = {
+    *("/lite", "/lite/lag"),
     *("/", "/groups", "/group", "/message", "/message/body", "/topics", "/topic"),
     *("/waiting", "/search", "/do/switch-user", "/do/delete-user", "/do/revoke"),
     *("/do/delete-group", "/do/retry", "/do/skip", "/do/give-up", "/do/send"),
