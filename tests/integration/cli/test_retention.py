@@ -127,7 +127,11 @@ def test_a_push_consumer_gets_only_what_has_not_expired(cluster, dledger, produc
 def test_doctor_warns_before_a_group_loses_messages(cluster, dledger, admin, producer):
     def findings():
         found = dledger("doctor --json", None)["findings"]
-        return [(each["level"], each["text"]) for each in found if "weekend" in each["text"]]
+        return [
+            (each["level"], each["text"])
+            for each in found
+            if each["check"] == "retention" and "weekend" in each["text"]
+        ]
 
     dledger("topic create weekend --queues 1 --retention 8d")
     admin.set_committed("away", admin.queues("weekend")[0], 0)
