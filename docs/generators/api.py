@@ -46,13 +46,17 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     ),
     "dledger.remoting.bodies.duplicates": ("DedupRecord", "DroppedDuplicate", "Duplicates"),
     "dledger.remoting.bodies.disk_usage": ("DiskUsage", "TopicDiskUsage"),
+    "dledger.member_events": ("MemberEvent", "MemberHistory"),
     "dledger.retention": ("RetentionPolicy",),
 }
 # A name is on the first page whose pattern matches the module that defines it.
 PAGES: Final = {
     "api-producers.md": ("Producers", r"producer|transactions"),
     "api-consumers.md": ("Consumers", r"consumer|application"),
-    "api-admin.md": ("Administration", r"admin|disk_usage|retention|duplicates|lite_reports"),
+    "api-admin.md": (
+        "Administration",
+        r"admin|disk_usage|retention|duplicates|lite_reports|member_events",
+    ),
     "api-testing.md": ("Test clusters", r"testing"),
     "api-integrations.md": (
         "Outbox, inbox, Taskiq and OpenTelemetry",
