@@ -241,6 +241,14 @@ def _timer_limit(draft: Draft) -> None:
     _delays(draft)
 
 
+def _team_quota(draft: Draft) -> None:
+    draft.change_cluster(team_quota=tuple(steps.TEAM_LIMITS))
+    if draft.cluster.team_quota == "dedup_ids":
+        _sends("dedup-id", 5)(draft)
+    elif draft.cluster.team_quota == "delayed_messages":
+        _delays(draft)
+
+
 def _bulk_traffic(draft: Draft) -> None:
     """Fill segments, with a topic that nobody reads and with more sends like an earlier one."""
     cluster, random = draft.cluster, draft.random
@@ -506,6 +514,7 @@ FEATURES: Final = (
     Feature("id-limit", _id_limit, evidence.refused("limits.dedup_ids_max")),
     Feature("delay", _delays, evidence.stored(lambda sent: sent.delay_s)),
     Feature("timer-limit", _timer_limit, evidence.refused("timers.pending_max")),
+    Feature("team-quota", _team_quota, evidence.refused("[QUOTA]")),
     Feature("message-ttl", _message_ttls, evidence.expired(lambda _, sent: sent.ttl_s)),
     Feature("policy-change", _policy_changes, evidence.done(steps.SetPolicy)),
     Feature("reset", _resets, evidence.done(steps.ResetOffsets)),

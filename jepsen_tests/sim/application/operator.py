@@ -25,7 +25,7 @@ from dledger.message import Message
 from dledger.model import GroupConfig, MessageQueue
 from dledger.remoting.bodies.migration import MoveMessages
 from jepsen_tests.sim.application import scenario as steps
-from jepsen_tests.sim.application import tools
+from jepsen_tests.sim.application import teams, tools
 from jepsen_tests.sim.application.backups import Backup
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Action, Operation, Position, Setting
@@ -83,6 +83,8 @@ class Operator:
             await self._create_topic(topic)
         for group in self._scenario.groups:
             await self._create_group(group)
+        if self._scenario.cluster.team_quota:
+            await self._repeat(lambda: teams.set_team(self.admin, self._scenario))
 
     async def finish(self) -> None:
         """Add the replicas back that a replacement has left out."""
@@ -276,6 +278,12 @@ class Operator:
         await self._operate("raise-id-limit", raise_limit)
 
     @_run.register
+    async def _raise_team_quota(self, _step: steps.RaiseTeamQuota) -> None:
+        await self._operate(
+            "raise-team-quota", lambda: teams.raise_quota(self.admin, self._scenario)
+        )
+
+    @_run.register
     async def _add_broker_group(self, _step: steps.AddBrokerGroup) -> None:
         name = BROKER_NAMES[1]
         if name in self._cluster.running:
@@ -338,6 +346,8 @@ class Operator:
         """Remove what may have stopped a retirement."""
         if self._scenario.cluster.ids_max:  # it stops the copy, or the consumers
             await self._run(steps.RaiseIdLimit(at_s=step.at_s, number=step.number))
+        if self._scenario.cluster.team_quota:  # it may stop the consumers' outputs
+            await self._run(steps.RaiseTeamQuota(at_s=step.at_s, number=step.number))
         if "start the consumers" in str(error):  # a release has stopped them
             for member in itertools.chain.from_iterable(self._members.values()):
                 member.start()

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from dledger.errors import DLedgerError
-from jepsen_tests.sim.application import tools
+from jepsen_tests.sim.application import teams, tools
 from jepsen_tests.sim.application.cluster import SimulatedCluster
 from jepsen_tests.sim.application.ledger import outcomes, rules
 from jepsen_tests.sim.application.ledger.journal import ROLLED_BACK, Sent
@@ -21,6 +21,7 @@ from jepsen_tests.sim.application.scenario import (
     DeleteDeadLetters,
     Diagnose,
     RaiseIdLimit,
+    RaiseTeamQuota,
     Send,
     SkipTime,
     Step,
@@ -119,12 +120,14 @@ class Progress:
                 yield sent.id
 
     async def _make_room(self) -> None:
-        """Free what consumers cannot free: dead letters, deduplication ids and timers."""
+        """Free what consumers cannot free: dead letters, deduplication ids, quotas and timers."""
         cluster = self._scenario.cluster
         if cluster.disk_bytes:
             await self._operate(DeleteDeadLetters(at_s=0.0, number=next(self._numbers)))
         if cluster.ids_max:
             await self._operate(RaiseIdLimit(at_s=0.0, number=next(self._numbers)))
+        if cluster.team_quota:
+            await self._operate(RaiseTeamQuota(at_s=0.0, number=next(self._numbers)))
         # One second's delayed messages can exceed their share of so small a disk, and fill it.
         if cluster.timers_max or (cluster.disk_bytes and self._senders.waiting_rows):
             await self._skip_delays()
@@ -216,6 +219,12 @@ class Progress:
 
         await self._require("disk-use", excess, CLEANUP_BOUND_S)
         await self._wait_for_deliveries()
+
+    async def prove_team(self) -> None:
+        """Require that every broker group has the team, and counts nothing that is gone."""
+        admin, scenario = self._operator.admin, self._scenario
+        if scenario.cluster.team_quota:
+            await self._require("team-usage", lambda: teams.discrepancy(admin, scenario), BOUND_S)
 
     async def _require(
         self, rule: str, obstacle: Callable[[], Awaitable[str]], bound_s: float

@@ -88,7 +88,7 @@ class Run:
         await progress.drain()
         self._pairs = exercised_pairs(self._journal)
         proofs = progress.prove_tools, progress.prove_sends, progress.prove_size_limit
-        for prove in (*proofs, progress.prove_cleanup):
+        for prove in (*proofs, progress.prove_cleanup, progress.prove_team):
             if self._is_violated():
                 return
             await prove()

@@ -16,6 +16,13 @@ SEGMENT_BYTES: Final = 64 * 1024
 TopicKind = Literal["plain", "priority", "lite"]
 ConsumerKind = Literal["push", "ordered", "broadcasting", "pull", "simple", "lite"]
 SendKind = Literal["single", "batch", "transaction", "dedup-id", "outbox"]
+TEAM_LIMITS: Final = {
+    "stored_bytes": 20_000,
+    "delayed_messages": 2,
+    "dedup_ids": 4,
+    "send_messages_per_second": 4,
+    "delivery_messages_per_second": 8,
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,6 +32,7 @@ class Cluster:
     Attributes:
         broker_groups: The number of broker groups that run from the start.
         ids_max, timers_max: The limits on deduplication ids and on pending delayed messages.
+        team_quota: The one of `TEAM_LIMITS` that the application has, if any.
         latency_s: The latency of packets and of disk syncs.
         relays: The number of relays of the outbox.
     """
@@ -36,6 +44,7 @@ class Cluster:
     disk_bytes: int = 0
     ids_max: int = 0
     timers_max: int = 0
+    team_quota: str = ""
     snapshot_s: float = 300.0
     latency_s: float = 0.001
     relays: int = 1
@@ -188,6 +197,11 @@ class ReplayDeadLetters(OperatorStep):
 @dataclass(frozen=True, kw_only=True)
 class DeleteDeadLetters(OperatorStep):
     """Delete the dead letters of all consumer groups."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RaiseTeamQuota(OperatorStep):
+    """Raise the quota of the application's team."""
 
 
 @dataclass(frozen=True, kw_only=True)

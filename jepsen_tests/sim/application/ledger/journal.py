@@ -30,6 +30,7 @@ Action = Literal[
     "delete-letters",
     "purge",
     "raise-id-limit",
+    "raise-team-quota",
     "retire",
     "restore",
 ]

@@ -10,7 +10,7 @@ from typing import Final
 
 from jepsen_tests.sim.application.ledger.journal import ALWAYS, Action, Copy, Failure, Journal, Sent
 from jepsen_tests.sim.application.ledger.outcomes import age_max, is_untouched
-from jepsen_tests.sim.application.scenario import BROKER_NAMES
+from jepsen_tests.sim.application.scenario import BROKER_NAMES, TEAM_LIMITS, AddBrokerGroup
 
 SIZE_REFUSAL: Final = "exceeds message.bytes.max"
 _BACKLOG: Final = re.compile(r"its backlog of (\d+) plus")
@@ -145,17 +145,33 @@ def _may_count(journal: Journal, sent: Sent, stored_s: float, at_s: float) -> bo
     return journal.elapsed_min(stored_s, at_s - _ID_LAG_S) <= window_s * _ID_LATENESS
 
 
+def _tightest(journal: Journal, own_limit: int, quota: str) -> int:
+    """Return the lower of the cluster's limit and the team's, for all broker groups; 0 if none."""
+    count = sum(map(journal.has_stored, BROKER_NAMES))
+    # One request can take a broker group beyond a quota, so a sum says nothing about the other.
+    cluster = journal.scenario.cluster
+    is_added = any(isinstance(step, AddBrokerGroup) for step in journal.scenario.steps)
+    if cluster.team_quota == quota and cluster.broker_groups == 1 and not is_added:
+        return min(filter(None, (own_limit, TEAM_LIMITS[quota])))
+    return own_limit * count
+
+
 def timer_limit(journal: Journal) -> Iterator[str]:
     """A delayed message is refused while the broker groups have their limit of pending ones."""
-    limit = journal.scenario.cluster.timers_max * sum(map(journal.has_stored, BROKER_NAMES))
+    limit = _tightest(journal, journal.scenario.cluster.timers_max, "delayed_messages")
     if not limit or not journal.has_steady_clocks:
         return
     if journal.find("delete-topic", "retire", "restore", during=ALWAYS):
         return
+    raises = journal.find("raise-team-quota", during=ALWAYS)
+    until_s = min((each.begin_s for each in raises), default=math.inf)
     accepted = [
         sent
         for sent in journal.sent.values()
-        if sent.delay_s and sent.kind != "outbox" and sent.status == "acknowledged"
+        if sent.delay_s
+        and sent.kind != "outbox"
+        and sent.status == "acknowledged"
+        and sent.end_s < until_s
     ]
     for sent in accepted:
         pending = [
@@ -184,8 +200,10 @@ def timer_refusals(journal: Journal) -> Iterator[str]:
 
 def id_limit(journal: Journal) -> Iterator[str]:
     """A message with a new id is refused while the broker groups have their limit of ids."""
-    limit = journal.scenario.cluster.ids_max * sum(map(journal.has_stored, BROKER_NAMES))
-    changes = journal.find("delete-topic", "retire", "restore", "raise-id-limit", during=ALWAYS)
+    limit = _tightest(journal, journal.scenario.cluster.ids_max, "dedup_ids")
+    changes = journal.find(
+        "delete-topic", "retire", "restore", "raise-id-limit", "raise-team-quota", during=ALWAYS
+    )
     until_s = min((each.begin_s for each in changes), default=math.inf)
     accepted = [
         sent
