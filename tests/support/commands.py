@@ -11,7 +11,7 @@ from cli.main import run
 
 
 def run_command(*arguments, code=0, nameserver=None, stdin=b""):
-    """Run a command, check its exit code, and return it with the bytes of both outputs.
+    """Run a command, check its exit code unless that is None, and return it with both outputs.
 
     `nameserver` is the command's DLEDGER_NAMESERVER. A command that leaves processes running, or
     that a test signals, needs a process of its own.
@@ -26,6 +26,10 @@ def run_command(*arguments, code=0, nameserver=None, stdin=b""):
         source.buffer.write(stdin)
         source.seek(0)
         done = CompletedProcess(words, run(words), out.buffer.getvalue(), err.buffer.getvalue())
-    assert done.returncode == code, (done.returncode, done.stdout[-3000:], done.stderr[-2000:])
+    assert code in (None, done.returncode), (
+        done.returncode,
+        done.stdout[-3000:],
+        done.stderr[-2000:],
+    )
     assert b"Traceback" not in done.stderr
     return done

@@ -14,6 +14,8 @@ from dledger.codes import EXT_REFUSAL
 from dledger.codes import RequestCode as Code
 from dledger.errors import StoreError
 from dledger.message import Property
+from dledger.remoting.bodies.migration import encode_body
+from dledger.teams import TeamChange
 from tests.integration.access.test_access import SigningClient
 from tests.integration.access.test_lite_isolation import create_parent, subscribe
 from tests.support.brokers import broker_group, serving_leader, single_broker
@@ -106,3 +108,11 @@ async def test_a_lower_level_neither_purges_a_lite_topic_nor_replays_to_one_grou
         properties = {Property.LITE_TOPIC: "a", Property.RETRY_TOPIC: "p"}
         replay = await client.send("%RETRY%g", b"x", properties=properties)
         assert "--to topic" in replay.remark and EXT_REFUSAL not in replay.ext
+
+
+@pytest.mark.usefixtures("at_older_level")
+async def test_a_team_is_refused_while_a_replica_would_ignore_it(tmp_path, monkeypatch):
+    monkeypatch.setattr("broker.teams.handlers._LEVEL_POLL_S", 0)
+    async with single_broker(tmp_path) as (_, client):
+        response = await client.call(Code.SET_TEAM, {}, encode_body(TeamChange("shop")))
+        assert "a team requires feature level 4" in response.remark

@@ -10,7 +10,9 @@ from broker.monitoring.metrics_server import HEAD_BYTES_MAX, MetricsServer
 from dledger.attributes import QUOTA_MESSAGES
 from dledger.codes import RequestCode
 from dledger.errors import ConfigError
+from dledger.remoting.bodies.migration import encode_body
 from dledger.runtime.private_files import write_atomic, write_file
+from dledger.teams import TeamChange
 from tests.support.brokers import TestClient as Client
 from tests.support.brokers import broker_group, serving_leader, single_broker
 from tests.support.clocks import FreezableClock
@@ -270,3 +272,15 @@ def test_the_metrics_port_is_optional_and_a_port_in_use_is_an_error(tmp_path):
                     pass
 
     asyncio.run(run())
+
+
+async def test_a_team_has_its_usage_beside_its_quota(tmp_path):
+    async with single_broker(tmp_path, metrics_port=0) as (broker, client):
+        await client.create_topic("shop-orders", queues=1)
+        change = TeamChange("shop", quotas={"topics": 5})
+        await client.call(RequestCode.SET_TEAM, {}, encode_body(change))
+        found, labels = (
+            await scrape(broker.metrics_port),
+            (("resource", "topics"), ("team", "shop")),
+        )
+        assert (found["dledger_team_usage", labels], found["dledger_team_quota", labels]) == (1, 5)

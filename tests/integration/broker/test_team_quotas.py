@@ -5,6 +5,7 @@ import itertools
 import random
 import uuid
 
+import msgspec
 import pytest
 
 from dledger import (
@@ -17,9 +18,11 @@ from dledger import (
     Producer,
     SimpleConsumer,
 )
-from dledger.codes import DEAD_LETTER_PREFIX
+from dledger.codes import DEAD_LETTER_PREFIX, EXCHANGE_SUFFIX, RequestCode
 from dledger.errors import NotFoundError
 from dledger.grpc.codes import Code
+from dledger.message.binding_rules import BindingRule
+from dledger.remoting.bodies.pop import BindingChange
 from tests.support import grpc_clients
 from tests.support.realistic_cluster import RealisticCluster
 from tests.support.sending_ways import (
@@ -29,6 +32,7 @@ from tests.support.sending_ways import (
     fail_at_first_refusal,
     grpc_client,
 )
+from tests.support.waiting import wait_until
 
 NUMBERS = itertools.count(100)
 RAW_WAYS = [way for way in WAYS if way.startswith(("remoting", "gRPC"))]
@@ -194,3 +198,41 @@ def test_the_delivery_rate_is_that_of_the_consumer_groups_team(cluster, admin, p
         with consumer_of(cluster, group, name) as consumer:
             assert len(consumer.receive(3)) == count
     assert admin.teams().get(name).reached == ["delivery_bytes_per_second"]
+
+
+def test_an_exchange_refuses_only_what_it_would_route_to_a_full_team(
+    cluster, admin, producer, name
+):
+    exchange = f"events{EXCHANGE_SUFFIX}"
+    admin.create_topic(exchange, broker_names=["broker-a"])
+    change = msgspec.json.encode(BindingChange(add=[BindingRule("topic", "paid.#")]))
+    request = RequestCode.CHANGE_BINDINGS, {"topic": exchange, "consumerGroup": name}, change
+    cluster.manage(lambda own: own._session.call_leader("broker-a", *request))
+    admin.teams().set(name, stored_bytes=1)
+    producer.send(Message(name, b"x"))
+
+    def task(key):
+        info = {"exchange": "events", "routing_key": key}
+        return Message(exchange, msgspec.json.encode({"properties": {"delivery_info": info}}))
+
+    producer.send(task("viewed.eu"))
+    with refused(f"team {name}"):
+        producer.send(task("paid.eu"))
+
+
+def test_usage_survives_a_restart_and_falls_with_a_shorter_retention(
+    cluster, admin, producer, name
+):
+    def stored():
+        return admin.teams().get(name).highest("stored_bytes")
+
+    admin.teams().set(name, stored_bytes=1)
+    producer.send(Message(name, b"x"))
+    before = stored()
+    cluster.kill("broker-a-0")
+    cluster.restart("broker-a-0")
+    cluster.wait_until_serving()
+    assert before.is_reached and stored() == before
+    admin.create_topic(name, retention_s=60)
+    cluster.advance(seconds=120)
+    wait_until(lambda: not stored().used)

@@ -68,6 +68,7 @@ def accepted(journal: Journal) -> Iterator[str]:
     for sent in journal.sent.values():
         is_limited = min(journal.values(sent.topic, "backlog_messages_max", *always)) < math.inf
         is_limited = is_limited or limits.SIZE_REFUSAL in sent.error
+        is_limited = is_limited or (bool(scenario.cluster.team_quota) and "[QUOTA]" in sent.error)
         if sent.error not in ("", ROLLED_BACK) and not is_limited and not sent.input_id:
             yield f"{sent.id} has failed: {sent.error}"
 
