@@ -10,7 +10,7 @@ from cli.web.cluster_poller import Cluster
 from cli.web.context import Console
 from cli.web.formatting import link
 from cli.web.server import make_app
-from dledger import ConsumeFrom, Message, Producer, PushConsumer
+from dledger import Admin, ConsumeFrom, Message, Producer, PushConsumer
 from tests.support.waiting import wait_until
 
 # Creates an element and changes the title if a page does not escape it.
@@ -40,7 +40,7 @@ PAGES = MappingProxyType(
         "/disk": {},
         "/clients": {},
         "/teams": {},
-        "/team": {"name": "text"},
+        "/team": {"name": "team"},
         "/users": {},
         "/search": {"q": "text"},
         "/login": {"next": "text"},
@@ -79,14 +79,17 @@ def resource_names(topic, group, message_id, text=None, user="ann", delayed=None
         "delayed": delayed or message_id,
         "text": text or topic,
         "name": user,
+        "team": topic,
         "resource": f"Topic:{topic}",
         "on": "0",
     }
 
 
 def filled(cluster, topic, group, text):
-    """Create a topic with two messages, consume one, and return the resource names."""
+    """Create a team and its topic with two messages, consume one, and return the resource names."""
     cluster.create_topic(topic, queue_count=1)
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.teams().set(topic)
     with Producer("p", nameserver=cluster.nameserver) as producer:
         message = Message(topic, text.encode(), keys=["key"], properties={text: text})
         sent = [producer.send(message) for _ in range(2)]

@@ -30,7 +30,7 @@ REFUSED = {
     *("/waiting", "/search", "/do/switch-user", "/do/delete-user", "/do/revoke"),
     *("/do/delete-group", "/do/retry", "/do/skip", "/do/give-up", "/do/send"),
     *("/do/delete-topic", "/do/quota", "/do/retention", "/do/settings"),
-    *("/clients", "/delayed", "/do/cancel"),
+    *("/clients", "/delayed", "/do/cancel", "/team"),
 }
 
 
@@ -194,10 +194,10 @@ def test_every_page_with_hostile_names_and_without_rights(chromium, cluster):
         with open_page(chromium, address, expected=absent) as page:
             enter(page, "eve")
             assert walk(page, resource_names(*[HOSTILE_TEXT] * 5), allowed=[400, 404])[0] == []
-        with open_page(chromium, address, expected=["status of 403"]) as page:
+        with open_page(chromium, address, expected=["status of 403", "status of 404"]) as page:
             enter(page, "dan")
-            wrong, texts = walk(page, names, allowed=[403])
-            assert wrong == []
+            [hidden_team], texts = walk(page, names, allowed=[403])
+            assert "404: Not found\n\nthere is no team" in hidden_team
             refused = {a.partition("?")[0] for a, text in texts.items() if RIGHT.search(text)}
             assert refused == REFUSED, texts
 
