@@ -248,7 +248,7 @@ _TABLE: Final = (
         GUARD,
         Choice(WARN, REFUSE),
         "How to treat a member whose subscriptions differ from the others'.",
-        default="Refuse another filter in a kept topic, or when a dledger client starts",
+        default="Refuse a dledger client that starts with another filter, and warn of others",
         owner=Owner.GROUP,
     ),
     Attribute(

@@ -143,7 +143,7 @@ class DeliveryHolds:
             yield Hold(Kind.UNREADABLE, "the topic's permission forbids reading", is_stuck=True)
         for member in online.members.values() if online and online.differs else ():
             wanted, client_id = member.subscriptions.get(topic.name), member.identity.client_id
-            if wanted and is_filter_checked(context, self._group, topic.name, wanted.expression):
+            if wanted and is_filter_checked(context, self._group):
                 conflict = context.clients.filter_conflict(
                     self._group, client_id, wanted, is_pull=member.is_puller
                 )

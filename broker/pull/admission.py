@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from broker.context import BrokerContext
-from broker.messages.retention_policy import policy_of
 from broker.replicated.lite_table import LiteTable
 from broker.topics.catalog import Catalog
 from dledger.attributes import GUARD, REFUSE, value_of
@@ -114,33 +113,26 @@ def check_filter(
     *,
     is_pull: bool,
 ) -> None:
-    """Check a read's filter (type and text), because what it rejects is skipped for all members.
+    """Check the filter (type and text) that a request brings, if the group refuses differing ones.
+
+    A client may go on reading after its heartbeat was refused. What its filter rejects would be
+    skipped for the members too.
 
     Raises:
         SubscriptionDiffersError: The member that joined first uses a different filter.
     """
     clients = context.clients
-    if is_filter_checked(context, group, topic, filter_[1]):
+    if is_filter_checked(context, group):
         wanted = SubscriptionData(topic=topic, expression_type=filter_[0], expression=filter_[1])
         clients.check_same_filter(
             group, clients.client_id_of(group, connection_id), wanted, is_pull=is_pull
         )
 
 
-def is_filter_checked(context: BrokerContext, group: str, topic: str, expression: str) -> bool:
-    """Return whether a filter must match the members': by default, if it can skip kept messages."""
+def is_filter_checked(context: BrokerContext, group: str) -> bool:
+    """Return whether a consumer group refuses reads whose filter differs from its members'."""
     config = context.store.group(group)
-    guard = None if config is None else value_of(config.attributes, GUARD)
-    return guard == REFUSE or (guard is None and _can_skip_kept(context, group, topic, expression))
-
-
-def _can_skip_kept(context: BrokerContext, group: str, topic: str, expression: str) -> bool:
-    """Return whether a filter can make a group's members miss messages that are kept for them."""
-    if expression in ("", "*"):
-        return False
-    config, members = context.store.topic(topic), context.clients.consumer_group(group)
-    shares_offsets = members is not None and members.message_model != "BROADCASTING"
-    return shares_offsets and config is not None and policy_of(config).keep_until_consumed
+    return config is not None and value_of(config.attributes, GUARD) == REFUSE
 
 
 def read_limits(context: BrokerContext, group: str, count: int, size_bytes: int) -> tuple[int, int]:

@@ -67,31 +67,6 @@ async def test_a_member_that_changes_its_filter_skips_nothing(tmp_path):
             await other.close()
 
 
-async def test_only_a_read_that_can_skip_kept_messages_is_refused_by_default(tmp_path):
-    async with single_broker(tmp_path) as (broker, member):
-        await member.create_topic("t", queues=1, attributes="+keep.until.consumed=true")
-        await member.create_topic("plain", queues=1)
-        await member.heartbeat("one", "g", {"t": "A", "plain": "A"})
-        await member.send("t", b"A", properties={"TAGS": "A"})
-        await member.send("plain", b"B", properties={"TAGS": "B"})
-        other = Client(broker._services.context.address)
-        try:
-            await other.heartbeat("two", "g", {"t": "B", "plain": "B"})
-            for read in (Popper(other, "t").ask(expression="B"), other.pull("t", expression="B")):
-                assert (await read).code == ResponseCode.ILLEGAL_OPERATION
-            assert len(await Popper(other, "plain").pop(expression="B")) == 1
-            assert len(await Popper(other, "t").pop(expression="*")) == 1
-
-            group = json.dumps({"groupName": "g", "attributes": {"subscription.guard": "warn"}})
-            await member.call(
-                RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP, None, group.encode()
-            )
-            await member.send("t", b"B", properties={"TAGS": "B"})
-            assert len(await Popper(other, "t").pop(expression="B")) == 1
-        finally:
-            await other.close()
-
-
 def test_pull_consumers_admit_each_other_but_no_pop_with_a_filter():
     async def pop_code(address):
         client = Client(address)
