@@ -37,7 +37,9 @@ def lite(
     name: Annotated[
         str,
         typer.Option(
-            "--lite-topic", metavar="NAME", help="Show each group's lag in this lite topic."
+            "--lite-topic",
+            metavar="NAME",
+            help="Show each consumer group's lag in this lite topic.",
         ),
     ] = "",
     lagging: Annotated[
