@@ -29,7 +29,6 @@ HELD: Final = {
     Quota.DELAYED_MESSAGES: Resource.DELAYED_MESSAGES,
     Quota.DEDUP_IDS: Resource.DEDUP_IDS,
 }
-OUTPUT_FACTOR: Final = 1.25  # of a quota; consumers need their outputs to drain a backlog
 
 
 class TeamQuotaError(FlowControlError):
@@ -82,14 +81,12 @@ class TeamUsage(Service):
 
     # --- sends ------------------------------------------------------------------------------
 
-    def send_refusal(
-        self, topic: str, quota: Quota, *, is_output: bool = False
-    ) -> TeamQuotaError | None:
+    def send_refusal(self, topic: str, quota: Quota) -> TeamQuotaError | None:
         """Return the error for a send that needs more of a resource, or None if it may have it."""
         team = self._teams.owner(topic)
         if team is None or (limit := team.quotas.get(quota)) is None:
             return None
-        if self.used(team, quota, topic) < (limit * OUTPUT_FACTOR if is_output else limit):
+        if self.used(team, quota, topic) < limit:
             return None
         return TeamQuotaError(_reached(f"topic {topic} refuses the send", team, quota)).because(
             Refusal.TIMERS_FULL if quota is Quota.DELAYED_MESSAGES else None

@@ -1,6 +1,6 @@
 """The sends that a team's quotas refuse. Serving leader only.
 
-Retries, dead letters and outputs that were already accepted count, but are never refused.
+Retries, dead letters and the outputs of consumers count, but are never refused.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from broker.context import BrokerContext
 from broker.messages.envelopes import find_reached_queue
 from broker.replicated.transaction_table import HALF_TOPIC
 from broker.runtime.team_usage import TeamQuotaError
-from broker.send.encoding import EncodedSend, Origin
+from broker.send.encoding import EncodedSend
 from dledger.codes import EXCHANGE_SUFFIX, GROUP_TOPIC_PREFIXES
 from dledger.model import TopicConfig
 from dledger.teams import SEND_RATES, Quota, Team
@@ -45,7 +45,7 @@ def needs_admission(context: BrokerContext, topic: str) -> bool:
 
 def is_owed(send: EncodedSend) -> bool:
     """Return whether no quota of a team may refuse a send."""
-    return send.origin is Origin.PENDING_OUTPUT or send.topic.name.startswith(GROUP_TOPIC_PREFIXES)
+    return send.origin.is_output or send.topic.name.startswith(GROUP_TOPIC_PREFIXES)
 
 
 class TeamCharge:
@@ -98,7 +98,7 @@ def admit_for_teams(
 
 def _check(context: BrokerContext, send: EncodedSend, *, has_ids: bool) -> None:
     def refusal(topic: TopicConfig, quota: Quota = Quota.STORED_BYTES) -> TeamQuotaError | None:
-        return context.team_usage.send_refusal(topic.name, quota, is_output=send.origin.is_output)
+        return context.team_usage.send_refusal(topic.name, quota)
 
     topic = send.topic
     error = refusal(topic)

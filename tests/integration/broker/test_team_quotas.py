@@ -236,3 +236,12 @@ def test_usage_survives_a_restart_and_falls_with_a_shorter_retention(
     admin.create_topic(name, retention_s=60)
     cluster.advance(seconds=120)
     wait_until(lambda: not stored().used)
+
+
+@pytest.mark.parametrize("quota", ["stored_bytes", "send_messages_per_second"])
+def test_a_team_far_above_its_quota_can_drain_its_backlog(cluster, admin, producer, name, quota):
+    producer.send(Message(name, b"x"))
+    admin.teams().set(name, **{quota: 1})
+    with consumer_of(cluster, name, name) as consumer:
+        consumer.ack_and_send(consumer.receive()[0], [Message(name, b"x")] * 50)
+    assert admin.teams().get(name).reached == [quota]
