@@ -54,6 +54,7 @@ from dledger.attribute_types import FOREVER_MS
 from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.errors import DiskFailureError, DiskFullError, DLedgerError, NotLeaderError, StoreError
 from dledger.model import TopicConfig
+from dledger.teams import Quota
 from store.log.commit_log import CommitLog
 from store.state.index_buffer import Queue
 
@@ -522,18 +523,25 @@ class Retention:
             old: The end of the messages that the cluster's retention deletes.
         """
         store, positions = self._stores.store, self._positions
-        minimums = []
+        minimums, exact = [], max(old, expired.get(self._retentions({})[0], 0))
         async for queue in paced(store.queues):
             policy = policies.get(queue[0])
             own_ms = None if policy is None else policy.retention_ms
+            default = exact if self._has_size_quota(queue) else old
             with skipping_on_error(self._context.tasks.health, queue):
-                boundary = old if own_ms is None else expired.get(own_ms, 0)
+                boundary = default if own_ms is None else expired.get(own_ms, 0)
                 minimum = positions.first_from(queue, boundary)
                 if minimum > (kept := self._first_kept(queue, policies, unconsumed)):
                     minimum = max(kept, self._first_stored(queue))  # skip what is lost
                 if minimum > store.queue_bounds(*queue)[0]:
                     minimums.append((queue, minimum))
         return minimums
+
+    def _has_size_quota(self, queue: Queue) -> bool:
+        """Return whether a queue's team could be refused the sends that would seal a segment."""
+        topic = self._stores.store.topic_by_id(queue[0])
+        team = None if topic is None else self._context.teams.owner(topic.name)
+        return team is not None and Quota.STORED_BYTES in team.quotas
 
     async def _trim_log(self, end: int, reason: str) -> None:
         """Allow the log before `end` to be deleted. Only expendable messages may be left in it.

@@ -245,3 +245,13 @@ def test_a_team_far_above_its_quota_can_drain_its_backlog(cluster, admin, produc
     with consumer_of(cluster, name, name) as consumer:
         consumer.ack_and_send(consumer.receive()[0], [Message(name, b"x")] * 50)
     assert admin.teams().get(name).reached == [quota]
+
+
+def test_usage_falls_at_the_default_retention_in_an_unsealed_segment(
+    cluster, admin, producer, name, monkeypatch
+):
+    admin.teams().set(name, stored_bytes=1)
+    producer.send(Message(name, b"x"))
+    monkeypatch.setattr("store.log.commit_log.CommitLog.roll", lambda _: None)
+    cluster.advance(days=4)
+    wait_until(lambda: not admin.teams().get(name).reached)
