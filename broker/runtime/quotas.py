@@ -140,9 +140,21 @@ class Quotas:
             if not limit.admits(cost, now_s):
                 raise QuotaExceededError(self._refuse(limit, now_s))
 
-    def charge_send(self, topic: TopicConfig, count: int, size_bytes: int, now_s: float) -> None:
-        """Charge a send that has passed `check_send`."""
-        _charge(self._of_topic(topic, now_s), count, size_bytes, now_s)
+    def charge_send(
+        self,
+        topic: TopicConfig,
+        count: int,
+        size_bytes: int,
+        now_s: float,
+        *,
+        is_owed: bool = False,
+    ) -> None:
+        """Charge a send that has passed `check_send`. Owed ones leave a team a bounded debt."""
+        _charge(self._of_topic(topic, now_s, with_team=not is_owed), count, size_bytes, now_s)
+        if is_owed and (team := self._teams.owner(topic.name)):
+            for limit in self._limits("team", team, SEND_RATES, now_s):
+                room = max(0, int(limit.tokens(now_s) + limit.rate * BATCH_MAX_S))
+                _charge([limit], min(count, room), min(size_bytes, room), now_s)
 
     def check_pull(self, group: GroupConfig | None, now_s: float) -> None:
         """Check that a consumer group and its team have quota left.

@@ -90,6 +90,7 @@ class _Cost(NamedTuple):
     backlog: Backlog | None
     backlog_count: int
     backlog_bytes: int
+    is_owed: bool
 
 
 class Charge:
@@ -117,7 +118,9 @@ class Charge:
             self._teams.begin()
         for cost in self._costs:
             now_s = context.clock.monotonic()
-            context.quotas.charge_send(cost.topic, cost.message_count, cost.body_bytes, now_s)
+            context.quotas.charge_send(
+                cost.topic, cost.message_count, cost.body_bytes, now_s, is_owed=cost.is_owed
+            )
             if cost.backlog is not None:
                 cost.backlog.begin_send(cost.backlog_count, cost.backlog_bytes)
 
@@ -238,8 +241,9 @@ class SendAdmission:
         stored = (message for send in sends for message in send.encoded.stored())
         backlog = self.backlogs.check(topic, origin, needed_count, needed_bytes, stored)
         quotas, now_s = self._context.quotas, self._context.clock.monotonic()
-        quotas.check_send(topic, count, body_bytes, now_s, is_owed=all(map(is_owed, sends)))
-        return _Cost(topic, count, body_bytes, backlog, backlog_count, backlog_bytes)
+        are_owed = all(map(is_owed, sends))
+        quotas.check_send(topic, count, body_bytes, now_s, is_owed=are_owed)
+        return _Cost(topic, count, body_bytes, backlog, backlog_count, backlog_bytes, are_owed)
 
 
 def _largest_body(send: EncodedSend) -> int:

@@ -131,3 +131,9 @@ def test_changing_a_topic_does_not_refill_its_bucket(rate):
     send(quotas, TopicConfig(name="t", attributes={QUOTA_MESSAGES: "10"}), 10, 1, 0.0)
     with pytest.raises(QuotaExceededError):
         send(quotas, TopicConfig(name="t", attributes={QUOTA_MESSAGES: rate}), 1, 1, 0.0)
+
+
+def test_a_replay_stops_the_sends_of_its_team_only_briefly():
+    quotas = Quotas(TeamDirectory([Team("shop", ("shop",), {"send_messages_per_second": 1})]))
+    quotas.charge_send(TopicConfig(name="%RETRY%shop"), 1000, 1, 0.0, is_owed=True)
+    quotas.check_send(TopicConfig(name="shop"), 1, 1, 3.0)
