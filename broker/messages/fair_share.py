@@ -15,6 +15,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from dledger.codes import RETRY_PREFIX
+
 # A reserve is the limit divided by one of these, rounded down.
 RESERVE_DIVISOR: Final = 5
 TWO_WORDS_DIVISOR: Final = 10
@@ -117,7 +119,7 @@ class Holdings:
 @lru_cache(maxsize=4096)
 def _prefixes_of(topic: str) -> tuple[tuple[str, int], ...]:
     """Return the prefixes that a topic counts toward, each with the divisor of its reserve."""
-    if (words := _WORDS.match(topic)) is None:
+    if topic.startswith(RETRY_PREFIX) or (words := _WORDS.match(topic)) is None:
         return ()
     first = f"{words[1]}*", LAST_DIVISOR
     return ((f"{words[0]}*", TWO_WORDS_DIVISOR), first) if words[2] else (first,)

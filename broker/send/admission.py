@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from broker.append.kept_share import DELAYED, TRANSACTIONS
 from broker.context import BrokerContext
-from broker.delays.limits import check_timer_limits, check_timer_share
+from broker.delays.limits import check_timer_share
 from broker.messages.envelopes import find_reached_queue
 from broker.messages.retention_policy import policy_of
 from broker.replicated.transaction_table import HALF_TOPIC
@@ -196,10 +196,9 @@ class SendAdmission:
     def _check_delayed(self, send: EncodedSend) -> None:
         usage, name, is_output = self._context.usage, send.topic.name, send.origin.is_output
         is_retry = name.startswith(RETRY_PREFIX)  # a consumer needs its retry to continue
-        if is_retry or send.origin.is_exempt:
-            check_timer_limits(usage, send.count)
-        else:
-            check_timer_share(usage, name, send.count, send.encoded.size_bytes, is_output=is_output)
+        check_timer_share(
+            usage, name, send.count, send.encoded.size_bytes, is_output=is_output or is_retry
+        )
         if not is_retry:
             self._context.gate.check_kept_data(DELAYED, name, is_output=is_output)
 

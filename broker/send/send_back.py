@@ -10,7 +10,7 @@ from broker import system_topics
 from broker.access.permissions import SUB, checks, of_topic, on_group
 from broker.context import BrokerContext
 from broker.delays.admission import Delays, as_scheduled
-from broker.delays.limits import check_timer_limits
+from broker.delays.limits import check_timer_share
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
 from broker.messages.copies import copy_of
@@ -175,7 +175,7 @@ class SendBackHandlers:
     ) -> Schedule | None:
         if back.is_dead:
             return None
-        check_timer_limits(self._context.usage)
+        check_timer_share(self._context.usage, back.topic, 1, 1, is_output=True)
         rules, now_ms = self._delays.rules, self._context.clock.wall_ms()
         if header.delay_ms is not None:
             if header.delay_ms < 0:

@@ -15,11 +15,13 @@ from broker.replicated.transaction_table import HALF_TOPIC
 from broker.runtime.team_usage import TeamQuotaError
 from broker.send.encoding import EncodedSend
 from dledger.codes import EXCHANGE_SUFFIX, GROUP_TOPIC_PREFIXES
+from dledger.message import Property
 from dledger.model import TopicConfig
 from dledger.teams import SEND_RATES, Quota, Team
 
 # In units of `limits.pending_bytes_max`: the appender, Raft and the deferred applies hold less.
 _IN_FLIGHT_FACTOR: Final = 3
+_COPY_MARK: Final = f"{Property.RETRY_TOPIC}\x01"
 
 
 def has_send_rate(team: Team | None) -> bool:
@@ -45,7 +47,9 @@ def needs_admission(context: BrokerContext, topic: str) -> bool:
 
 def is_owed(send: EncodedSend) -> bool:
     """Return whether no quota of a team may refuse a send."""
-    return send.origin.is_output or send.topic.name.startswith(GROUP_TOPIC_PREFIXES)
+    return send.origin.is_output or (
+        send.topic.name.startswith(GROUP_TOPIC_PREFIXES) and _COPY_MARK in send.header.properties
+    )
 
 
 class TeamCharge:

@@ -255,3 +255,11 @@ def test_usage_falls_at_the_default_retention_in_an_unsealed_segment(
     monkeypatch.setattr("store.log.commit_log.CommitLog.roll", lambda _: None)
     cluster.advance(days=4)
     wait_until(lambda: not admin.teams().get(name).reached)
+
+
+def test_a_new_message_for_a_dead_letter_topic_passes_the_quotas(admin, producer, name):
+    admin.create_topic(DEAD_LETTER_PREFIX + name, broker_names=["broker-a"])
+    admin.teams().set(name, stored_bytes=1)
+    producer.send(Message(name, b"x"))
+    with refused("stored bytes"):
+        producer.send(Message(DEAD_LETTER_PREFIX + name, b"x"))

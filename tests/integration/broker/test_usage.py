@@ -113,12 +113,11 @@ async def test_a_burst_stops_at_its_fair_share(tmp_path, resource, setting, limi
             assert (await take("busy", 0)).code == 0  # a duplicate
 
 
-async def test_only_the_limit_refuses_a_retry(tmp_path):
+async def test_the_retries_of_one_group_leave_timers_for_another(tmp_path):
     async with running(tmp_path, count=1) as group:
-        object.__setattr__(group.leader._services.context.config.timers, "pending_max", 5)
-        await group.client.create_topic("%RETRY%g", 1)
+        object.__setattr__(group.leader._services.context.config.timers, "pending_max", 20)
         delay = {"TIMER_DELAY_SEC": "9000"}
-        for _ in range(5):
-            assert (await group.client.send("%RETRY%g", b"x", properties=delay)).code == 0
-        answer = await group.client.send("t", b"x", properties=delay)
-        assert "is reached: topic %RETRY%g holds 5 messages" in answer.remark
+        for topic, accepted in (("%RETRY%g", 19), ("%RETRY%h", 1)):
+            await group.client.create_topic(topic, 1)
+            answers = [await group.client.send(topic, b"x", properties=delay) for _ in range(20)]
+            assert sum(not answer.code for answer in answers) == accepted
