@@ -11,6 +11,7 @@ from typing import ClassVar, Unpack
 import msgspec
 
 from dledger.attributes import (
+    CEILINGS,
     MESSAGE_TYPE,
     TOPIC_OPTIONS,
     Owner,
@@ -287,7 +288,8 @@ class AsyncAdmin(AsyncLifetime):
 
         async def create(group: str) -> None:
             if group not in known:  # with the attributes that it has in other broker groups
-                await self.topology().update(group, configs[group], force=force)
+                has_limits = not CEILINGS.keys().isdisjoint(model.attributes)
+                await self.topology().update(group, configs[group], force=force, is_copy=has_limits)
             elif given:
                 header = topic_header(configs[group])
                 await self._session.call_leader(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header)

@@ -58,12 +58,16 @@ class Topology:
         response = await self._session.call_leader(broker_name, code)
         return dict(decode_group_table(response.body).groups)
 
-    async def update(self, broker_name: str, config: TopicConfig, *, force: bool = False) -> None:
+    async def update(
+        self, broker_name: str, config: TopicConfig, *, force: bool = False, is_copy: bool = False
+    ) -> None:
         """Create or change a topic in one broker group. Its other attributes are kept.
 
-        `force` is as for `AsyncAdmin.create_topic`.
+        `force` is as for `AsyncAdmin.create_topic`. For `is_copy`, see `EXT_COPY`.
         """
         header = replace(header_with_attributes(config), force=force)
+        if is_copy:
+            header = replace(header, is_copy=True)
         await self._session.call_leader(broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
     async def change(

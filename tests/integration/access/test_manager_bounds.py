@@ -3,12 +3,14 @@
 import itertools
 import json
 import math
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
 from dledger import Admin, DLedgerError, GroupConfig, Message, Producer
 from dledger.attributes import QUOTA_MESSAGES, RESERVE_HOURS
+from dledger.testing import LocalCluster
 from tests.support.commands import run_command
 from tests.support.users import cluster_with_users
 
@@ -115,3 +117,15 @@ def test_a_team_sees_only_itself_and_cannot_change_its_quotas(rights, run, name)
     assert "500MiB" in run("root", "team set shop --stored-bytes 2G", code=2)
     run("root", "team delete shop")
     assert "no teams" in run("shop", "team list")
+
+
+def test_a_rate_keeps_its_owner_when_a_manager_extends_the_topic(tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.support.users.LocalCluster", partial(LocalCluster, groups=2))
+    with cluster_with_users(tmp_path, replicas=1) as rights:
+        rate = {QUOTA_MESSAGES: "5"}
+        with Admin(**rights.own) as root, Admin(**rights.user("m", ("Topic:t", "All"))) as manager:
+            root.create_topic("t", broker_names=["broker-a"])
+            root.update_topic(replace(root.topic("t")["broker-a"], attributes=rate))
+            assert [*root.topic("t")] == ["broker-a"]
+            manager.create_topic("t")
+            assert root.topic("t")["broker-b"].attributes == rate
