@@ -17,6 +17,7 @@ from broker.runtime.team_usage import HELD
 from broker.teams.reports import usage_of
 from broker.topics.consumption import Consumption
 from dledger.findings import WARNING_SHARE, Finding, Kind, Level
+from dledger.message.trace import TRACE_TOPIC
 from dledger.teams import AMOUNTS, DELIVERY_RATES, Quota, QuotaUsage, Team
 
 
@@ -39,7 +40,7 @@ class TeamFindings:
                 or (quota in AMOUNTS and usage.used >= WARNING_SHARE * team.quotas[quota])
             ]
         if not pressed:
-            return []
+            return self._unbounded_traces(viewer)
         topics = await self._examples(context.store.topics, viewer.sees_topic)
         groups = await self._examples(context.store.groups, viewer.sees_group)
         consumption, found = await Consumption.load(context), []
@@ -55,7 +56,23 @@ class TeamFindings:
             if quota is Quota.STORED_BYTES:
                 finding = await self._with_pin(finding, consumption, viewer)
             found.append(finding)
-        return found
+        return found + self._unbounded_traces(viewer)
+
+    def _unbounded_traces(self, viewer: Viewer) -> list[Finding]:
+        """Warn if users who have quotas can fill the disk through the trace topic."""
+        context = self._context
+        has_quotas = any(
+            Quota.STORED_BYTES in each.quotas for each in context.teams.by_name.values()
+        )
+        if not (viewer.sees_all and context.authorizer and has_quotas) or context.teams.owner(
+            TRACE_TOPIC
+        ):
+            return []
+        text = (
+            "every user may send to the trace topic, which no team owns: run "
+            f"`dledger team set {TRACE_TOPIC} --stored-bytes 1GiB`"
+        )
+        return [Finding(kind=Kind.TEAM_QUOTA, level=Level.WARNING, text=text, topic=TRACE_TOPIC)]
 
     async def _examples(self, names: Iterable[str], sees: Callable[[str], bool]) -> dict[str, str]:
         """Return one visible name for each team that has any."""

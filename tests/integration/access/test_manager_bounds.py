@@ -129,3 +129,10 @@ def test_a_rate_keeps_its_owner_when_a_manager_extends_the_topic(tmp_path, monke
             assert [*root.topic("t")] == ["broker-a"]
             manager.create_topic("t")
             assert root.topic("t")["broker-b"].attributes == rate
+
+
+def test_doctor_asks_for_a_team_for_the_trace_topic(run):
+    run("root", "team set lab --stored-bytes 1GiB")
+    assert "no team owns" in run("root", "doctor")
+    run("root", "team set RMQ_SYS_TRACE_TOPIC --stored-bytes 1GiB")
+    assert "no team owns" not in run("root", "doctor")

@@ -305,6 +305,7 @@ def test_topics_and_groups_name_their_largest_owner(users, kind):
 def test_team_quota_is_shown_to_the_team_and_ends_when_it_is_raised(users):
     operator, hog, calm = users
     with clients(operator) as (admin, producer):
+        admin.teams().set("RMQ_SYS_TRACE_TOPIC", stored_bytes=1 << 30)
         admin.teams().set("hog-ml", stored_bytes=1000)
         create_kept(admin, "hog-ml-jobs", "hog-ml-workers")
         producer.send(Message("hog-ml-jobs", bytes(1000)))
