@@ -252,7 +252,9 @@ def test_usage_falls_at_the_default_retention_in_an_unsealed_segment(
 ):
     admin.teams().set(name, stored_bytes=1)
     producer.send(Message(name, b"x"))
-    monkeypatch.setattr("store.log.commit_log.CommitLog.roll", lambda _: None)
+    monkeypatch.setattr(
+        "dledger.testing.server_loader.store.log.commit_log.CommitLog.roll", lambda _: None
+    )
     cluster.advance(days=4)
     wait_until(lambda: not admin.teams().get(name).reached)
 
