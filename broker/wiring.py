@@ -400,7 +400,7 @@ def make_services(
         [
             CapacityFindings(context, reader),
             TeamFindings(context, reader),
-            TopicFindings(context, reader),
+            TopicFindings(context, reader, sends.admission.backlogs),
             LookupFindings(context, ids, peers),
             DeliveryFindings(context, deliveries),
         ],

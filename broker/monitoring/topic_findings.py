@@ -15,7 +15,7 @@ from broker.monitoring.finding_texts import describe_pin, some_topics
 from broker.monitoring.viewer import Viewer
 from broker.runtime.message_reader import MessageReader
 from broker.send.admission import topic_refusal
-from broker.send.backlog_limits import Backlog
+from broker.send.backlog_limits import Backlog, BacklogLimits
 from broker.send.unacknowledged import Survey
 from broker.topics.consumption import Consumption
 from dledger.attributes import QUOTA_BYTES
@@ -29,7 +29,10 @@ from dledger.units import format_size
 class TopicFindings:
     """The source of the findings about backlog limits, lite topics, rates and permissions."""
 
-    def __init__(self, context: BrokerContext, reader: MessageReader) -> None:
+    def __init__(
+        self, context: BrokerContext, reader: MessageReader, limits: BacklogLimits
+    ) -> None:
+        self._limits = limits
         self._context = context
         self._reader = reader
 
@@ -74,6 +77,8 @@ class TopicFindings:
             await asyncio.sleep(0)
         backlog = Backlog(*survey.totals())
         is_full = backlog.exceeded(policy, 1, backlog.size_bytes // max(1, backlog.count) or 1)
+        if refused := self._limits.last_refused(topic):  # batches never fill the limit
+            is_full = is_full or backlog.exceeded(policy, *refused)
         shares = []
         if limit := policy.backlog_messages_max:
             shares.append((backlog.count / limit, f"{backlog.count:,} of {limit:,} messages"))

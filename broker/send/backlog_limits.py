@@ -67,6 +67,7 @@ class Backlog:
             has yet to be read.
         survey: The measurement in progress, which takes several steps in a large topic.
         is_known: False until the first measurement is complete. The figures are upper bounds.
+        refused: The count and size of the last refused send, until a send is accepted.
     """
 
     count: int = 0
@@ -77,6 +78,7 @@ class Backlog:
     resolved_at: int | None = 0
     survey: Survey | None = None
     is_known: bool = True
+    refused: tuple[int, int] | None = None
 
     def begin_send(self, count: int, size_bytes: int) -> None:
         """Record that the appender has accepted a send."""
@@ -183,10 +185,17 @@ class BacklogLimits:
         if origin.is_exempt:
             return backlog
         if reason := backlog.exceeded(policy, count, size_bytes):
+            backlog.refused = count, size_bytes
             has_room = backlog.is_known and min(backlog.room(policy)) > 0
             refusal = Refusal.BACKLOG_NEARLY_FULL if has_room else Refusal.BACKLOG_FULL
             raise BacklogFullError(self._refusal(topic, reason)).because(refusal)
+        backlog.refused = None
         return backlog
+
+    def last_refused(self, topic: TopicConfig) -> tuple[int, int] | None:
+        """Return the count and size of a topic's last send, if its limit refused that."""
+        backlog = self._backlogs.get(topic.topic_id)
+        return None if backlog is None else backlog.refused
 
     def _count_lite_send(self, parent: TopicConfig, count: int) -> bool:
         """Count a send to a parent. Return whether its owed rows were measured, with this send."""

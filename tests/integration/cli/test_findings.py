@@ -319,3 +319,14 @@ def test_team_quota_is_shown_to_the_team_and_ends_when_it_is_raised(users):
         assert not findings(operator, Kind.TEAM_QUOTA)
         admin.teams().set("hog-ml", groups=1)
         assert [each.group for each in findings(hog, Kind.TEAM_QUOTA)] == ["hog-ml-workers"]
+
+
+def test_a_backlog_is_a_problem_while_its_refused_batch_does_not_fit(users):
+    operator, batch = users[0], [Message("batches", b"x")] * 3
+    with clients(operator) as (admin, producer):
+        create_kept(admin, "batches", "batches", backlog_messages_max=5)
+        producer.send_batch(batch)
+        assert_refused(operator, "[BACKLOG]", batch, "send_batch")
+        assert [each.level for each in findings(operator, Kind.BACKLOG)] == [Level.PROBLEM]
+        admin.set_committed("batches", admin.queues("batches")[0], 1)
+    assert not findings(operator, Kind.BACKLOG)

@@ -111,8 +111,7 @@ def diagnoses(journal: Journal) -> Iterator[str]:
     """`doctor` reports a problem while a topic refuses sends for its backlog."""
     if journal.scenario.faults:
         return  # the leader may not have responded to `doctor`
-    # A batch or a large message is also refused by a backlog that is far from full.
-    refusals = journal.failures("plus 1 would exceed backlog")
+    refusals = journal.failures("would exceed backlog")
     for diagnosis, (sent, refusal) in itertools.product(journal.diagnoses, refusals):
         topic, at_s = sent.topic, diagnosis.begin_s
         # A producer repeats a refused send, unless it waits behind one that another limit refuses.
