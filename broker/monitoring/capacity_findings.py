@@ -228,7 +228,9 @@ class CapacityFindings:
         if policy_of(topic).keep_until_consumed:
             consumption = await Consumption.load(context)
             pin = await find_pin(context, self._reader, consumption, topic, viewer)
-            if pin.message_count:
+            if pin.message_count and (
+                resource is Resource.KEPT_BYTES or 2 * pin.size_bytes >= amount
+            ):
                 return f"{text}, {describe_pin(pin)}", pin.group or ""
         for each in (Resource.TRANSACTIONS, Resource.DELAYED_MESSAGES):
             if count := context.usage.of(each, name):

@@ -31,11 +31,12 @@ LARGEST_MAX: Final = 100  # topics by stored bytes, and as many by kept bytes
 
 
 class Pin(NamedTuple):
-    """A topic's unconsumed messages. The fields are as in `TopicDiskUsage`."""
+    """A topic's unconsumed messages. The fields are as in `TopicDiskUsage`, plus their size."""
 
     message_count: int = 0
     age_ms: int = 0
     group: str | None = None
+    size_bytes: int = 0
 
 
 async def find_pin(
@@ -46,7 +47,7 @@ async def find_pin(
     viewer: Viewer,
 ) -> Pin:
     """Return what the committed offsets leave unconsumed, and the group that is furthest behind."""
-    lags, count, age_ms = Counter[str](), 0, 0
+    lags, count, age_ms, size_bytes = Counter[str](), 0, 0, 0
     groups = sorted(consumption.groups_of(topic.name))
     async for queue_id in paced(range(topic.queue_count)):
         start = consumption.first_unconsumed(topic, queue_id).offset
@@ -54,6 +55,7 @@ async def find_pin(
         if start >= stop:
             continue
         count += stop - start
+        size_bytes += context.store.index.message_bytes((topic.topic_id, queue_id), start, stop)
         lags.update({each: stop - consumption.position(each, topic, queue_id) for each in groups})
         with suppress(RepairPendingError):
             if stored_ms := reader.store_timestamp(topic.topic_id, queue_id, start):
@@ -61,7 +63,9 @@ async def find_pin(
     group = max(lags, key=lags.__getitem__, default=None)
     if group == REPLAY_GROUP:
         group = topic.name.removeprefix(DEAD_LETTER_PREFIX)
-    return Pin(count, age_ms, group if group is None or viewer.sees_group(group) else "")
+    return Pin(
+        count, age_ms, group if group is None or viewer.sees_group(group) else "", size_bytes
+    )
 
 
 class DiskUsageHandlers:

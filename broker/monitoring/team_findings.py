@@ -18,6 +18,7 @@ from broker.teams.reports import usage_of
 from broker.topics.consumption import Consumption
 from dledger.findings import WARNING_SHARE, Finding, Kind, Level
 from dledger.message.trace import TRACE_TOPIC
+from dledger.resources import Resource
 from dledger.teams import AMOUNTS, DELIVERY_RATES, Quota, QuotaUsage, Team
 
 
@@ -88,7 +89,7 @@ class TeamFindings:
         if topic is None or not policy_of(topic).keep_until_consumed:
             return finding
         pin = await find_pin(self._context, self._reader, consumption, topic, viewer)
-        if not pin.message_count:
+        if 2 * pin.size_bytes < self._context.usage.of(Resource.STORED_BYTES, topic.name):
             return finding
         return replace(finding, text=f"{finding.text}, {describe_pin(pin)}", group=pin.group or "")
 

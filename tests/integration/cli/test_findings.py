@@ -330,3 +330,14 @@ def test_a_backlog_is_a_problem_while_its_refused_batch_does_not_fit(users):
         assert [each.level for each in findings(operator, Kind.BACKLOG)] == [Level.PROBLEM]
         admin.set_committed("batches", admin.queues("batches")[0], 1)
     assert not findings(operator, Kind.BACKLOG)
+
+
+def test_a_group_is_not_blamed_for_the_bytes_that_it_has_consumed(users):
+    with clients(users[0]) as (admin, producer):
+        create_kept(admin, "done", "done")
+        producer.send_batch([Message("done", bytes(2000)), Message("done", b"x")])
+        admin.set_committed("done", admin.queues("done")[0], 1)
+        admin.teams().set("done", stored_bytes=1000)
+    assert [each.group for each in findings(users[0], Kind.TEAM_QUOTA) if each.team == "done"] == [
+        ""
+    ]
