@@ -51,11 +51,11 @@ class FindingsHandlers:
         found = [finding for source in self._sources for finding in await source(viewer)]
         if not raft.is_serving or raft.term != term:
             raise NotLeaderError(raft.leader_id, raft.term)
-        return [self._with_team(finding) for finding in abridged(found)]
+        return [self._with_team(finding, viewer) for finding in abridged(found)]
 
-    def _with_team(self, finding: Finding) -> Finding:
+    def _with_team(self, finding: Finding, viewer: Viewer) -> Finding:
         team = None if finding.team else self._context.teams.owner(finding.group or finding.topic)
-        return finding if team is None else replace(finding, team=team.name)
+        return replace(finding, team=team.name) if team and viewer.sees_team(team) else finding
 
 
 def abridged(findings: Iterable[Finding]) -> list[Finding]:

@@ -30,7 +30,7 @@ class TeamFindings:
         self._reader = reader
 
     async def __call__(self, viewer: Viewer) -> list[Finding]:
-        """Return the findings about the teams of which a viewer may see a topic or a group."""
+        """Return the findings about the teams that a viewer may see or is refused by."""
         context, pressed = self._context, list[tuple[Team, Quota, QuotaUsage]]()
         async for quota in paced(Quota):
             teams = [team for team in context.teams.by_name.values() if quota in team.quotas]
@@ -44,9 +44,12 @@ class TeamFindings:
             return self._unbounded_traces(viewer)
         topics = await self._examples(context.store.topics, viewer.sees_topic)
         groups = await self._examples(context.store.groups, viewer.sees_group)
+        targets = await self._examples(context.store.topics, viewer.may_send)
         consumption, found = await Consumption.load(context), []
         async for team, quota, usage in paced(sorted(pressed, key=lambda it: not it[2].is_reached)):
-            if not (viewer.sees_all or team.name in topics or team.name in groups):
+            # The errors of those whom a quota refuses name it anyway.
+            affected = groups if quota is Quota.GROUPS or quota in DELIVERY_RATES else targets
+            if not (viewer.sees_team(team) or (usage.is_reached and team.name in affected)):
                 continue
             if quota is Quota.GROUPS or quota in DELIVERY_RATES:
                 group = usage.largest or groups.get(team.name, "")

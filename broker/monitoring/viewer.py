@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from broker.access.permissions import SEE, SEE_ALL, USE, of_topic
+from broker.access.permissions import PUB, SEE, SEE_ALL, USE, of_topic
 from broker.context import BrokerContext
+from broker.teams.reports import sees_team
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.remoting.commands import Command
+from dledger.teams import Team
 
 
 class Viewer:
@@ -23,6 +25,14 @@ class Viewer:
     def sees_topic(self, name: str) -> bool:
         """Return whether it may learn of a topic."""
         return self.sees_all or self._context.may(self._command, of_topic(name, USE))
+
+    def sees_team(self, team: Team) -> bool:
+        """Return whether it may learn of a team and its quotas."""
+        return sees_team(self._context, self._command, team)
+
+    def may_send(self, topic: str) -> bool:
+        """Return whether it may send to a topic."""
+        return self._context.may(self._command, of_topic(topic, PUB))
 
     def sees_group(self, name: str) -> bool:
         """Return whether it may learn of a consumer group."""

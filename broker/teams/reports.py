@@ -20,7 +20,7 @@ from dledger.teams import AMOUNTS, DELIVERY_RATES, SEND_RATES, Quota, QuotaUsage
 
 async def team_reports(context: BrokerContext, command: Command) -> list[TeamReport]:
     """Return the teams that a request's principal may see, sorted by name."""
-    teams = [team for team in context.teams.by_name.values() if _sees(context, command, team)]
+    teams = [team for team in context.teams.by_name.values() if sees_team(context, command, team)]
     reports = [TeamReport(team, {}) for team in teams]
     if not teams:
         return reports
@@ -67,7 +67,7 @@ def _amounts(context: BrokerContext, quota: Quota) -> Iterable[tuple[str, int]]:
     return context.usage.by_topic(HELD[quota]).items() if quota in HELD else ()
 
 
-def _sees(context: BrokerContext, command: Command, team: Team) -> bool:
+def sees_team(context: BrokerContext, command: Command, team: Team) -> bool:
     """Return whether the principal has a rule that covers one of a team's prefixes."""
     return context.may(command, ADMINISTER) or any(
         _sees_name(context, command, f"{prefix}*", is_group)

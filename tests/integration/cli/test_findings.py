@@ -341,3 +341,10 @@ def test_a_group_is_not_blamed_for_the_bytes_that_it_has_consumed(users):
     assert [each.group for each in findings(users[0], Kind.TEAM_QUOTA) if each.team == "done"] == [
         ""
     ]
+
+
+def test_a_reader_of_one_topic_does_not_learn_of_its_team(rights):
+    with Admin(**rights.own) as admin:
+        admin.create_topic("pay-public", queue_count=1, permission=4)
+        admin.teams().set("secret", prefixes=["pay"], topics=1)
+    assert "secret" not in repr(findings(rights.user("guest", ("Topic:pay-public", "Sub"))))
