@@ -16,6 +16,7 @@ WARNING_SHARE: Final = 0.7  # of a limit; its largest holder may be refused from
 
 # A message that waits or is processed for longer than this needs attention.
 LONG_MS: Final = 60_000
+REFUSAL_RECENT_MS: Final = 10_000  # a refused consumer tries again within this time
 
 
 class Level(IntEnum):

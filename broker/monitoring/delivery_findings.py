@@ -18,7 +18,7 @@ from broker.monitoring.delivery_holds import DeliveryHolds, DeliveryServices
 from broker.monitoring.viewer import Viewer
 from broker.runtime.background_reads import background_reads
 from dledger.errors import RepairPendingError
-from dledger.findings import LONG_MS, Finding, Kind, Level, unknown
+from dledger.findings import LONG_MS, REFUSAL_RECENT_MS, Finding, Kind, Level, unknown
 from dledger.remoting.bodies.backlogs import Hold, LiteMessage
 from dledger.units import format_duration
 
@@ -83,6 +83,10 @@ class DeliveryFindings:
         """Return the cause of an old backlog that no hold makes stuck."""
         if hold is not None and hold.kind == Kind.ROUTING:
             return hold  # it needs no consumer
+        refusal = self._context.activity.refusal(backlog.group)
+        since_ms = self._context.clock.wall_ms() - REFUSAL_RECENT_MS
+        if refusal and refusal.at_ms >= since_ms and refusal.topic in ("", backlog.topic):
+            return Hold(Kind.REFUSED, refusal.text)
         is_retry = system_topics.group_of_retry_topic(backlog.topic) is not None
         if not self._context.clients.client_ids(backlog.group, "" if is_retry else backlog.topic):
             return Hold(Kind.NO_CONSUMER, "no online consumer subscribes to it")

@@ -20,7 +20,7 @@ from cli.diagnosis.causes import (
     unknown,
 )
 from dledger.codes import RETRY_PREFIX
-from dledger.findings import LONG_MS, Kind
+from dledger.findings import LONG_MS, REFUSAL_RECENT_MS, Kind
 from dledger.member_events import LOOP_RUNS_MIN, Change, short_runs
 from dledger.model import MessageModel, MessageQueue
 from dledger.remoting.bodies.admin import PROP_ORDERED, PROP_PAUSED, PROP_REBALANCE_ERROR
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from dledger.remoting.bodies.clients import SubscriptionData
 
 SILENT_MS: Final = 45_000  # heartbeats come every 30 s
-REFUSAL_RECENT_MS: Final = 10_000  # a refused consumer tries again within this time
 BROADCASTING: Final = unknown("the group broadcasts, so each consumer keeps its own offsets")
 FAILING_DELIVERIES: Final = 3  # a single redelivery also follows each restart of a consumer
 # These holds do not apply to a message that is due for redelivery.

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.diagnosis.causes import State, of_hold, plural
 from cli.diagnosis.checks import Observation
-from cli.diagnosis.pending_messages import REFUSAL_RECENT_MS
 from cli.web.charts import Sample
-from dledger.findings import LONG_MS, Finding, Level, Verdict, verdict
+from dledger.findings import LONG_MS, REFUSAL_RECENT_MS, Finding, Level, Verdict, verdict
 from dledger.remoting.bodies.backlogs import Hold
 
 if TYPE_CHECKING:

@@ -15,6 +15,7 @@ from broker.replicated.bindings import ChangeBindings
 from broker.replicated.commands import encode_entry
 from broker.replicated.metadata_commands import DeleteGroup, PutGroup, PutTopic
 from broker.replicated.queue_locks import LockQueues, UnlockQueues
+from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
 from cli.diagnosis.causes import moment
 from cli.diagnosis.group_report import report_of
@@ -300,3 +301,17 @@ def test_every_kind_of_hold_has_a_scenario():
     named = re.findall(r"\bKind\.(\w+)", Path(delivery_holds.__file__).read_text())
     elsewhere = {Kind.OUTPUTS}  # needs two broker groups: see test_output_obstacles.py
     assert {Kind[name] for name in named} == {each.values[0] for each in SCENARIOS} | elsewhere
+
+
+def test_a_finding_names_a_denied_permission(tmp_path, monkeypatch):
+    async def run():
+        async with single_broker(tmp_path) as (broker, client):
+            rig = Rig(broker, client, monkeypatch)
+            await rig.start(pops=True)
+            await rig.popper.pop(count=1)
+            context = broker._services.context
+            context.activity.refused("g", Refusal(context.clock.wall_ms(), "t", "denied"))
+            return (await client.call(Code.GET_FINDINGS)).body
+
+    monkeypatch.setattr(delivery_findings, "LONG_MS", -1)
+    assert b"denied" in asyncio.run(run())
