@@ -123,14 +123,17 @@ class DeliveryHolds:
         if context.clients.is_broadcasting(self._group) and not config.consume_broadcast_enable:
             yield Hold(Kind.DISABLED, "broadcasting is disabled for this group", is_stuck=True)
         now_ms = context.clock.wall_ms()
-        if crashes := crash_loop(context.clients.histories.of(self._group), now_ms):
+        history = context.clients.histories.of(self._group)
+        if crashes := crash_loop(history, now_ms):
             period, ago = now_ms - crashes[-1].joined_ms, now_ms - crashes[0].at_ms
             text = (
                 f"consumers joined and then crashed or lost their connection {len(crashes)} times "
                 f"in {format_duration(period / 1000)}; the last was {crashes[0].client_id}, "
                 f"{format_duration(ago / 1000)} ago"
             )
-            yield Hold(Kind.CRASH_LOOP, text, is_stuck=True)
+            # A member that has outlived the crashes keeps the group moving.
+            recent = {e.client_id for e in history.events if e.at_ms >= crashes[-1].at_ms}
+            yield Hold(Kind.CRASH_LOOP, text, is_stuck=self._client_ids <= recent)
         if broker_name := self._services.forwarder.failing_destination(self._group):
             text = f"ack-and-send is refused until {broker_name} stores the group's earlier outputs"
             yield Hold(Kind.OUTPUTS, text, is_stuck=True)

@@ -246,6 +246,7 @@ async def crashing_consumers(rig):
         await other.heartbeat(f"d{number}", "g", {"t": "*"})
         await other.close()
         await until(has_left, "the consumer has left")
+    assert not (await rig.backlog()).holds[0].is_stuck  # c is still there
     yield "crashed or lost their connection 3 times"
     await rig.client.heartbeat("e", "g", {"t": "*"})  # c is replaced in an orderly way
 
