@@ -174,7 +174,7 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.BACKLOG: Advice(
         f"{_RUNBOOKS}#sends-fail-at-a-backlog-limit",
         "let the consumer group catch up, or run `dledger consumer release` if it no longer reads "
-        "the topic",
+        "the topic; if it is the only group, first skip the messages with `dledger consumer reset`",
     ),
     Kind.LITE_TOPICS: Advice(
         "how-to/lite-topics.md#let-lite-topics-expire",

@@ -23,7 +23,7 @@ from broker.monitoring.viewer import Viewer
 from broker.runtime.message_reader import MessageReader
 from broker.system_topics import is_system_group
 from broker.topics.consumption import Consumption
-from dledger.codes import GROUP_TOPIC_PREFIXES
+from dledger.codes import DEAD_LETTER_PREFIX, GROUP_TOPIC_PREFIXES
 from dledger.errors import DiskFullError
 from dledger.findings import WARNING_SHARE, Finding, Kind, Level, unknown
 from dledger.model import TopicConfig
@@ -225,6 +225,9 @@ class CapacityFindings:
             return text, ""
         if 2 * context.usage.of(Resource.DELAYED_BYTES, name) > amount:
             return f"{text}, mostly in delayed messages", ""
+        if name.startswith(DEAD_LETTER_PREFIX) and resource is Resource.KEPT_BYTES:
+            text += " of dead letters, which wait for `dledger dlq replay` or `dledger dlq delete`"
+            return text, name.removeprefix(DEAD_LETTER_PREFIX)
         if policy_of(topic).keep_until_consumed:
             consumption = await Consumption.load(context)
             pin = await find_pin(context, self._reader, consumption, topic, viewer)

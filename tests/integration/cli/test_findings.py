@@ -244,6 +244,7 @@ def test_backlog_warns_first_and_ends_when_the_group_catches_up(users):
             [found] = findings(operator, Kind.BACKLOG)
             assert (found.level, found.topic, found.group) == (level, "hog-jobs", "calm-audit")
         [found] = findings(hog, Kind.BACKLOG)
+        assert "consumer reset" in found.advice.remedy
         assert "calm" not in repr(found)
         assert not findings(calm, Kind.BACKLOG)
         assert_refused(hog, "[BACKLOG]", message)
