@@ -5,7 +5,8 @@ They are warnings, because the cluster itself works. The consumers are not asked
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -32,30 +33,42 @@ class DeliveryFindings:
         self._context = context
         self._services = services
         self._backlogs = Backlogs(context, services.reader)
+        self._scanning = asyncio.Lock()  # the steps of concurrent scans would add up
 
     async def __call__(self, viewer: Viewer) -> list[Finding]:
         """Return the findings that concern a viewer, the longest wait first."""
+        deadline_s = self._context.clock.monotonic() + SCAN_MAX_S
+        async with self._scanning:
+            return await self._scan(viewer, deadline_s)
+
+    async def _scan(self, viewer: Viewer, deadline_s: float) -> list[Finding]:
         context = self._context
         names = {*context.store.groups_with_offsets(), *context.clients.consumer_groups()}
         found: list[tuple[int, Finding]] = []
         seen: list[FirstUnconsumed] = []
-        deadline_s = context.clock.monotonic() + SCAN_MAX_S
         async for group in paced(sorted(names)):
             if context.clock.monotonic() > deadline_s:
                 text = "there are too many consumer groups to check the lag of all"
                 found.append((0, unknown(Kind.CONSUMER_LAG, text)))
                 break
             if viewer.sees_group(group) and not system_topics.is_system_group(group):
-                backlogs = self._backlogs.of_group(group, group_offsets(context, group))
-                shown = [
-                    each for each in backlogs if each.waiting and viewer.sees_topic(each.topic)
-                ]
-                async for backlog in paced(shown):
+                async for backlog in self._backlogs_of(group, viewer):
                     seen += backlog.waiting
                     found += self._of_backlog(backlog)
         if viewer.sees_all:
             self._backlogs.forget(seen)
         return [finding for _, finding in sorted(found, key=lambda each: -each[0])]
+
+    async def _backlogs_of(self, group: str, viewer: Viewer) -> AsyncIterator[Backlog]:
+        """Yield a group's visible backlogs, a few in each loop iteration."""
+        by_topic: dict[str, dict[tuple[str, int], int]] = {}
+        for queue, offset in group_offsets(self._context, group).items():
+            by_topic.setdefault(queue[0], {})[queue] = offset
+        async for topic in paced(sorted(by_topic)):
+            if viewer.sees_topic(topic):
+                for backlog in self._backlogs.of_group(group, by_topic[topic]):
+                    if backlog.waiting:
+                        yield backlog
 
     def _of_backlog(self, backlog: Backlog) -> Iterator[tuple[int, Finding]]:
         """Yield the finding about a backlog, if there is one, with its age."""

@@ -3,6 +3,7 @@
 import asyncio
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from broker.monitoring.viewer import Viewer
 from broker.pop import selection
 from broker.replicated.bindings import ChangeBindings
 from broker.replicated.commands import encode_entry
-from broker.replicated.metadata_commands import DeleteGroup, PutGroup, PutTopic
+from broker.replicated.metadata_commands import CommitOffsets, DeleteGroup, PutGroup, PutTopic
 from broker.replicated.queue_locks import LockQueues, UnlockQueues
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
@@ -316,3 +317,18 @@ def test_a_finding_names_a_denied_permission(tmp_path, monkeypatch):
 
     monkeypatch.setattr(delivery_findings, "LONG_MS", -1)
     assert b"denied" in asyncio.run(run())
+
+
+def test_findings_examine_one_topic_of_a_group_at_a_time(tmp_path, monkeypatch):
+    async def run():
+        async with single_broker(tmp_path) as (broker, client):
+            rig = Rig(broker, client, monkeypatch)
+            await rig.start(pops=True)
+            await client.create_topic("u", queues=1)
+            await rig.submit(CommitOffsets([("g", "t", 0, 0), ("g", "u", 0, 0)]))
+            await client.call(Code.GET_FINDINGS)
+
+    of_group = Mock(return_value=[])
+    monkeypatch.setattr(delivery_findings.Backlogs, "of_group", of_group)
+    asyncio.run(run())
+    assert {len(dict(list(call.args[1]))) for call in of_group.call_args_list} == {1}
