@@ -65,7 +65,8 @@ class RetentionRiskHandlers:
                 ):
                     losses.append(loss)
         losses.sort(key=lambda loss: (loss.left_ms, loss.topic, loss.group))
-        found = [] if EXT_LOSSES_ONLY in command.ext else await self._findings(viewer)
+        # Clients ask about one topic to probe for features, before each change of its policy.
+        found = [] if only or EXT_LOSSES_ONLY in command.ext else await self._findings(viewer)
         refusals = [f.text for f in found if f.check == Kind.RETENTION and f.level is Level.PROBLEM]
         risks = RetentionRisks(
             losses=losses[:SHOWN_MAX], loss_count=len(losses), refusals=refusals[:SHOWN_MAX]

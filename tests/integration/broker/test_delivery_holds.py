@@ -332,3 +332,14 @@ def test_findings_examine_one_topic_of_a_group_at_a_time(tmp_path, monkeypatch):
     monkeypatch.setattr(delivery_findings.Backlogs, "of_group", of_group)
     asyncio.run(run())
     assert {len(dict(list(call.args[1]))) for call in of_group.call_args_list} == {1}
+
+
+def test_the_probe_for_retention_examines_no_consumer_group(tmp_path, monkeypatch):
+    async def run():
+        async with single_broker(tmp_path) as (broker, client):
+            rig = Rig(broker, client, monkeypatch)
+            await rig.start(pops=True)
+            rig.fail(delivery_findings, "group_offsets", FlowControlError("examined"))
+            return (await client.call(Code.GET_RETENTION_RISKS, {"topic": "t"})).code
+
+    assert asyncio.run(run()) == ResponseCode.SUCCESS
