@@ -52,7 +52,12 @@ def doctor(
         print_json({"healthy": result is Verdict.HEALTHY, "verdict": result, "findings": rows})
     else:
         _print_findings(findings)
-        print_line(_UNKNOWN if result is Verdict.UNKNOWN else result)
+        summary = _UNKNOWN if result is Verdict.UNKNOWN else str(result)
+        if result is Verdict.HEALTHY and (count := sum(bool(each.advice) for each in findings)):
+            summary += (
+                f", but {count} {'finding needs' if count == 1 else 'findings need'} attention"
+            )
+        print_line(summary)
     if result is Verdict.NOT_HEALTHY:
         raise typer.Exit(ExitCode.VIOLATION)
 

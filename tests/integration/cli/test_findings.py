@@ -349,3 +349,9 @@ def test_a_reader_of_one_topic_does_not_learn_of_its_team(rights):
         admin.create_topic("pay-public", queue_count=1, permission=4)
         admin.teams().set("secret", prefixes=["pay"], topics=1)
     assert "secret" not in repr(findings(rights.user("guest", ("Topic:pay-public", "Sub"))))
+
+
+def test_the_last_line_counts_warnings():
+    with LocalCluster(1) as cluster, Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("archive", permission=4)
+        assert run(cluster, "doctor").stdout.splitlines()[-1].startswith("healthy, but ")

@@ -149,7 +149,7 @@ def test_a_killed_container_restarts_without_losing_messages(containers):
     wait(leader.is_healthy, "and healthy")
     # The two checks of the documented rolling upgrade.
     assert leader.run("dledger", "replica", "wait").strip() == f"ready: {leader.name}"
-    wait(lambda: cli.run("dledger", "doctor", codes=(0, 4)).endswith("\nhealthy\n"), "healthy")
+    wait(lambda: "\nhealthy" in cli.run("dledger", "doctor", codes=(0, 4)), "healthy")
     read = cli.run(
         *("dledger", "consume", "hello", "--group", "g", "--from", "earliest", "--count", "2")
     )
