@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from typing import Final
 
 from broker.context import BrokerContext
 from broker.dedup.peers import TopicPeers
@@ -20,10 +21,12 @@ from broker.send.unacknowledged import Survey
 from broker.topics.consumption import Consumption
 from dledger.attributes import QUOTA_BYTES
 from dledger.errors import PermissionDeniedError
-from dledger.findings import WARNING_SHARE, Finding, Kind, Level
+from dledger.findings import WARNING_SHARE, Finding, Kind, Level, unknown
 from dledger.model import TopicConfig
 from dledger.resources import Resource
 from dledger.units import format_size
+
+SURVEYS_MAX_S: Final = 1.5  # a request that times out would lose all findings
 
 
 class TopicFindings:
@@ -39,11 +42,19 @@ class TopicFindings:
     async def __call__(self, viewer: Viewer) -> list[Finding]:
         """Return the findings about the topics that a viewer may see."""
         consumption, found = await Consumption.load(self._context), list[Finding]()
+        clock, skipped = self._context.clock, list[str]()
+        deadline_s = clock.monotonic() + SURVEYS_MAX_S
         async for topic in sendable_topics(self._context):
             if viewer.sees_topic(topic.name):
                 found += self._of_topic(topic)
                 if topic.attributes and policy_of(topic).has_backlog_limit:
-                    found += await self._backlog(topic, consumption, viewer)
+                    if clock.monotonic() < deadline_s or self._limits.last_refused(topic):
+                        found += await self._backlog(topic, consumption, viewer)
+                    else:
+                        skipped.append(topic.name)
+        if skipped:
+            text = f"there was no time to measure the backlog of {some_topics(skipped)}"
+            found.append(unknown(Kind.BACKLOG, text))
         return found
 
     def _of_topic(self, topic: TopicConfig) -> Iterator[Finding]:

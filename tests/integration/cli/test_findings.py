@@ -355,3 +355,10 @@ def test_the_last_line_counts_warnings():
     with LocalCluster(1) as cluster, Admin(nameserver=cluster.nameserver) as admin:
         admin.create_topic("archive", permission=4)
         assert run(cluster, "doctor").stdout.splitlines()[-1].startswith("healthy, but ")
+
+
+def test_backlogs_that_were_not_measured_in_time_are_unknown(monkeypatch):
+    with LocalCluster(1) as cluster, Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("jobs", backlog_messages_max=5)
+        monkeypatch.setattr(f"{BROKER}.monitoring.topic_findings.SURVEYS_MAX_S", -1)
+        assert json.loads(run(cluster, "doctor", "--json").stdout)["verdict"] == "unknown"
