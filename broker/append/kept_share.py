@@ -15,7 +15,7 @@ too: leases and offsets take room in the log, which is reclaimed by moving all k
 A *holder* is a topic that is kept until consumed, all delayed messages, all open transactions, or
 all retries and dead letters.
 
-Between the producers' share and that of the outputs, `broker.messages.fair_share` decides by topic,
+Between two thirds and three quarters of the space, `broker.messages.fair_share` decides by topic,
 counting its backlog, delayed messages and transactions. Only the largest stop at two thirds.
 """
 
@@ -29,9 +29,10 @@ from broker.append.disk_space import UNLIMITED
 from broker.messages.fair_share import Holdings
 from broker.replicated.transaction_table import COPY_AMPLIFICATION
 
-SHARE: Final = 2 / 3  # `OUTPUT_SHARE` without the reserve of `fair_share`
+SHARE: Final = 2 / 3
 OUTPUT_SHARE: Final = 5 / 6
 ALLOWANCE_SHARE: Final = 1 / 12  # of all holders together
+FAIR_SHARE: Final = OUTPUT_SHARE - ALLOWANCE_SHARE  # so producers leave room for outputs
 COPY_SHARE: Final = OUTPUT_SHARE + ALLOWANCE_SHARE  # the most that accepted sends can take
 
 # These holders cannot be mistaken for topics, whose names have no spaces.
@@ -82,7 +83,7 @@ class KeptShare:
 
         `own_bytes` belong to the topic and are in `total_bytes`, but not in `topics`.
         """
-        used, limit = self.total_bytes - own_bytes, int(OUTPUT_SHARE * self.usable_bytes)
+        used, limit = self.total_bytes - own_bytes, int(FAIR_SHARE * self.usable_bytes)
         if not self.is_full or topics.shortage(topic, max(1, own_bytes), used, limit) is None:
             return True
         held_bytes = max(self.holders.get(holder, 0), topics.by_topic.get(topic, 0))

@@ -961,6 +961,7 @@ async def test_a_burst_of_kept_data_leaves_room_for_other_topics(running, kind):
     async with running() as group:
         other = TopicConfig(name="other", attributes=TOPICS["jobs"])
         await group.leader.raft.submit(encode_put_topic(other))
+        await group.send("clicks", 14)  # the reserve for moves starts with the first full segment
         group.leave_free(WANTED + 8 * MIB)
         await group.run_retention(1)
         await group.fill("jobs", 4 * BODY, **kind)

@@ -3,6 +3,7 @@
 import pytest
 
 from broker.append.kept_share import KeptShare
+from broker.messages.fair_share import Holdings
 
 
 @pytest.mark.parametrize(
@@ -29,3 +30,13 @@ def test_without_usable_space_an_empty_topic_takes_only_outputs_and_copies():
     assert kept.accepts_copies(["new"], 0)
     assert not kept.accepts("full", is_output=True)
     assert KeptShare(-5).accepts("new")
+
+
+@pytest.mark.parametrize("count", [6, 40])
+def test_producers_of_many_topics_leave_room_for_outputs(count):
+    topics, holders = Holdings(), {f"t{number}": 0 for number in range(count)}
+    for name in holders:
+        while (kept := KeptShare(12_000, topics.total, holders)).accepts_send(name, name, topics):
+            topics.add(name, 1)
+            holders[name] += 1
+    assert kept.accepts("t0", is_output=True)
