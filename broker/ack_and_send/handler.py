@@ -36,8 +36,10 @@ from broker.replicated.dedup_table import IdRow, attached_ids
 from broker.replicated.feature_levels import Level
 from broker.replicated.pending_outputs import Destination, attached_outputs
 from broker.runtime.message_reader import MessageReader
+from broker.send.encoding import Origin
 from broker.task_health import FATAL_ERRORS
 from broker.tasks import await_callback
+from broker.topics.consumption import admit_oldest_output
 from dledger.codes import RETRY_PREFIX, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.dedup import check_dedup_id
@@ -318,7 +320,13 @@ class AckAndSendHandlers:
                 self._on_acknowledged(topic.name)
             callback(outcome)
 
-        return Completion(local.mark, self._writer.sends_of(local), born_host, commands, finish)
+        sends, queue = self._writer.sends_of(local), (local.group, topic.name, request.queue_id)
+        for send in sends:
+            if send.topic.name == topic.name and admit_oldest_output(
+                context, queue, request.queue_offset, len(send.body)
+            ):
+                send.origin = Origin.OLDEST_OUTPUT
+        return Completion(local.mark, sends, born_host, commands, finish)
 
     def _origin(self, topic: TopicConfig, request: AckAndSend) -> TopicConfig:
         """Return the topic whose window applies to an input: for a retry, its original topic."""

@@ -159,9 +159,8 @@ class BacklogLimits:
             return None
         gate, is_output = self._context.gate, origin.is_output
         is_measured = topic.is_lite and self._count_lite_send(topic, count)
-        if policy.keep_until_consumed and not gate.accepts_kept_topic(
-            topic.name, is_output=is_output
-        ):
+        needs_room = policy.keep_until_consumed and origin is not Origin.OLDEST_OUTPUT
+        if needs_room and not gate.accepts_kept_topic(topic.name, is_output=is_output):
             if is_measured:
                 self._measure_owed_rows(topic, 0)  # a refused send owes nothing
             cause = _NO_ROOM + gate.largest_kept_clause()

@@ -24,6 +24,8 @@ class Origin(IntEnum):
         OUTPUT: A consumer needs the send to finish a message, so it may take more of the disk; see
             `broker.append.kept_share`.
         EXEMPT_OUTPUT: An output that no backlog limit refuses; see `broker.send.backlog_limits`.
+        OLDEST_OUTPUT: An exempt output of the input that keeps its queue from shrinking. It has
+            been admitted to the kept share as a copy.
         PENDING_OUTPUT: An output that passed admission before its input was acknowledged. Only the
             disk and the topic's quota can make it wait.
     """
@@ -31,6 +33,7 @@ class Origin(IntEnum):
     PRODUCER = auto()
     OUTPUT = auto()
     EXEMPT_OUTPUT = auto()
+    OLDEST_OUTPUT = auto()
     PENDING_OUTPUT = auto()
 
     @property
@@ -41,7 +44,7 @@ class Origin(IntEnum):
     @property
     def is_exempt(self) -> bool:
         """Whether no backlog limit refuses the send."""
-        return self in (Origin.EXEMPT_OUTPUT, Origin.PENDING_OUTPUT)
+        return self >= Origin.EXEMPT_OUTPUT
 
 
 @dataclass(slots=True)

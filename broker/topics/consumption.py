@@ -111,6 +111,26 @@ def admit_failed_copies(
             raise
 
 
+def admit_oldest_output(
+    context: BrokerContext, queue: GroupQueue, offset: int, size_bytes: int
+) -> bool:
+    """Return whether an output for its input's full topic is admitted as a copy.
+
+    Only that of the oldest input is: the acknowledged messages behind it stay until it has ended.
+    """
+    gate, name = context.gate, queue[1]
+    if gate.accepts_kept_topic(name, is_output=True):
+        return False
+    committed = context.store.consumer_offset(*queue)
+    if (committed is not None and offset > committed) or _waits_for_slower_group(context, queue):
+        return False
+    try:
+        gate.admit_copies([name], size_bytes)
+    except DiskFullError:
+        return False
+    return True
+
+
 def _waits_for_slower_group(context: BrokerContext, queue: GroupQueue) -> bool:
     group, name, queue_id = queue
     topic = context.store.topic(name)

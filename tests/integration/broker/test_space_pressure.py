@@ -25,7 +25,14 @@ from dledger.attributes import (
 from dledger.codes import RequestCode
 from dledger.errors import DiskFullError, StoreError
 from dledger.model import TopicConfig
-from dledger.remoting.bodies.dedup import Action, ForwardOutputs, ForwardResult, Output, OutputSet
+from dledger.remoting.bodies.dedup import (
+    AckAndSend,
+    Action,
+    ForwardOutputs,
+    ForwardResult,
+    Output,
+    OutputSet,
+)
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.resources import Resource
 from store.filesystem import OsFileSystem
@@ -981,3 +988,27 @@ async def test_consumed_messages_are_stored_but_not_kept(running):
         usage = group.context.usage
         assert usage.of(Resource.STORED_BYTES, "jobs") // BODY == 4
         assert usage.of(Resource.KEPT_BYTES, "jobs") // BODY == 1
+
+
+@pytest.mark.parametrize(("kept_mib", "accepted"), [(85, [False, True]), (95, [False, False])])
+async def test_the_oldest_input_gets_the_last_room_for_its_output(running, kept_mib, accepted):
+    async with running() as group:
+        await group.commit("jobs", 0)
+        await group.send("jobs", 2)
+        (_, oldest), (_, later) = await Popper(group.client, "jobs").pop()
+
+        async def complete(handle):
+            name, fields = str(handle.offset), {"consumerGroup": "g", "topic": "jobs"}
+            request = AckAndSend(
+                queue_id=0,
+                queue_offset=handle.offset,
+                input_id=name,
+                outputs=[Output("jobs", 0, name, 0, 0, "", b"next")],
+                receipt=handle.encode(),
+            )
+            body = encode_body(request)
+            return not (await group.client.call(RequestCode.ACK_AND_SEND, fields, body=body)).code
+
+        async with group.leader._retention._running:
+            group.context.gate.kept = KeptShare(100 * MIB, kept_mib * MIB, {"jobs": kept_mib * MIB})
+            assert [await complete(later), await complete(oldest)] == accepted
