@@ -35,6 +35,7 @@ from broker.replicated.attached_commands import AttachedCommand
 from broker.replicated.dedup_table import IdRow, attached_ids
 from broker.replicated.feature_levels import Level
 from broker.replicated.pending_outputs import Destination, attached_outputs
+from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.send.encoding import Origin
 from broker.task_health import FATAL_ERRORS
@@ -320,7 +321,8 @@ class AckAndSendHandlers:
                 self._on_acknowledged(topic.name)
             callback(outcome)
 
-        sends, queue = self._writer.sends_of(local), (local.group, topic.name, request.queue_id)
+        sends = self._writer.sends_of(local)
+        queue = GroupQueue(local.group, topic.name, request.queue_id)
         for send in sends:
             if send.topic.name == topic.name and admit_oldest_output(
                 context, queue, request.queue_offset, len(send.body)

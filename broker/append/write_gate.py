@@ -179,18 +179,19 @@ class WriteGate:
         if not self._accepts(holder, topic, is_output=is_output):
             raise DiskFullError(
                 f"further {holder} are refused: the disk is nearly full of messages that must stay"
-                f"{self.largest_kept_clause()}"
+                f"{self.largest_kept_clause(topic)}"
             )
 
     def accepts_kept_topic(self, topic: str, *, is_output: bool) -> bool:
         """Return whether a topic that is kept until consumed may grow."""
         return self._accepts(topic, topic, is_output=is_output)
 
-    def largest_kept_clause(self) -> str:
-        """Return the end of an error that names the topic with the most kept data, if any."""
-        topics = self._holdings(Resource.KEPT_BYTES, "")
-        name = topics.largest()
-        return f" (topic {name} holds {topics.by_topic[name]} bytes of them)" if name else ""
+    def largest_kept_clause(self, topic: str) -> str:
+        """Return the end of an error. It names no other topic, which may be another team's."""
+        topics = self._holdings(Resource.KEPT_BYTES, topic)
+        if topics.largest() != topic:
+            return " (`dledger doctor` shows who holds them)"
+        return f" (topic {topic} holds {topics.by_topic[topic]} bytes of them)"
 
     def count_opened(self, topic: str, size_bytes: int) -> None:
         """Count the space for a new transaction, or with a negative size for one that has ended."""

@@ -53,11 +53,11 @@ class Shortage(NamedTuple):
     is_exhausted: bool
 
     def describe(self, limit_name: str, unit: str) -> str:
-        """Return the reason for an error."""
+        """Return the reason for an error. It names no other topic, which may be another team's."""
+        if self.is_exhausted:
+            return f"{limit_name} is reached"
         who = "topics {} hold" if self.holder.endswith("*") else "topic {} holds"
         blame = f"{who.format(self.holder)} {self.held} {unit}"
-        if self.is_exhausted:
-            return f"{limit_name} is reached" + (f": {blame}" if self.held else "")
         if not self.held:
             blame = f"the request for {self.holder} has too many {unit}"
         return f"the fair share of {limit_name} is reached: {blame}, and the rest is for others"

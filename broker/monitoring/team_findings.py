@@ -14,6 +14,7 @@ from broker.monitoring.finding_texts import describe_pin
 from broker.monitoring.viewer import Viewer
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.team_usage import HELD
+from broker.send.trace_share import trace_refusal
 from broker.teams.reports import usage_of
 from broker.topics.consumption import Consumption
 from dledger.findings import WARNING_SHARE, Finding, Kind, Level
@@ -41,7 +42,7 @@ class TeamFindings:
                 or (quota in AMOUNTS and usage.used >= WARNING_SHARE * team.quotas[quota])
             ]
         if not pressed:
-            return self._unbounded_traces(viewer)
+            return self._of_traces(viewer)
         topics = await self._examples(context.store.topics, viewer.sees_topic)
         groups = await self._examples(context.store.groups, viewer.sees_group)
         targets = await self._examples(context.store.topics, viewer.may_send)
@@ -60,22 +61,12 @@ class TeamFindings:
             if quota is Quota.STORED_BYTES:
                 finding = await self._with_pin(finding, consumption, viewer)
             found.append(finding)
-        return found + self._unbounded_traces(viewer)
+        return found + self._of_traces(viewer)
 
-    def _unbounded_traces(self, viewer: Viewer) -> list[Finding]:
-        """Warn if users who have quotas can fill the disk through the trace topic."""
-        context = self._context
-        has_quotas = any(
-            Quota.STORED_BYTES in each.quotas for each in context.teams.by_name.values()
-        )
-        if not (viewer.sees_all and context.authorizer and has_quotas) or context.teams.owner(
-            TRACE_TOPIC
-        ):
+    def _of_traces(self, viewer: Viewer) -> list[Finding]:
+        if not viewer.sees_topic(TRACE_TOPIC) or not (error := trace_refusal(self._context)):
             return []
-        text = (
-            "every user may send to the trace topic, which no team owns: run "
-            f"`dledger team set {TRACE_TOPIC} --stored-bytes 1GiB`"
-        )
+        text = str(error)
         return [Finding(kind=Kind.TEAM_QUOTA, level=Level.WARNING, text=text, topic=TRACE_TOPIC)]
 
     async def _examples(self, names: Iterable[str], sees: Callable[[str], bool]) -> dict[str, str]:

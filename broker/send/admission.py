@@ -31,6 +31,7 @@ from broker.send.team_admission import (
     is_owed,
     needs_admission,
 )
+from broker.send.trace_share import trace_refusal
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
 from dledger.attributes import MESSAGE_BYTES_MAX, SEND_LIMITS, value_of
 from dledger.codes import (
@@ -41,6 +42,7 @@ from dledger.codes import (
 )
 from dledger.errors import DLedgerError, MessageRejectedError, PermissionDeniedError
 from dledger.message import iter_batch
+from dledger.message.trace import TRACE_TOPIC
 from dledger.model import TopicConfig
 from dledger.resources import Resource
 
@@ -71,7 +73,12 @@ def has_rules(topic: TopicConfig, context: BrokerContext) -> bool:
     """Return whether even a plain message for a topic needs the general handler."""
     name = topic.name
     is_special = name.startswith(GROUP_TOPIC_PREFIXES) or name.endswith(EXCHANGE_SUFFIX)
-    if is_special or topic_refusal(name, topic, context) or needs_admission(context, name):
+    if (
+        is_special
+        or name == TRACE_TOPIC
+        or topic_refusal(name, topic, context)
+        or needs_admission(context, name)
+    ):
         return True
     return bool(topic.attributes) and (
         topic.has_priorities
@@ -187,6 +194,8 @@ class SendAdmission:
         admit_lite(context, topic, header.properties, batch, is_limited=is_limited)
         if not is_limited:
             return
+        if topic.name == TRACE_TOPIC and (refusal := trace_refusal(context)):
+            raise refusal
         self._check_size(send)
         if send.due_ms:
             self._check_delayed(send)

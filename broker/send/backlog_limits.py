@@ -163,7 +163,7 @@ class BacklogLimits:
         if needs_room and not gate.accepts_kept_topic(topic.name, is_output=is_output):
             if is_measured:
                 self._measure_owed_rows(topic, 0)  # a refused send owes nothing
-            cause = _NO_ROOM + gate.largest_kept_clause()
+            cause = _NO_ROOM + gate.largest_kept_clause(topic.name)
             if topic.name in gate.held_topics:
                 cause += ", as must consumed ones until every other broker group responds"
             raise DiskFullError(self._refusal(topic, cause)).because(Refusal.BACKLOG_FULL)
@@ -176,7 +176,7 @@ class BacklogLimits:
                 lambda queue: not gate.accepts_kept_topic(queue.name, is_output=is_output),
             )
             if full is not None:
-                cause = _NO_ROOM + gate.largest_kept_clause()
+                cause = _NO_ROOM + gate.largest_kept_clause(topic.name)
                 raise DiskFullError(self._refusal(full, cause)).because(Refusal.BACKLOG_FULL)
         if not policy.has_backlog_limit:
             return None

@@ -3,6 +3,7 @@
 import itertools
 import json
 import math
+import random
 from functools import partial
 
 import pytest
@@ -10,8 +11,10 @@ from msgspec.structs import replace
 
 from dledger import Admin, DLedgerError, GroupConfig, Message, Producer
 from dledger.attributes import QUOTA_MESSAGES, RESERVE_HOURS
+from dledger.message.trace import TRACE_TOPIC
 from dledger.testing import LocalCluster
 from tests.support.commands import run_command
+from tests.support.sending_ways import fail_at_first_refusal
 from tests.support.users import cluster_with_users
 
 DAY_S = 86_400
@@ -131,8 +134,16 @@ def test_a_rate_keeps_its_owner_when_a_manager_extends_the_topic(tmp_path, monke
             assert root.topic("t")["broker-b"].attributes == rate
 
 
-def test_doctor_asks_for_a_team_for_the_trace_topic(run):
-    run("root", "team set lab --stored-bytes 1GiB")
-    assert "no team owns" in run("root", "doctor")
-    run("root", "team set RMQ_SYS_TRACE_TOPIC --stored-bytes 1GiB")
-    assert "no team owns" not in run("root", "doctor")
+def test_traces_take_only_a_tenth_of_the_log(rights, run):
+    run("root", "config set store.retention_bytes=20MiB")
+    trace = Message(TRACE_TOPIC, random.randbytes(3 << 20))
+    with Producer("p", **rights.known["shop"]) as producer:
+        producer.send(trace)
+        assert "trace topic refuses" in run("root", "doctor --json")
+        fail_at_first_refusal(producer)
+        with pytest.raises(DLedgerError, match="trace topic refuses"):
+            producer.send(Message(TRACE_TOPIC, b"x"))
+        run("root", f"team set {TRACE_TOPIC} --stored-bytes 1GiB")
+        producer.send(Message(TRACE_TOPIC, b"x"))
+    run("root", f"team delete {TRACE_TOPIC}")
+    run("root", "config set store.retention_bytes=0")

@@ -85,7 +85,10 @@ def fill_disk(user):
     wait_until(lambda: len(findings(user, Kind.KEPT_DISK)) == len(queues))
 
 
-def test_kept_disk_blames_the_group_that_pins_it_even_after_a_failover():
+def test_kept_disk_blames_the_group_that_pins_it_even_after_a_failover(monkeypatch):
+    # Other writers would make the disks seem to differ, and the leadership move.
+    target = "dledger.testing.server_loader.store.filesystem.OsFileSystem.free_bytes"
+    monkeypatch.setattr(target, lambda *_: 1 << 34)
     with LocalCluster(3, settings=NO_ROOM) as cluster:
         user = {"nameserver": cluster.nameserver}
         fill_disk(user)
@@ -306,7 +309,6 @@ def test_topics_and_groups_name_their_largest_owner(users, kind):
 def test_team_quota_is_shown_to_the_team_and_ends_when_it_is_raised(users):
     operator, hog, calm = users
     with clients(operator) as (admin, producer):
-        admin.teams().set("RMQ_SYS_TRACE_TOPIC", stored_bytes=1 << 30)
         admin.teams().set("hog-ml", stored_bytes=1000)
         create_kept(admin, "hog-ml-jobs", "hog-ml-workers")
         producer.send(Message("hog-ml-jobs", bytes(1000)))

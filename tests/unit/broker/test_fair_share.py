@@ -53,4 +53,4 @@ def test_the_limit_itself_names_the_largest_holder():
         assert holdings.largest() == largest
     assert holdings.by_topic == {"a": 2}
     reason = holdings.shortage("c", 1, 2, 2).describe("x = 2", "ids")
-    assert reason == "x = 2 is reached: topic a holds 2 ids"
+    assert reason == "x = 2 is reached"

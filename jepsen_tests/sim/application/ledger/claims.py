@@ -111,13 +111,12 @@ def diagnoses(journal: Journal) -> Iterator[str]:
     """`doctor` reports a problem while a topic refuses sends for its backlog."""
     if journal.scenario.faults:
         return  # the leader may not have responded to `doctor`
+    if journal.scenario.may_lack_room:
+        return  # a send may wait behind one that another limit refuses, and not be repeated
     refusals = journal.failures("would exceed backlog")
     for diagnosis, (sent, refusal) in itertools.product(journal.diagnoses, refusals):
         topic, at_s = sent.topic, diagnosis.begin_s
-        # A producer repeats a refused send, unless it waits behind one that another limit refuses.
-        may_wait = journal.scenario.may_lack_room
-        first_s = refusal.end_s if may_wait else refusal.begin_s + _ANSWERED_S
-        is_refusing = first_s <= at_s <= refusal.end_s - _ANSWERED_S
+        is_refusing = refusal.begin_s + _ANSWERED_S <= at_s <= refusal.end_s - _ANSWERED_S
         if not is_refusing or any(topic in text for _, text in diagnosis.problems):
             continue
         since_s = refusal.begin_s - _SETTLED_S
