@@ -453,7 +453,7 @@ async def test_ids_take_at_most_their_share_of_the_disk(tmp_path, monkeypatch):
         await send(group.client, range(20))
         monkeypatch.setattr(limit, "DISK_SHARE_MAX", 1e-12)
         answer = await group.client.send("t", b"", properties={DEDUP_ID_PROPERTY: "new"})
-        assert "of the disk, is reached: topic t holds" in answer.remark
+        assert "of the disk, is reached; add disk space" in answer.remark
         assert "add disk space" in answer.remark
         assert await send(group.client, [3]) == [3]
         assert (await group.client.send("t", b"")).code == 0

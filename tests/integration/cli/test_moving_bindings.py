@@ -96,7 +96,7 @@ def test_a_forgotten_broker_group_gets_no_sends_until_it_has_the_new_bindings(th
     three.cluster.restart()
     three.cluster.wait_until_serving()
     assert writable() == {"broker-a"}
-    assert "broker-b gets no sends" in three.disagreements()
+    assert "broker-b gets no sends" in three.disagreements(code=4)
     assert "omit --no-topics" in three.run("broker-group add broker-b --no-topics", code=2)
     three.run("broker-group add broker-b")
     assert routing_keys(three, "broker-b") == ["invoice", "reminder"]
