@@ -16,6 +16,7 @@ from dledger import (
     Message,
     MessageQueue,
     Producer,
+    PushConsumer,
     SimpleConsumer,
 )
 from dledger.codes import DEAD_LETTER_PREFIX, EXCHANGE_SUFFIX, RequestCode
@@ -265,3 +266,11 @@ def test_a_new_message_for_a_dead_letter_topic_passes_the_quotas(admin, producer
     producer.send(Message(name, b"x"))
     with refused("stored bytes"):
         producer.send(Message(DEAD_LETTER_PREFIX + name, b"x"))
+
+
+def test_a_consumer_does_not_start_without_room_for_its_group(cluster, admin, name):
+    admin.create_group(GroupConfig(name=name))
+    admin.teams().set(name, groups=1)
+    options = {"subscriptions": {name: "*"}, "nameserver": cluster.nameserver}
+    with refused("quota of consumer groups"), PushConsumer(f"{name}-new", **options):
+        pass
