@@ -22,6 +22,7 @@ from dledger.teams import SEND_RATES, Quota, Team
 # In units of `limits.pending_bytes_max`: the appender, Raft and the deferred applies hold less.
 _IN_FLIGHT_FACTOR: Final = 3
 _COPY_MARK: Final = f"{Property.RETRY_TOPIC}\x01"
+_LITE_REPLAY_MARK: Final = f"{Property.ONLY_FOR_GROUP}\x01"  # lite consumers have no retry topic
 
 
 def has_send_rate(team: Team | None) -> bool:
@@ -47,9 +48,12 @@ def needs_admission(context: BrokerContext, topic: str) -> bool:
 
 def is_owed(send: EncodedSend) -> bool:
     """Return whether no quota of a team may refuse a send."""
-    return send.origin.is_output or (
-        send.topic.name.startswith(GROUP_TOPIC_PREFIXES) and _COPY_MARK in send.header.properties
-    )
+    if send.origin.is_output:
+        return True
+    topic, properties = send.topic, send.header.properties
+    if topic.name.startswith(GROUP_TOPIC_PREFIXES):
+        return _COPY_MARK in properties
+    return _LITE_REPLAY_MARK in properties and topic.is_lite
 
 
 class TeamCharge:

@@ -13,6 +13,7 @@ from dledger import (
     AsyncAdmin,
     DLedgerError,
     GroupConfig,
+    LiteConsumer,
     Message,
     MessageQueue,
     Producer,
@@ -274,3 +275,14 @@ def test_a_consumer_does_not_start_without_room_for_its_group(cluster, admin, na
     options = {"subscriptions": {name: "*"}, "nameserver": cluster.nameserver}
     with refused("quota of consumer groups"), PushConsumer(f"{name}-new", **options):
         pass
+
+
+def test_a_full_team_can_replay_the_dead_letters_of_lite_consumers(cluster, admin, producer, name):
+    parent = f"{name}-chats"
+    admin.create_topic(parent, lite=True, broker_names=["broker-a"])
+    producer.send(Message(parent, b"x").with_lite_topic("a"))
+    admin.teams().set(name, stored_bytes=1)
+    with LiteConsumer(name, parent, lite_topics="*", nameserver=cluster.nameserver) as consumer:
+        consumer.reject(consumer.receive()[0])
+        admin.replay_dead_letters(name)
+        assert consumer.receive()
