@@ -111,7 +111,8 @@ class Holdings:
             return self.exhaustion(used, limit)
         for holder, divisor in ((topic, RESERVE_DIVISOR), *_prefixes_of(topic)):
             held = (self._topics if holder == topic else self._prefixes).get(holder, 0)
-            if exceeds_share(held, added, used, limit, LAST_DIVISOR if is_output else divisor):
+            for_outputs = max(LAST_DIVISOR, 2 * divisor)  # always beyond the producers
+            if exceeds_share(held, added, used, limit, for_outputs if is_output else divisor):
                 return Shortage(holder, held, used, limit, is_exhausted=False)
         return None
 

@@ -54,3 +54,9 @@ def test_the_limit_itself_names_the_largest_holder():
     assert holdings.by_topic == {"a": 2}
     reason = holdings.shortage("c", 1, 2, 2).describe("x = 2", "ids")
     assert reason == "x = 2 is reached"
+
+
+def test_producers_leave_room_for_outputs_under_a_common_first_word():
+    holdings = Holdings()
+    assert sum(fill(holdings, f"prod-{each}") for each in "abcd") == 950
+    assert fill(holdings, "prod-tasks", is_output=True) == 25
