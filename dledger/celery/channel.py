@@ -142,7 +142,12 @@ class Channel(RoutingChannel):
         """
         if self.closed:  # kombu keeps the old channel if it reconnects during a declaration
             raise ConnectionError("the channel is closed: publish on a new channel")
-        self._send(message, self.route(message, exchange, routing_key))
+        destination = self.route(message, exchange, routing_key)
+        if exchange.endswith(".pidbox"):  # a full team must be able to stop its tasks
+            with self._as_outputs([(message, destination)]):
+                self._send(message, destination)
+        else:
+            self._send(message, destination)
         self.revoke_delayed(message, exchange)
 
     def revoke_delayed(self, message: dict[str, Any], exchange: str) -> None:

@@ -100,9 +100,10 @@ async def _recall(cluster_client: ClusterClient, broker_name: str, timer: TimerI
     try:
         payload = as_revoked(to_payload(await client.admin.message(timer.offset_message_id)))
         is_exchange = timer.topic.endswith(EXCHANGE_SUFFIX)
-        await cluster_client.send(
-            *to_message(payload, Destination(timer.topic, timer.tags, is_exchange))
-        )
+        with client.producer.sending_output(timer.topic):  # it replaces an accepted task
+            await cluster_client.send(
+                *to_message(payload, Destination(timer.topic, timer.tags, is_exchange))
+            )
     except (DLedgerError, ValueError, KeyError) as error:
         text = "cannot tell the workers that a delayed task was revoked: task=%s error=%s"
         logger.warning(text, timer.keys, error)

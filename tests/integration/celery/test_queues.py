@@ -312,3 +312,12 @@ def test_after_a_timeout_sends_fail_at_once_until_a_broker_is_back(name, monkeyp
             cluster.restart()
             cluster.wait_until_serving()
             publish(retry=True)
+
+
+def test_a_full_team_can_revoke_a_delayed_task(replicated, name):
+    with replicated.app(control_exchange=name) as app, replicated.admin() as admin:
+        result = app.send_task("later", queue=name, countdown=3600)
+        admin.teams().set(name, stored_bytes=1)
+        result.revoke()
+        assert admin.teams().get(name).highest("delayed_messages").used == 0
+        assert sum(each.offset_max for each in admin.bounds(name)) == 1  # the revoked copy
