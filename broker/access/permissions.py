@@ -19,6 +19,7 @@ from broker.access.plain_sends import is_plain_send
 from broker.system_topics import CARRIER_TOPICS
 from dledger.access.policies import Action, Kind, RequiredPermission
 from dledger.codes import (
+    DEAD_LETTER_PREFIX,
     GROUP_TOPIC_PREFIXES,
     PROBE_GROUP,
     REPLAY_GROUP,
@@ -126,6 +127,8 @@ def on_group(
         if name == PROBE_GROUP and command.code == Code.GET_CONSUMER_LIST_BY_GROUP:
             return ()
         if name in _TOOLS and command.code in _READING:
+            if name == REPLAY_GROUP and command.ext.get("topic", "").startswith(DEAD_LETTER_PREFIX):
+                return ()  # the rules for the dead letters' own consumer group decide
             return [RequiredPermission(Kind.GROUP, name, actions, is_implicit=True)]
         return [_named(Kind.GROUP, name, actions)] if name or not is_optional else ()
 

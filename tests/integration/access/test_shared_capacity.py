@@ -4,7 +4,7 @@ import pytest
 
 from dledger import Admin, AsyncAdmin, GroupConfig, Message, Producer
 from dledger.client.admin.users import UserRule
-from dledger.codes import DEDUP_ID_PROPERTY, EXT_DELAYED, EXT_OUTPUT
+from dledger.codes import DEDUP_ID_PROPERTY, EXT_DELAYED, EXT_OUTPUT, REPLAY_GROUP
 from dledger.codes import RequestCode as Code
 from dledger.errors import BrokerResponseError, DLedgerError
 from dledger.message import encode_batch_element
@@ -152,3 +152,14 @@ def test_a_viewer_may_move_a_subscribed_group_unless_that_pins_messages(rights):
         for queue in (limited, free):
             with pytest.raises(BrokerResponseError, match=NEEDS_SUB):
                 admin.move_offset("red-old", queue, 1)
+
+
+def test_a_wide_deny_rule_leaves_a_user_its_own_dead_letters(rights):
+    who = rights.user("green", ("Group:green", "All"))
+    rule = UserRule(resource="Group:*", actions=("All",), allow=False)
+    rights.manage(lambda users: users.grant("green", [rule]))
+    own, other = (consumed_queue(rights, f"%DLQ%{each}", REPLAY_GROUP) for each in ("green", "tan"))
+    with Admin(**who) as admin:
+        admin.set_committed(REPLAY_GROUP, own, 2)
+        with pytest.raises(BrokerResponseError, match="Group:tan"):
+            admin.set_committed(REPLAY_GROUP, other, 2)
