@@ -157,7 +157,7 @@ def up(
                     raise typer.Exit(ExitCode.FAILED)
                 return
             print_notice("Ctrl-C stops the cluster.")
-            _watch_processes(cluster, stopping)
+            _watch_processes(cluster, stopping, set(failures))
         finally:
             if not detach:  # on any exit, including a broken pipe
                 report_stopped(web_console.stop(), STOP_GRACE_S)
@@ -314,9 +314,8 @@ def stop_signals(detach: bool) -> Iterator[threading.Event]:
             signal.signal(number, handler)
 
 
-def _watch_processes(cluster: LocalCluster, stopping: threading.Event) -> None:
-    """Report processes that exit or are restarted, until `stopping` is set."""
-    down_now = set(cluster.failures())
+def _watch_processes(cluster: LocalCluster, stopping: threading.Event, down_now: set[str]) -> None:
+    """Report exits and restarts until `stopping` is set. `down_now` has been reported already."""
     while not stopping.wait(_CHECK_S):
         cluster.refresh()
         failures = cluster.failures()
