@@ -148,16 +148,17 @@ def first_finding(nameserver):
 
 async def test_one_of_forty_teams_exhausts_each_resource_in_turn(rights):
     async with AsyncAdmin(**rights.own) as root, contextlib.AsyncExitStack() as stack:
-        culprit, *others = await asyncio.gather(
-            *(enroll(stack, root, rights.nameserver, f"team{each}") for each in range(40))
-        )
+        culprit, *others = [
+            await enroll(stack, root, rights.nameserver, f"team{each}") for each in range(40)
+        ]
 
         async def check_isolation_and_blame(text):
             found = await asyncio.to_thread(first_finding, rights.nameserver)
             names = found.get("topic", ""), found.get("group", "")
             assert any(f"{culprit.name}-" in name for name in names), found
             assert text in found["text"]
-            await asyncio.gather(*map(Tenant.work, others))
+            for start in range(0, len(others), 10):
+                await asyncio.gather(*map(Tenant.work, others[start : start + 10]))
 
         await root.teams().set(culprit.name, delivery_bytes_per_second=1)
         await culprit.send_bytes(0)
