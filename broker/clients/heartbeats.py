@@ -193,12 +193,14 @@ class ClientHandlers(Service):
 
         Raises:
             GroupOfflineError: The group has no consumers.
+            TeamCountError: It cannot have any, because its team has too many groups.
         """
         header = command.header(GetConsumerListHeader)
         ids = self._context.clients.client_ids(header.consumer_group, header.topic)
         if header.consumer_group in self._released and _ignores_disconnects(command):
             ids = [_PLACEHOLDER_ID]
         if not ids:
+            self._context.team_usage.check_creation(Quota.GROUPS, [header.consumer_group])
             raise GroupOfflineError(f"no consumer for this group, {header.consumer_group}")
         connection.reply(command, body=encode_consumer_ids(ids))
 
