@@ -27,7 +27,6 @@ from broker.handler_registry import HandledBy, handles
 from broker.runtime.client_registry import ClientIdentity, SubscriptionDiffersError, latest
 from broker.service import Service
 from broker.topics.catalog import Catalog
-from broker.topics.consumption import awaited_groups
 from broker.topics.subscribers import Subscribers
 from dledger.attributes import GUARD, REFUSE, WARN, value_of
 from dledger.codes import LANGUAGE, RequestCode, ResponseCode
@@ -223,7 +222,7 @@ class ClientHandlers(Service):
             compile_sql(str(wanted.get("subString") or ""))
         if isinstance(body, dict) and isinstance(wanted, dict) and command.language == LANGUAGE:
             group = str(body.get("group") or "")
-            self._check_group_fits(group, str(wanted.get("topic") or ""))
+            self._context.team_usage.check_creation(Quota.GROUPS, [group])
             self._check_same_filter(group, str(body.get("clientId") or ""), wanted)
         connection.reply(command)
 
@@ -323,12 +322,6 @@ class ClientHandlers(Service):
         # Ordered consumers release their queue locks only some time after their queues.
         prefix = group_prefix(group.encode())
         return any(True for _ in self._context.store.rows.scan(LOCKS, prefix, limit=1))
-
-    def _check_group_fits(self, group: str, topic: str) -> None:
-        """A consumer must not start if its topic would keep nothing for it."""
-        refusal = self._context.team_usage.creation_refusal(Quota.GROUPS, [group])
-        if refusal and group not in awaited_groups(self._context, topic):
-            raise refusal
 
     def _check_same_filter(self, group: str, client_id: str, wanted: dict[str, object]) -> None:
         config = self._context.store.group(group)

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.topic_groups import topics_of
 from broker.runtime.usage import Usage
 from broker.service import Service
 from broker.system_topics import is_system_group
@@ -106,7 +107,8 @@ class TeamUsage(Service):
     def creation_refusal(self, quota: Quota, names: Iterable[str]) -> TeamCountError | None:
         """Return the error for topics or consumer groups that do not all fit, or None.
 
-        The retry and dead-letter topics of a consumer group always fit.
+        The retry and dead-letter topics of a consumer group always fit. So does a consumer group
+        for which a topic already waits, such as one from another broker group.
         """
         known = self._known(quota)
         added: dict[str, set[str]] = {}
@@ -185,7 +187,9 @@ class TeamUsage(Service):
         return None if team is None or is_built_in(name) else team
 
     def _is_owed(self, quota: Quota, name: str) -> bool:
-        group = group_of_topic(name) if quota is Quota.TOPICS else None
+        if quota is Quota.GROUPS:
+            return bool(topics_of(self._store.rows, name))
+        group = group_of_topic(name)
         return group in self._store.groups or (Quota.GROUPS, group) in self._creating
 
     def _names_by_team(self, quota: Quota) -> defaultdict[str, set[str]]:

@@ -201,15 +201,16 @@ class Subscribers(Service):
 
     def _table_entries(self, new: list[Subscription]) -> list[bytes]:
         context = self._context
-        groups = sorted({group for _, group, _ in new})
-        fitting = {group for group in groups if self._has_room(group)}
+        fitting = set()
+        for group in sorted({group for _, group, _ in new}):  # each takes room from the next
+            if self._has_room(group):
+                fitting.add(group)
+            if context.store.group(group) is None and self._catalog.may_create_group(group):
+                self._catalog.ensure_group_soon(group)
         added = defaultdict[int, list[Pair]](list)  # by age
         for topic, group, age_ms in new:
             if group in fitting or (context.store.topic(topic) and context.store.group(group)):
                 added[age_ms].append((topic, group))
-        for group in groups:
-            if context.store.group(group) is None and self._catalog.may_create_group(group):
-                self._catalog.ensure_group_soon(group)
         changes = [
             topic_groups.ChangeTopicGroups(pairs, subscribed_ms=_subscribed_ms(context, age_ms))
             for age_ms, pairs in added.items()

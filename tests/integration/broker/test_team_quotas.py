@@ -26,6 +26,7 @@ from dledger.grpc.codes import Code
 from dledger.message.binding_rules import BindingRule
 from dledger.remoting.bodies.pop import BindingChange
 from tests.support import grpc_clients
+from tests.support.commands import run_command
 from tests.support.realistic_cluster import RealisticCluster
 from tests.support.sending_ways import (
     ALERT,
@@ -284,5 +285,19 @@ def test_a_full_team_can_replay_the_dead_letters_of_lite_consumers(cluster, admi
     admin.teams().set(name, stored_bytes=1)
     with LiteConsumer(name, parent, lite_topics="*", nameserver=cluster.nameserver) as consumer:
         consumer.reject(consumer.receive()[0])
-        admin.replay_dead_letters(name)
+        run_command("dlq", "replay", name, nameserver=cluster.nameserver)
         assert consumer.receive()
+
+
+def test_a_group_follows_its_topic_beyond_the_quota(cluster, admin, producer, name):
+    at, other = {"nameserver": cluster.nameserver}, f"{name}-b"
+    admin.create_topic(other, queue_count=1, broker_names=["broker-b"])
+    for each in (name, other):
+        run_command("consumer", "reset", "--group", each, "--topic", each, "--to", "earliest", **at)
+    admin.teams().set(name, groups=1)
+    admin.create_topic(other, queue_count=1)
+    for queue in admin.queues(other):
+        producer.send(Message(other, queue.broker_name.encode()), queue=queue)
+    with PushConsumer(other, subscriptions={other: "*"}, **at) as consumer:
+        received = itertools.islice(consumer.messages(idle_timeout_s=60), 2)
+        assert {message.body for message in received} == {b"broker-a", b"broker-b"}
