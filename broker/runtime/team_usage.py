@@ -21,6 +21,7 @@ from broker.service import Service
 from broker.system_topics import is_system_group
 from dledger.codes import Refusal
 from dledger.errors import FlowControlError, PermissionDeniedError
+from dledger.group_names import FAILURES_SUFFIX
 from dledger.resources import Resource
 from dledger.teams import Quota, Team, TeamDirectory, group_of_topic
 from store.state.state_store import StateStore
@@ -108,7 +109,8 @@ class TeamUsage(Service):
         """Return the error for topics or consumer groups that do not all fit, or None.
 
         The retry and dead-letter topics of a consumer group always fit. So does a consumer group
-        for which a topic already waits, such as one from another broker group.
+        for which a topic already waits, such as one from another broker group, and the one that
+        reports the failed tasks of an existing group.
         """
         known = self._known(quota)
         added: dict[str, set[str]] = {}
@@ -188,7 +190,9 @@ class TeamUsage(Service):
 
     def _is_owed(self, quota: Quota, name: str) -> bool:
         if quota is Quota.GROUPS:
-            return bool(topics_of(self._store.rows, name))
+            queue, suffix, rest = name.partition(FAILURES_SUFFIX)
+            reports_failures = bool(suffix) and not rest and queue in self._store.groups
+            return reports_failures or bool(topics_of(self._store.rows, name))
         group = group_of_topic(name)
         return group in self._store.groups or (Quota.GROUPS, group) in self._creating
 

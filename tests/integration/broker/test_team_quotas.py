@@ -301,3 +301,11 @@ def test_a_group_follows_its_topic_beyond_the_quota(cluster, admin, producer, na
     with PushConsumer(other, subscriptions={other: "*"}, **at) as consumer:
         received = itertools.islice(consumer.messages(idle_timeout_s=60), 2)
         assert {message.body for message in received} == {b"broker-a", b"broker-b"}
+
+
+def test_a_task_queue_gets_its_group_for_failures_beyond_the_quota(admin, name):
+    admin.teams().set(name, groups=1)
+    for group in (name, f"{name}%failures"):
+        admin.create_group(GroupConfig(name=group))
+    with refused("quota of consumer groups"):
+        admin.create_group(GroupConfig(name=f"{name}%failures%failures"))
