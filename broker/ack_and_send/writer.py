@@ -52,6 +52,7 @@ class OutputWriter:
                     command,
                     header_of(outputs, output),
                     lambda _: self.with_topics(connection, command, outputs, then),
+                    is_output=True,
                 )
                 return
         then()

@@ -40,6 +40,8 @@ class TeamQuotaError(FlowControlError):
 class TeamCountError(PermissionDeniedError):
     """A team may have no further topic or consumer group."""
 
+    refusal = Refusal.TEAM_COUNT
+
 
 class TeamUsage(Service):
     """The amounts that count toward the teams' quotas. No check has an effect."""

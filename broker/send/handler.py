@@ -223,7 +223,7 @@ class SendHandlers:
             self._append(connection, command, header, topic)
         else:
             then = partial(self._append, connection, command, header)
-            self.create_topic(connection, command, header, then)
+            self.create_topic(connection, command, header, then, is_output=header.output)
 
     def create_topic(
         self,
@@ -231,6 +231,8 @@ class SendHandlers:
         command: Command,
         header: _Header,
         then: Callable[[TopicConfig], None],
+        *,
+        is_output: bool,
     ) -> None:
         """Create the topic of a send and pass it to `then`, or respond with an error.
 
@@ -258,7 +260,8 @@ class SendHandlers:
                 created(None, refusal)
                 return
             try:
-                self._context.team_usage.check_creation(Quota.TOPICS, [name])
+                if not is_output:
+                    self._context.team_usage.check_creation(Quota.TOPICS, [name])
                 self._catalog.ensure_topic(config, created, groups)
             except InvariantError:
                 raise

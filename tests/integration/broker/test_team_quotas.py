@@ -309,3 +309,10 @@ def test_a_task_queue_gets_its_group_for_failures_beyond_the_quota(admin, name):
         admin.create_group(GroupConfig(name=group))
     with refused("quota of consumer groups"):
         admin.create_group(GroupConfig(name=f"{name}%failures%failures"))
+
+
+def test_an_output_creates_its_topic_beyond_the_quota(cluster, admin, producer, name):
+    admin.teams().set(name, topics=1)
+    producer.send(Message(name, b"x"))
+    with consumer_of(cluster, name, name) as consumer:
+        consumer.ack_and_send(consumer.receive()[0], [Message(f"{name}-out", b"x")])

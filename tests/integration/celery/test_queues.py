@@ -321,3 +321,13 @@ def test_a_full_team_can_revoke_a_delayed_task(replicated, name):
         result.revoke()
         assert admin.teams().get(name).highest("delayed_messages").used == 0
         assert sum(each.offset_max for each in admin.bounds(name)) == 1  # the revoked copy
+
+
+def test_a_running_task_reaches_a_new_queue_of_a_full_team(replicated, name, monkeypatch):
+    run = SimpleNamespace(prepare_send=lambda call: call(), send=lambda call, _: call())
+    with replicated.app() as app, replicated.admin() as admin:
+        admin.create_topic(name)
+        admin.teams().set(name, topics=1)
+        monkeypatch.setattr("dledger.celery.follow_ups.current_run", lambda: run)
+        app.send_task("next", queue=f"{name}-new")
+        wait_until(lambda: f"{name}-new" in admin.topics())
