@@ -23,7 +23,7 @@ from broker.context import BrokerContext
 from broker.dedup.limit import id_limit
 from broker.dedup.peers import IDS_PER_QUERY, TIMEOUT_S, PeerUnavailableError, TopicPeers
 from broker.dedup.table import IdTable, Prefetched, PrefetchNeededError
-from broker.messages.fair_share import is_in_reserve
+from broker.messages.fair_share import Shortage, is_in_reserve
 from broker.replicated.feature_levels import Level
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
@@ -135,8 +135,7 @@ class Admission(Service):
         self._drop_resolved()
         limit, used = id_limit(context), self._table.count + len(self._appending)
         if used + count > limit.id_count:
-            ids = context.usage.holdings(Resource.DEDUP_IDS)
-            raise limit.error(ids.exhaustion(used, limit.id_count))
+            raise limit.error(Shortage(limit.id_count))
         for topic, added in (shares or {}).items():
             ids = context.usage.holdings(Resource.DEDUP_IDS, topic)
             if shortage := ids.shortage(topic, added, used, limit.id_count, is_output=is_output):

@@ -16,6 +16,7 @@ from broker.dedup.log_rows import is_live, read_live_rows
 from broker.dedup.peers import TopicPeers
 from broker.dedup.table import IdTable
 from broker.handler_registry import HandledBy, handles
+from broker.messages.fair_share import Shortage
 from broker.other_groups import OtherGroups
 from broker.replicated import dedup_table, id_ranges
 from broker.replicated.commands import encode_entry
@@ -29,7 +30,6 @@ from dledger.remoting.bodies.dedup import CopiedIds, CopyIds, JoinTopic
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from dledger.resources import Resource
 
 COPY_ROWS_MAX: Final = 512
 COPY_IDS_MAX: Final = 8192
@@ -175,8 +175,8 @@ class DedupHandlers:
         if new:
             context.gate.check()
             if sum(row.count for row in new) > import_room(context):
-                limit, ids = id_limit(context), context.usage.holdings(Resource.DEDUP_IDS)
-                raise limit.error(ids.exhaustion(ids.total, limit.id_count))
+                limit = id_limit(context)
+                raise limit.error(Shortage(limit.id_count))
             await context.raft.submit(encode_entry(PutIds(context.group_clock.now_ms(), new)))
         connection.reply(command)
 

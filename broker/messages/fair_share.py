@@ -20,7 +20,7 @@ from dledger.codes import RETRY_PREFIX
 # A reserve is the limit divided by one of these, rounded down.
 RESERVE_DIVISOR: Final = 5
 TWO_WORDS_DIVISOR: Final = 10
-LAST_DIVISOR: Final = 20  # for the first word, and for the outputs of consumers
+LAST_DIVISOR: Final = 20  # for the first word; no reserve against outputs is larger
 _WORDS: Final = re.compile(r"(.+?[-_%|])(.+?[-_%|])?")
 
 
@@ -41,20 +41,18 @@ class Shortage(NamedTuple):
     """The reason why a topic gets no more of a resource.
 
     Attributes:
-        holder: A topic, or a prefix and "*". If `is_exhausted`, the largest topic, if there is one.
-        held, used, limit: The holder's amount, that of all holders, and the limit for the latter.
-        is_exhausted: Whether any topic would be refused.
+        limit: The limit for all holders together.
+        holder: A topic, or a prefix and "*". Empty if the limit itself refuses every topic.
+        held: The holder's amount.
     """
 
-    holder: str
-    held: int
-    used: int
     limit: int
-    is_exhausted: bool
+    holder: str = ""
+    held: int = 0
 
     def describe(self, limit_name: str, unit: str) -> str:
         """Return the reason for an error. It names no other topic, which may be another team's."""
-        if self.is_exhausted:
+        if not self.holder:
             return f"{limit_name} is reached"
         who = "topics {} hold" if self.holder.endswith("*") else "topic {} holds"
         blame = f"{who.format(self.holder)} {self.held} {unit}"
@@ -95,11 +93,6 @@ class Holdings:
             self._largest = max(self._topics, key=self._topics.__getitem__, default=None)
         return self._largest
 
-    def exhaustion(self, used: int, limit: int) -> Shortage:
-        """Return the reason for a refusal by the limit itself."""
-        largest = self.largest() or ""
-        return Shortage(largest, self._topics.get(largest, 0), used, limit, is_exhausted=True)
-
     def shortage(
         self, topic: str, added: int, used: int, limit: int, *, is_output: bool = False
     ) -> Shortage | None:
@@ -108,12 +101,12 @@ class Holdings:
         The outputs of consumers may go further, so that a pipeline stops at its first stage.
         """
         if used + added > limit:
-            return self.exhaustion(used, limit)
+            return Shortage(limit)
         for holder, divisor in ((topic, RESERVE_DIVISOR), *_prefixes_of(topic)):
             held = (self._topics if holder == topic else self._prefixes).get(holder, 0)
             for_outputs = max(LAST_DIVISOR, 2 * divisor)  # always beyond the producers
             if exceeds_share(held, added, used, limit, for_outputs if is_output else divisor):
-                return Shortage(holder, held, used, limit, is_exhausted=False)
+                return Shortage(limit, holder, held)
         return None
 
 

@@ -42,9 +42,8 @@ class Usage(Service):
     ) -> None:
         """`limit` returns the current limit for all topics together, or None if there is none."""
         self.limit = limit
-        self.on_change: Callable[[Resource, str, int], None] = lambda *_: (
-            None
-        )  # of a topic's amount
+        # Called with each change of a topic's amount.
+        self.on_change: Callable[[Resource, str, int], None] = lambda *_: None
         self._store = store
         self._log = log
         self._holdings = {resource: Holdings() for resource in Resource}
@@ -128,9 +127,7 @@ class Usage(Service):
     def exhaustion(self, resource: Resource, amount: int = 1) -> Shortage | None:
         """Like `shortage`, for work that only the limit itself refuses, such as a retry."""
         used, limit = self.used(resource), self.limit(resource)
-        if limit is None or used + amount <= limit:
-            return None
-        return self.holdings(resource).exhaustion(used, limit)
+        return Shortage(limit) if limit is not None and used + amount > limit else None
 
     async def refresh(self) -> None:
         """Measure all that has changed, a little in each loop iteration."""
