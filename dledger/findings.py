@@ -64,6 +64,7 @@ class Kind(StrEnum):
     RETENTION = "retention"
     SUBSCRIPTIONS = "subscriptions"
     REPAIR = "repair"
+    NO_GROUP = "no-group"
     DISABLED = "disabled"
     UNREADABLE = "unreadable"
     CRASH_LOOP = "crash-loop"
@@ -204,6 +205,11 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.REPAIR: Advice(
         f"{_CONSUMERS}#damaged-messages",
         "keep the other replicas running, so that the leader can fetch an intact copy",
+    ),
+    Kind.NO_GROUP: Advice(
+        f"{_CONSUMERS}#refused-reads",
+        "create the consumer group, or raise its team's quota; topics keep no messages for a "
+        "group that is refused",
     ),
     Kind.DISABLED: Advice(f"{_CONSUMERS}#refused-reads", "enable it with `mqadmin updateSubGroup`"),
     Kind.UNREADABLE: Advice(f"{_CONSUMERS}#refused-reads", "allow reading in the topic's settings"),

@@ -28,7 +28,6 @@ from dledger.allocation import strategy
 from dledger.codes import RETRY_PREFIX, Permission
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
-    GroupNotFoundError,
     InvalidParameterError,
     PermissionDeniedError,
     TopicNotFoundError,
@@ -137,10 +136,6 @@ class AssignmentHandlers:
 
     async def _ensure_group(self, name: str) -> None:
         """Create a consumer group if it is missing, as the first heartbeat of a member would."""
-        if self._context.store.group(name) is not None:
-            return
-        if not self._catalog.may_create_group(name):
-            raise GroupNotFoundError("subscription group does not exist")
         await await_created(partial(self._catalog.ensure_group, name), f"group {name}")
 
     # --- routes ---------------------------------------------------------------------------------

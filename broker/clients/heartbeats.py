@@ -25,6 +25,7 @@ from broker.filters.tags import check_subscription_size, is_sql
 from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.runtime.client_registry import ClientIdentity, SubscriptionDiffersError, latest
+from broker.runtime.consumer_activity import Refusal
 from broker.service import Service
 from broker.topics.catalog import Catalog
 from broker.topics.subscribers import Subscribers
@@ -192,14 +193,14 @@ class ClientHandlers(Service):
 
         Raises:
             GroupOfflineError: The group has no consumers.
-            TeamCountError: It cannot have any, because its team has too many groups.
+            GroupNotFoundError, TeamCountError: It cannot have any, because it may not be created.
         """
         header = command.header(GetConsumerListHeader)
         ids = self._context.clients.client_ids(header.consumer_group, header.topic)
         if header.consumer_group in self._released and _ignores_disconnects(command):
             ids = [_PLACEHOLDER_ID]
         if not ids:
-            self._context.team_usage.check_creation(Quota.GROUPS, [header.consumer_group])
+            self._catalog.check_group(header.consumer_group)
             raise GroupOfflineError(f"no consumer for this group, {header.consumer_group}")
         connection.reply(command, body=encode_consumer_ids(ids))
 
@@ -374,9 +375,9 @@ class ClientHandlers(Service):
         store = self._context.store
         group = store.group(consumer.group)
         if group is None:
-            if not self._catalog.may_create_group(consumer.group):
-                return False
-            if self._context.team_usage.creation_refusal(Quota.GROUPS, [consumer.group]):
+            if error := self._catalog.group_refusal(consumer.group):
+                refusal = Refusal(self._context.clock.wall_ms(), "", str(error))
+                self._context.activity.refused(consumer.group, refusal)
                 return False
             self._catalog.ensure_group_soon(consumer.group)
             group = GroupConfig(name=consumer.group)

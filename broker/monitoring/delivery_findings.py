@@ -24,6 +24,7 @@ from dledger.remoting.bodies.backlogs import Hold, LiteMessage
 from dledger.units import format_duration
 
 SCAN_MAX_S: Final = 2.0  # a request that times out would lose the findings about sends too
+HEARTBEAT_RECENT_MS: Final = 35_000  # clients send one at least every 30 s
 
 
 class DeliveryFindings:
@@ -39,7 +40,16 @@ class DeliveryFindings:
         """Return the findings that concern a viewer, the longest wait first."""
         deadline_s = self._context.clock.monotonic() + SCAN_MAX_S
         async with self._scanning:
-            return await self._scan(viewer, deadline_s)
+            return [*await self._scan(viewer, deadline_s), *self._of_missing_groups(viewer)]
+
+    def _of_missing_groups(self, viewer: Viewer) -> Iterator[Finding]:
+        """Yield the findings about consumers whose group may not be created. They have no lag."""
+        context = self._context
+        since_ms = context.clock.wall_ms() - HEARTBEAT_RECENT_MS
+        for group, refusal in context.activity.refusals_since(since_ms).items():
+            if context.store.group(group) is None and viewer.sees_group(group):
+                text = f"the consumers of {group} are refused: {refusal.text}"
+                yield Finding(kind=Kind.NO_GROUP, level=Level.WARNING, text=text)
 
     async def _scan(self, viewer: Viewer, deadline_s: float) -> list[Finding]:
         context = self._context

@@ -39,7 +39,6 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
     FlowControlError,
-    GroupNotFoundError,
     InvalidParameterError,
     NotFoundError,
     NotLeaderError,
@@ -196,10 +195,7 @@ class OffsetHandlers:
             else:
                 self._record_activity(*queue_ref, offset)
 
-        name = header.consumer_group
-        if self._context.store.group(name) is None and not self._catalog.may_create_group(name):
-            raise _unknown_group(name)
-        self._catalog.ensure_group(name, with_group)
+        self._catalog.ensure_group(header.consumer_group, with_group)
 
     def _confirm(
         self,
@@ -400,7 +396,3 @@ def _check_queue(topic: TopicConfig, queue_id: int, limit: int) -> None:
         raise InvalidParameterError(
             f"queueId[{queue_id}] is illegal, topic {topic.name} has {limit} queues"
         )
-
-
-def _unknown_group(name: str) -> GroupNotFoundError:
-    return GroupNotFoundError(f"subscription group [{name}] does not exist")

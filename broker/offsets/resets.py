@@ -36,7 +36,6 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
     FlowControlError,
-    GroupNotFoundError,
     InvalidParameterError,
 )
 from dledger.message import validate_group
@@ -46,7 +45,6 @@ from dledger.remoting.admin_headers import CloneGroupOffsetHeader, ResetOffsetHe
 from dledger.remoting.bodies.queue_stats import encode_offset_table
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-from dledger.teams import Quota
 
 logger = logging.getLogger(__name__)
 
@@ -304,9 +302,7 @@ class ResetHandlers:
 
     def _check_group(self, name: str) -> None:
         validate_group(name)
-        if self._context.store.group(name) is None and not self._catalog.may_create_group(name):
-            raise GroupNotFoundError(f"subscription group [{name}] does not exist")
-        self._context.team_usage.check_creation(Quota.GROUPS, [name])
+        self._catalog.check_group(name)
         online = self._context.clients.consumer_group(name)
         if online is not None and online.message_model == "BROADCASTING":
             raise InvalidParameterError(

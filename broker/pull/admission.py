@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from broker.context import BrokerContext
 from broker.replicated.lite_table import LiteTable
+from broker.runtime.consumer_activity import Refusal
 from broker.topics.catalog import Catalog
 from dledger.attributes import GUARD, REFUSE, value_of
 from dledger.codes import Permission
 from dledger.errors import (
-    GroupNotFoundError,
     InvalidParameterError,
     NotLeaderError,
     PermissionDeniedError,
@@ -17,7 +17,6 @@ from dledger.errors import (
 from dledger.message import validate_group
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.clients import SubscriptionData
-from dledger.teams import Quota
 
 _READ = int(Permission.READ)
 
@@ -86,9 +85,9 @@ def check_group_may_consume(
     group = context.store.group(name)
     if group is None:
         validate_group(name)
-        if not catalog.may_create_group(name):
-            raise GroupNotFoundError(f"subscription group [{name}] does not exist")
-        context.team_usage.check_creation(Quota.GROUPS, [name])
+        if error := catalog.group_refusal(name):
+            context.activity.refused(name, Refusal(context.clock.wall_ms(), "", str(error)))
+            raise error
         catalog.ensure_group_soon(name)
     else:
         check_may_consume(group)

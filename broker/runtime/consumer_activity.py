@@ -113,6 +113,10 @@ class Activity:
         """Return the latest refusal of a consumer group, if any."""
         return self._refusals.get(group)
 
+    def refusals_since(self, since_ms: int) -> dict[str, Refusal]:
+        """Return the latest refusal of each consumer group that has had one since a time."""
+        return {group: each for group, each in self._refusals.items() if each.at_ms >= since_ms}
+
     def period(self, queue: GroupQueue) -> Period | None:
         """Return the period that this replica last proposed for a queue, if it is known."""
         return self._periods.get(queue)

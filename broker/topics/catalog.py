@@ -21,7 +21,13 @@ from broker.runtime.team_usage import TeamUsage
 from broker.tasks import await_callback
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
 from dledger.codes import RETRY_PREFIX, Permission, ResponseCode
-from dledger.errors import DLedgerError, FlowControlError, InvariantError, RequestError
+from dledger.errors import (
+    DLedgerError,
+    FlowControlError,
+    GroupNotFoundError,
+    InvariantError,
+    RequestError,
+)
 from dledger.message import validate_group
 from dledger.model import GroupConfig, TopicConfig
 from dledger.teams import Quota
@@ -177,9 +183,20 @@ class Catalog:
             self._propose(command, config.name, self._topics, TopicConfig)
             self._commit_initial_offsets(config, groups)
 
-    def may_create_group(self, name: str) -> bool:
-        """Return whether a consumer group may be created automatically on first use."""
-        return self._config.auto_create_groups or names.is_system_group(name)
+    def group_refusal(self, name: str) -> DLedgerError | None:
+        """Return why a missing consumer group may not be created on first use, or None."""
+        if name in self._store.groups or names.is_system_group(name):
+            return None
+        if not self._config.auto_create_groups:
+            return GroupNotFoundError(
+                f"subscription group [{name}] does not exist, and auto_create_groups is off"
+            )
+        return self._team_usage.creation_refusal(Quota.GROUPS, [name])
+
+    def check_group(self, name: str) -> None:
+        """Raise the error of `group_refusal`, if any."""
+        if refusal := self.group_refusal(name):
+            raise refusal
 
     def ensure_group(self, name: str, callback: Created[GroupConfig]) -> None:
         """Create a consumer group unless it exists, and pass its configuration to `callback`.
@@ -194,9 +211,9 @@ class Catalog:
             callback(existing, None)
             return
         validate_group(name)
+        self.check_group(name)
         self._gate.check()
         check_capacity("groups_max", self._config.limits.groups_max, self._store.groups, {name})
-        self._team_usage.check_creation(Quota.GROUPS, [name])
         if self._groups.join(name, callback):
             command = commands.encode_put_group(GroupConfig(name=name), only_create=True)
             self._propose(command, name, self._groups, GroupConfig)

@@ -205,7 +205,7 @@ class Subscribers(Service):
         for group in sorted({group for _, group, _ in new}):  # each takes room from the next
             if self._has_room(group):
                 fitting.add(group)
-            if context.store.group(group) is None and self._catalog.may_create_group(group):
+            if context.store.group(group) is None:
                 self._catalog.ensure_group_soon(group)
         added = defaultdict[int, list[Pair]](list)  # by age
         for topic, group, age_ms in new:
@@ -263,7 +263,7 @@ def _interim_entries(
     wanted = defaultdict[str, dict[str, int]](dict)
     for topic, name, age_ms in subscriptions:
         wanted[name][topic] = _subscribed_ms(context, age_ms)
-    for name in filter(catalog.may_create_group, wanted):
+    for name in wanted:
         if context.store.group(name) is None:
             catalog.ensure_group_soon(name)
     for name, topics in wanted.items():

@@ -10,7 +10,16 @@ from typer.testing import CliRunner
 
 from cli.diagnosis.cluster_status import collect_status
 from cli.main import app
-from dledger import Admin, AsyncAdmin, DLedgerError, GroupConfig, Message, Producer, ProducerConfig
+from dledger import (
+    Admin,
+    AsyncAdmin,
+    DLedgerError,
+    GroupConfig,
+    Message,
+    Producer,
+    ProducerConfig,
+    PushConsumer,
+)
 from dledger.access.credentials import Credentials
 from dledger.errors import FlowControlError
 from dledger.findings import Kind, Level
@@ -364,3 +373,16 @@ def test_backlogs_that_were_not_measured_in_time_are_unknown(monkeypatch):
         admin.create_topic("jobs", backlog_messages_max=5)
         monkeypatch.setattr(f"{BROKER}.monitoring.topic_findings.SURVEYS_MAX_S", -1)
         assert json.loads(run(cluster, "doctor", "--json").stdout)["verdict"] == "unknown"
+
+
+def test_a_consumer_whose_group_may_not_be_created_is_reported(caplog):
+    with LocalCluster(1, settings={"auto_create_groups": False}) as cluster:
+        user = {"nameserver": cluster.nameserver}
+        with Admin(**user) as admin:
+            admin.create_topic("t", queue_count=1)
+            with PushConsumer("billing", subscriptions={"t": "*"}, **user):
+                wait_until(lambda: "until the consumer group is created" in caplog.text)
+                [finding] = findings(user, Kind.NO_GROUP)
+                assert "[billing] does not exist, and auto_create_groups is off" in finding.text
+                admin.create_group(GroupConfig(name="billing"))
+                assert not findings(user, Kind.NO_GROUP)

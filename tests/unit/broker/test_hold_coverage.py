@@ -29,7 +29,6 @@ PATHS = (
 )
 
 BAD_REQUEST = "the caller gets the error, and a valid request gets the message"
-NO_GROUP = "the consumer group does not exist, which the tools report instead"
 REPEATED = "the client or the broker repeats the request at once"
 NOTHING = "no message is left for this request"
 RESULT = "the selection is complete"
@@ -65,8 +64,7 @@ REFUSALS = {
         ("check_readable: PermissionDeniedError", Kind.UNREADABLE),
         ("check_may_consume: PermissionDeniedError", Kind.DISABLED),
         ("check_group: check_pull", Kind.DELIVERY_QUOTA),
-        ("check_group_may_consume: GroupNotFoundError", NO_GROUP),
-        ("check_group_may_consume: check_creation", NO_GROUP),
+        ("check_group_may_consume: group_refusal", Kind.NO_GROUP),
         ("check_not_lite: PermissionDeniedError", Kind.NO_CONSUMER),
         ("check_filter: check_same_filter", Kind.SUBSCRIPTIONS),
     ],
@@ -131,7 +129,10 @@ def refusals(function):
     for node in ast.walk(function):
         if isinstance(node, ast.Call):
             name = ast.unparse(node.func).rpartition(".")[2]
-            if re.fullmatch(r"\w+Error|check(_\w+)?|admit_\w+", name) and name != "InvariantError":
+            if (
+                re.fullmatch(r"\w+(Error|_refusal)|check(_\w+)?|admit_\w+", name)
+                and name != "InvariantError"
+            ):
                 yield name
 
 
@@ -165,6 +166,7 @@ def test_every_listed_kind_is_reported():
     listed = [why for sites in REFUSALS.values() for _, why in sites]
     listed += [why for whys in EXITS.values() for why in whys]
     reported = kinds_in("monitoring/delivery_holds.py") | {*KINDS.values()}
+    reported |= kinds_in("monitoring/delivery_findings.py") & {Kind.NO_GROUP}  # it has no backlog
     assert {why for why in listed if isinstance(why, Kind)} <= reported
     assert kinds_in("pop/selection.py") == set(OF_SELECTION)
 

@@ -98,6 +98,7 @@ FUNCTIONS = {
     "topics/automatic_attributes.py:check_unchanged": [RACE],
     "topics/catalog.py:await_created": [RACE],
     "topics/catalog.py:check_capacity": [Kind.TOPICS],
+    "topics/catalog.py:group_refusal": [Kind.NO_GROUP],
     "topics/catalog.py:definite_failure": [RACE],
     "transactions/service.py:_check_ended": [NO_SEND] * 2,
     "transactions/service.py:_check_immunity": [NO_SEND],
