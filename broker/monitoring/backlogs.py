@@ -86,35 +86,33 @@ class Backlogs:
         count = 0
         groups = {*self._store.groups_with_offsets(), *self._context.clients.consumer_groups()}
         for group in sorted(groups):
-            found = self.of_group(group, group_offsets(self._context, group))
-            yield from found
-            count += len(found)
+            for backlog in self.of_group(group, group_offsets(self._context, group)):
+                yield backlog
+                count += 1
             if count >= count_max:
                 return
 
-    def of_group(self, group: str, offsets: Mapping[tuple[str, int], int]) -> list[Backlog]:
-        """Return a consumer group's backlog in each topic that it consumes.
+    def of_group(self, group: str, offsets: Mapping[tuple[str, int], int]) -> Iterator[Backlog]:
+        """Yield a consumer group's backlog in each topic that it consumes.
 
         Args:
             group: The consumer group.
             offsets: Its offsets by topic and queue id, from `group_offsets`.
         """
         if self._context.clients.is_broadcasting(group):
-            return []  # any stored offsets are not those of its members
-        found = []
+            return  # any stored offsets are not those of its members
         for name in sorted({name for name, _ in offsets}):
             topic = self._store.topic(name)
             if topic is None or not self._is_awaited(group, name):
                 continue
+            current = self._current_offsets(group, topic, offsets)
             lags = {
-                queue_id: queue_lag(
-                    self._context, group, topic, queue_id, offsets.get((name, queue_id))
-                )
+                queue_id: queue_lag(self._context, group, topic, queue_id, current.get(queue_id))
                 for queue_id in range(topic.read_queue_count)
             }
             # A pop stops at the first queues that fill it, so the others may have no offset yet.
             if not any(lag.is_popped for lag in lags.values()):
-                lags = {queue: lag for queue, lag in lags.items() if (name, queue) in offsets}
+                lags = {queue: lag for queue, lag in lags.items() if queue in current}
             waiting = [
                 FirstUnconsumed(topic.topic_id, queue_id, lag.first)
                 for queue_id, lag in lags.items()
@@ -123,13 +121,24 @@ class Backlogs:
             messages = sum(lag.messages for lag in lags.values())
             unacked = sum(lag.unacked for lag in lags.values())
             deleted = sum(
-                self._deleted(topic, queue_id, offsets[name, queue_id])
+                self._deleted(topic, queue_id, current[queue_id])
                 for queue_id, lag in lags.items()
-                if lag.first > offsets.get((name, queue_id), lag.first)
+                if lag.first > current.get(queue_id, lag.first)
             )
             leased = sum(lag.unacked for lag in lags.values() if lag.is_popped)
-            found.append(Backlog(name, group, messages, waiting, unacked, deleted, leased))
-        return found
+            yield Backlog(name, group, messages, waiting, unacked, deleted, leased)
+
+    def _current_offsets(
+        self, group: str, topic: TopicConfig, offsets: Mapping[tuple[str, int], int]
+    ) -> dict[int, int]:
+        """Read a topic's offsets again, because callers let the event loop run between topics."""
+        current = {}
+        for queue_id in range(topic.read_queue_count):
+            stored = self._store.consumer_offset(group, topic.name, queue_id)
+            offset = offsets.get((topic.name, queue_id)) if stored is None else stored
+            if offset is not None:
+                current[queue_id] = offset
+        return current
 
     def _is_awaited(self, group: str, topic: str) -> bool:
         is_subscribed = self._context.clients.subscription(group, topic) is not None

@@ -105,7 +105,9 @@ class ConsumerStatusHandlers:
                 consumed.update(online.subscriptions)
             if name in visible:
                 own = {key: at for key, at in offsets.items() if key[0] in topic_names}
-                groups.append(self._group(command, name, own, seen, retries[name], deleted[name]))
+                groups.append(
+                    await self._group(command, name, own, seen, retries[name], deleted[name])
+                )
         if sees_all:
             self._backlogs.forget(seen)
         topics = [
@@ -181,7 +183,7 @@ class ConsumerStatusHandlers:
                 found[group] = timers.count_of(topic)
         return found
 
-    def _group(
+    async def _group(
         self,
         command: Command,
         name: str,
@@ -191,10 +193,11 @@ class ConsumerStatusHandlers:
         deleted: int,
     ) -> GroupBacklog:
         context, store = self._context, self._context.store
-        backlogs = self._backlogs.of_group(name, offsets)
+        backlogs = []
         rate = 0.0
         oldest: tuple[int, str, FirstUnconsumed | None] = (0, "", None)
-        for backlog in backlogs:
+        async for backlog in self._paced(self._backlogs.of_group(name, offsets)):
+            backlogs.append(backlog)
             if (flow := context.statistics.group(name, backlog.topic)) is not None:
                 rate += flow.messages.minute(context.clock.monotonic()).per_second
             for first in backlog.waiting:

@@ -334,6 +334,21 @@ def test_findings_examine_one_topic_of_a_group_at_a_time(tmp_path, monkeypatch):
     assert {len(dict(list(call.args[1]))) for call in of_group.call_args_list} == {1}
 
 
+def test_a_backlog_counts_from_the_offset_at_its_turn(tmp_path, monkeypatch):
+    async def run():
+        async with single_broker(tmp_path) as (broker, client):
+            rig = Rig(broker, client, monkeypatch)
+            await rig.start(pops=True)
+            await client.create_topic("a", queues=1)
+            await rig.submit(CommitOffsets([("g", "a", 0, 0), ("g", "t", 0, 0)]))
+            backlogs = delivery_findings.Backlogs(broker._services.context, None).all(10)
+            assert next(backlogs).topic == "a"
+            await rig.submit(CommitOffsets([("g", "t", 0, 2)]))
+            assert next(backlogs).messages == 1
+
+    asyncio.run(run())
+
+
 def test_the_probe_for_retention_examines_no_consumer_group(tmp_path, monkeypatch):
     async def run():
         async with single_broker(tmp_path) as (broker, client):
