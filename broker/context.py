@@ -73,6 +73,7 @@ class BrokerContext:
         pid: The process ID shown to operators.
         counters: Event counters shown in the runtime information.
         shared_host: Returns the packed `shared_address` while this replica listens on it.
+        client_addresses: Returns the `host:port` of each open connection, by protocol.
         state_repairs: Returns the number of replaced files of the state, by kind.
         message_ages: The ages of stored messages, for their time to live.
         timer_bodies: The messages of pending timers.
@@ -109,6 +110,7 @@ class BrokerContext:
     pid: int = field(default_factory=os.getpid)
     counters: Counters = field(default_factory=Counters)
     shared_host: Callable[[], bytes] = bytes
+    client_addresses: Callable[[], dict[str, list[str]]] = dict
     state_repairs: Callable[[], dict[str, int]] = dict
     message_ages: MessageAges = field(init=False)
     timer_bodies: TimerBodies = field(init=False)

@@ -206,6 +206,16 @@ class Forwarder(Service):
         self._waiting = LeaderWaitQueue()
         self._has_waiters = False  # reset when a forward succeeds
 
+    @property
+    def count(self) -> int:
+        """The number of long polls or of other requests being forwarded, whichever is larger."""
+        return max(self._count, self._polls)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the requests being forwarded."""
+        return self._bytes
+
     def forward(self, connection: Connection, command: Command) -> None:
         """Forward a request in the background and relay the response.
 

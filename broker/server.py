@@ -498,6 +498,7 @@ class Broker:
         forwarder = self._make_forwarder(context, raft, client, dispatcher)
         shared = SharedAddress(config.shared_address, self._server, self._tasks)
         context.shared_host = lambda: shared.bound_address_packed
+        context.client_addresses = self._client_addresses
         services = make_services(
             context,
             raft,
@@ -535,6 +536,12 @@ class Broker:
         if config.metrics_port is not None:
             self._metrics = self._metrics_server(context, client)
         return services
+
+    def _client_addresses(self) -> dict[str, list[str]]:
+        return {
+            "remoting": [each.peer for each in self._server.connections],
+            "gRPC": [] if self._grpc is None else self._grpc.client_addresses,
+        }
 
     def _metrics_server(self, context: BrokerContext, client: RemotingClient) -> MetricsServer:
         from broker.monitoring.metrics import BrokerMetrics  # the import takes 3 MB of memory

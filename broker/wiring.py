@@ -456,7 +456,7 @@ def make_services(
         subscribers,
         peer_groups,
         QueryHandlers(context, reader),
-        InfoHandlers(context),
+        InfoHandlers(context, forwarder),
         ReplicaHandlers(context),
         LockHandlers(context, lock_clock),
         TransactionHandlers(context, transactions),

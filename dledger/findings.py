@@ -53,6 +53,7 @@ class Kind(StrEnum):
     TOPICS = "topics"
     GROUPS = "groups"
     OVERLOAD = "overload"
+    CLIENTS = "clients"
     TEAM_QUOTA = "team-quota"
     BACKLOG = "backlog"
     LITE_TOPICS = "lite-topics"
@@ -167,6 +168,10 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.OVERLOAD: Advice(
         f"{_RUNBOOKS}#sends-are-slow",
         "check the replicas' disks and network, or limit the producers with `dledger topic quota`",
+    ),
+    Kind.CLIENTS: Advice(
+        f"{_RUNBOOKS}#a-replica-has-too-many-clients",
+        "make the applications reuse and close their clients, or raise the limit",
     ),
     Kind.TEAM_QUOTA: Advice(
         "operations/quotas.md#when-a-team-reaches-a-quota",

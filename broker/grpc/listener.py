@@ -60,6 +60,11 @@ class GrpcListener:
         """The bound port."""
         return self._server.port
 
+    @property
+    def client_addresses(self) -> list[str]:
+        """The `host:port` of each open connection."""
+        return [each.peer for each in self._server.connections]
+
     async def start(self, host: str, port: int) -> None:
         """Start listening and publish the address in the broker context.
 

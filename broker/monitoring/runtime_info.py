@@ -17,7 +17,9 @@ import msgspec
 from broker.access.permissions import GET, on_cluster
 from broker.append.disk_space import DISK_REPORT_FIELD, EXT_DISK_ONLY
 from broker.context import BrokerContext
+from broker.forwarding import Forwarder
 from broker.handler_registry import HandledBy, handles
+from broker.monitoring.client_limits import client_limit_findings
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
 from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
@@ -142,8 +144,9 @@ _WINDOWS_S = (10, 60, 600)
 class InfoHandlers:
     """Handler for GET_BROKER_RUNTIME_INFO. Each replica describes itself."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, forwarder: Forwarder) -> None:
         self._context = context
+        self._forwarder = forwarder
 
     @handles(Code.GET_BROKER_RUNTIME_INFO, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def runtime_info(self, connection: Connection, command: Command) -> None:
@@ -163,6 +166,7 @@ class InfoHandlers:
         now_ms = context.clock.wall_ms()
         certificate_days = days_left(context.config.tls)
         failing = context.tasks.health.failing()
+        client_limits = list(client_limit_findings(context, self._forwarder))
         values: dict[str, object] = {
             "brokerVersionDesc": "dledger",
             "brokerVersion": PROTOCOL_VERSION,
@@ -222,6 +226,7 @@ class InfoHandlers:
             "logScrubPasses": counters.scrub_passes,
             "quotaRefused": context.quotas.refused,
             "subscriptionDifferences": len(context.clients.differences()),
+            "clientLimits": msgspec.json.encode(client_limits).decode(),
             "failingTasks": ";".join(failing),
             **{f"failingTask.{task}": reason for task, reason in failing.items()},
         }

@@ -145,6 +145,7 @@ class RegistryStatistics:
     """The size of the registry."""
 
     consumer_group_count: int
+    producer_group_count: int
     member_count: int
 
 
@@ -452,6 +453,7 @@ class ClientRegistry:
         """Return the size of the registry."""
         return RegistryStatistics(
             consumer_group_count=len(self._consumers),
+            producer_group_count=len(self._producers),
             member_count=self._member_count,
         )
 

@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import msgspec
+
 from cli.output import duration
 from cli.shell_quoting import command_line
 from dledger.codes import DEAD_LETTER_PREFIX
@@ -100,6 +102,7 @@ CHECKS: Final[Mapping[str, Check]] = {
     Kind.OVERLOAD: Check(
         "too many writes wait for replication, so further ones are refused", _NEAR
     ),
+    Kind.CLIENTS: Check("a replica refuses further connections, members or requests", _NEAR),
     Kind.SENDS: Check("", "a leader did not report its limits"),
     Kind.CONSUMER_LAG: Check(
         "",
@@ -119,6 +122,7 @@ class Observation:
         address: The address that was queried.
         table: The replica's runtime information, or None if the request failed.
         denial: The auth error, if the replica denied the request.
+        refusal: The reason, if the replica refused the connection.
         sampled_ms: The local wall clock time halfway between request and response.
         round_trip_ms: The request's duration, which limits the accuracy of clock comparisons.
         settings: The settings that must match across the broker group, as strings.
@@ -129,6 +133,7 @@ class Observation:
     address: str
     table: Mapping[str, str] | None
     denial: str = ""
+    refusal: str = ""
     sampled_ms: float = 0.0
     round_trip_ms: float = 0.0
     settings: Mapping[str, str] = field(default_factory=dict)
@@ -148,8 +153,8 @@ class Observation:
 
     @property
     def is_responding(self) -> bool:
-        """Whether the replica responded, even if with an auth error."""
-        return self.table is not None or bool(self.denial)
+        """Whether the replica responded, even if with an error."""
+        return self.table is not None or bool(self.denial or self.refusal)
 
     @property
     def serves(self) -> bool:
@@ -187,7 +192,7 @@ def diagnose(
         findings.append(Finding(kind=Kind.QUORUM, level=Level.PROBLEM, text=text))
     for group in sorted({each.group for each in replicas}):
         members = [each for each in replicas if each.group == group]
-        findings += _quorum(group, members)
+        findings += [*_quorum(group, members), *_client_limits(group, members)]
         if not any(each.serves for each in members):
             subscription_errors = [*subscription_errors, f"no leader of {group} was found"]
         if all(each.table is None for each in members):
@@ -252,7 +257,7 @@ def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     for each in refused:
         text = f"{group}: {each.name} was not checked: {each.denial}"
         yield unknown(Kind.RIGHTS, text)
-    if leader is None and refused:
+    if leader is None and any(each.denial or each.refusal for each in members):
         text = f"{group}: the leader is unknown, since not all replicas could be checked"
         yield unknown(Kind.LEADER, text)
     elif leader is None:
@@ -338,6 +343,20 @@ def _tasks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     if known and not failures:
         text = f"{group}: no background task keeps failing{_except(members, known)}"
         yield Finding(kind=Kind.TASKS, level=Level.GOOD, text=text)
+
+
+def _client_limits(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
+    for each in members:
+        if each.refusal:
+            text = f"{group}: {each.name} refuses new connections: {each.refusal}"
+            yield Finding(kind=Kind.CLIENTS, level=Level.PROBLEM, text=text)
+        try:
+            reported = (each.table or {}).get("clientLimits", "[]")
+            findings = msgspec.json.decode(reported, type=list[Finding])
+        except msgspec.DecodeError as error:
+            findings = [unknown(Kind.CLIENTS, f"sent an invalid report of its clients: {error}")]
+        for finding in findings:
+            yield msgspec.structs.replace(finding, text=f"{group}: {each.name} has {finding.text}")
 
 
 def _except(members: Sequence[Observation], known: Sequence[Observation]) -> str:

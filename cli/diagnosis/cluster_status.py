@@ -33,7 +33,7 @@ from dledger.codes import (
     RequestCode,
     ResponseCode,
 )
-from dledger.errors import DLedgerError, NotAdmittedError, NotPermittedError
+from dledger.errors import BrokerResponseError, DLedgerError, NotAdmittedError, NotPermittedError
 from dledger.findings import Finding, Kind, Level, by_importance, unknown, worst
 from dledger.remoting.bodies.admin import decode_differences
 from dledger.remoting.bodies.backlogs import decode_retention_risks
@@ -216,15 +216,26 @@ async def _request(
 ) -> Command | str | None:
     """Return the response, the text of an auth error, or None after any other failure."""
     try:
-        response = await remoting.request(address, code, ext, timeout_s=TIMEOUT_S)
-        if response.code == ResponseCode.SUCCESS:
-            return response
-        error = response_error(response, address)
-        return error.remark if isinstance(error, NotPermittedError) else None
-    except NotAdmittedError as error:
-        return str(error)
-    except DLedgerError:
-        return None
+        return await _call(remoting, address, code, ext)
+    except DLedgerError as error:
+        return _denial(error) or None
+
+
+async def _call(
+    remoting: RemotingClient, address: str, code: RequestCode, ext: Ext = None
+) -> Command:
+    """Return a successful response, or raise `DLedgerError`."""
+    response = await remoting.request(address, code, ext, timeout_s=TIMEOUT_S)
+    if response.code != ResponseCode.SUCCESS:
+        raise response_error(response, address)
+    return response
+
+
+def _denial(error: DLedgerError) -> str:
+    """Return the text of an auth error, or "" for any other."""
+    if isinstance(error, NotPermittedError):
+        return error.remark
+    return str(error) if isinstance(error, NotAdmittedError) else ""
 
 
 async def _routes(remoting: RemotingClient, address: str) -> Routes | str | None:
@@ -271,22 +282,21 @@ async def _observe_all(
 
 async def _observe(remoting: RemotingClient, group: str, address: str, clock: Clock) -> Observation:
     began_s, at_ms = clock.monotonic(), clock.wall_ms()
-    response = await _request(remoting, address, RequestCode.GET_BROKER_RUNTIME_INFO)
+    try:
+        response = await _call(remoting, address, RequestCode.GET_BROKER_RUNTIME_INFO)
+        table = decode_kv_table(response.body)
+    except DLedgerError as error:
+        if isinstance(error, BrokerResponseError) and error.code == ResponseCode.SYSTEM_BUSY:
+            return Observation(group=group, address=address, table=None, refusal=error.remark)
+        return Observation(group=group, address=address, table=None, denial=_denial(error))
     took_ms = (clock.monotonic() - began_s) * 1000
-    table: dict[str, str] | None = None
-    if isinstance(response, Command):
-        try:
-            table = decode_kv_table(response.body)
-        except DLedgerError:
-            table = None
     return Observation(
         group=group,
         address=address,
         table=table,
-        denial=response if isinstance(response, str) else "",
         sampled_ms=at_ms + took_ms / 2,
         round_trip_ms=took_ms,
-        settings={} if table is None else await _group_settings(remoting, address),
+        settings=await _group_settings(remoting, address),
     )
 
 

@@ -381,7 +381,7 @@ def _topics(
 def _replica(seen: Observation, newest: int) -> ReplicaRow:
     table = seen.table
     if table is None:
-        role = "unknown" if seen.denial else "silent"
+        role = "unknown" if seen.is_responding else "silent"
         return ReplicaRow(name=seen.name, address=seen.address, role=role)
     ratio = _number(table.get("commitLogDiskRatio", ""))
     return ReplicaRow(

@@ -2,7 +2,8 @@
 
 import asyncio
 import json
-from contextlib import contextmanager
+import socket
+from contextlib import ExitStack, contextmanager
 from unittest.mock import AsyncMock
 
 import pytest
@@ -21,10 +22,12 @@ from dledger import (
     PushConsumer,
 )
 from dledger.access.credentials import Credentials
+from dledger.codes import RequestCode
 from dledger.errors import FlowControlError
 from dledger.findings import Kind, Level
 from dledger.raft.node import RaftNode
 from dledger.remoting.client import RemotingClient
+from dledger.remoting.commands import encode_request
 from dledger.testing import LocalCluster
 from tests.support.users import cluster_with_users
 from tests.support.waiting import wait_until
@@ -386,3 +389,27 @@ def test_a_consumer_whose_group_may_not_be_created_is_reported(caplog):
                 assert "[billing] does not exist, and auto_create_groups is off" in finding.text
                 admin.create_group(GroupConfig(name="billing"))
                 assert not findings(user, Kind.NO_GROUP)
+
+
+def test_a_replica_at_its_connection_limit_is_not_reported_as_down():
+    settings = {"limits": {"connections_max": 30}}
+    with LocalCluster(1, settings=settings) as cluster, ExitStack() as sockets:
+        user = {"nameserver": cluster.nameserver}
+        host, port = cluster.address(cluster.leader()).split(":")
+
+        def connect(count):
+            for _ in range(count):
+                connection = sockets.enter_context(socket.create_connection((host, int(port))))
+                connection.sendall(encode_request(RequestCode.GET_BROKER_CONFIG, 1))
+                assert connection.recv(1)
+
+        assert not findings(user, Kind.CLIENTS)
+        connect(21)
+        [warning] = findings(user, Kind.CLIENTS)
+        assert warning.level is Level.WARNING
+        assert "of them from 127.0.0.1; the limit is 30" in warning.text
+        connect(15)
+        [problem] = findings(user)
+        assert "refuses new connections: connections_max = 30 is reached" in problem.text
+        sockets.close()
+        wait_until(lambda: not findings(user))

@@ -70,7 +70,7 @@ FUNCTIONS = {
     "delays/admission.py:topic_of": [RACE],
     "delays/limits.py:_refuse": [Kind.DELAYED],
     "forwarding.py:_attempt": [Kind.LEADER],
-    "forwarding.py:forward": ["a burst at one follower, which the leader cannot see"] * 2,
+    "forwarding.py:forward": [Kind.CLIENTS] * 2,
     "replicated/feature_levels.py:check_level": [Kind.VERSIONS],
     "runtime/quotas.py:check_pull": [NO_SEND],
     "runtime/quotas.py:check_send": [REQUEST, Kind.RATE_QUOTA],
