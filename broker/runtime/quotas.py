@@ -9,7 +9,9 @@ cost, so small sends get through while large ones wait. A send that costs more t
 capacity needs only that half and may overdraw the bucket; otherwise it might never pass. A batch
 that costs more than `BATCH_MAX_S` is refused permanently, since it would shut out all other sends.
 
-Pulls and pops are trimmed to the tokens that are left.
+Pulls and pops are trimmed to the tokens that are left. A consumer group that has just received
+messages waits until its team's bucket is half full; otherwise the group that retries fastest would
+take every token.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ from dledger.teams import DELIVERY_RATES, SEND_RATES, Quota, Team, TeamDirectory
 
 BATCH_MAX_S: Final = 2.0
 _SHARE_S: Final = 0.5  # the tokens that any send can pass with, in seconds of quota
+_TURN_S: Final = 0.5  # after a delivery, the other groups of the team go first
 _TRACKED_MAX: Final = 50_000
 _ROUNDING: Final = 1e-6
 _THROTTLING_S: Final = 5.0  # after a shortage; clients retry sooner
@@ -106,6 +109,7 @@ class Quotas:
         self._teams = teams or TeamDirectory()
         # By kind, name and quota names: the configuration that was read, and its buckets.
         self._known: dict[tuple[str, str, _Names], tuple[_Config, list[_Limit]]] = {}
+        self._delivered_s: dict[str, float] = {}  # by consumer group with a quota
         self.refused = 0
 
     def check_send(
@@ -162,8 +166,10 @@ class Quotas:
         Raises:
             PullQuotaExceededError: The quota named in the message is exhausted.
         """
+        had_turn = group and now_s - self._delivered_s.get(group.name, -math.inf) < _TURN_S
         for limit in self._of_group(group, now_s):
-            if not limit.admits(1, now_s):
+            cost = limit.rate if had_turn and limit.name in DELIVERY_RATES else 1
+            if not limit.admits(cost, now_s):
                 raise PullQuotaExceededError(self._refuse(limit, now_s))
 
     def trim_pull(
@@ -179,7 +185,10 @@ class Quotas:
 
     def pulled(self, group: GroupConfig | None, count: int, size_bytes: int, now_s: float) -> None:
         """Charge delivered messages to the quotas of a consumer group and its team."""
-        _charge(self._of_group(group, now_s), count, size_bytes, now_s)
+        if group and (limits := self._of_group(group, now_s)):
+            _charge(limits, count, size_bytes, now_s)
+            if count:
+                self._delivered_s[group.name] = now_s
 
     def send_limits(self, topic: TopicConfig, now_s: float) -> dict[str, float]:
         """Return the rates of a topic's own quotas that throttle it now, by name. Has no effect."""
@@ -199,9 +208,11 @@ class Quotas:
 
     def forget(self, topics: Iterable[str], groups: Iterable[str]) -> None:
         """Drop the quota usage of deleted topics and consumer groups."""
-        for kind, names in (("topic", topics), ("consumer group", groups)):
-            for name in names:
-                self._known.pop((kind, name, _ATTRIBUTES), None)
+        for name in topics:
+            self._known.pop(("topic", name, _ATTRIBUTES), None)
+        for name in groups:
+            self._known.pop(("consumer group", name, _ATTRIBUTES), None)
+            self._delivered_s.pop(name, None)
 
     def _refuse(self, limit: _Limit, now_s: float) -> str:
         self.refused += 1

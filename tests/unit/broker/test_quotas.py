@@ -1,5 +1,7 @@
 """Tests for the token buckets that enforce message and byte quotas."""
 
+from contextlib import suppress
+
 import pytest
 
 from broker.runtime.quotas import PullQuotaExceededError, QuotaExceededError, Quotas
@@ -137,3 +139,18 @@ def test_a_replay_stops_the_sends_of_its_team_only_briefly():
     quotas = Quotas(TeamDirectory([Team("shop", ("shop",), {"send_messages_per_second": 1})]))
     quotas.charge_send(TopicConfig(name="%RETRY%shop"), 1000, 1, 0.0, is_owed=True)
     quotas.check_send(TopicConfig(name="shop"), 1, 1, 3.0)
+
+
+def test_a_group_that_retries_slowly_gets_a_part_of_its_teams_rate():
+    quotas = Quotas(TeamDirectory([Team("shop", ("shop-",), {Quota.DELIVERY_MESSAGES: 20})]))
+    delivered = {"shop-fast": 0, "shop-slow": 0}
+    for tick in range(2000):
+        for name in delivered if tick % 100 == 0 else ["shop-fast"]:
+            group, now_s = GroupConfig(name=name), tick / 100
+            with suppress(PullQuotaExceededError):
+                quotas.check_pull(group, now_s)
+                count, _ = quotas.trim_pull(group, 4, 1, now_s)
+                quotas.pulled(group, count, 1, now_s)
+                delivered[name] += count
+    assert delivered["shop-slow"] == 80
+    assert 400 <= sum(delivered.values()) <= 420
