@@ -210,9 +210,8 @@ class Channel(RoutingChannel):
 
     def _send_outside_task(self, messages: Sequence[_Outgoing], send: Callable[[], None]) -> None:
         """A worker only logs a state that it cannot send, because the error could end it."""
-        ends_task = worker.is_worker() and follow_ups.ended_requests()
         try:
-            with self._as_outputs(messages if ends_task else ()):
+            with self._as_outputs([each for each in messages if worker.ends_task(each[0])]):
                 follow_ups.outside_task(send)
         except DLedgerError as error:
             if not worker.is_worker() or not all(_is_reply(each) for _, each in messages):
@@ -385,6 +384,7 @@ class Channel(RoutingChannel):
             self._prefetch.runs_tasks_inline = worker.runs_tasks_inline()
             report = None
             if (consumer := worker.task_consumer(self, queue)) is not None:
+                worker.mark_receiving_thread()
                 prefork.keep_tasks_in_transit(consumer.pool)
                 report = FailureRecorder(self, consumer).report
             self._shared(queue).consume(partial(self._deliver, deliver, no_ack), report)

@@ -6,14 +6,17 @@ kombu tells a transport neither when a task starts nor when a pool process exits
 from __future__ import annotations
 
 import contextlib
+import os
 import weakref
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, Final
 
 from dledger.celery import chords, follow_ups
 from dledger.errors import DLedgerError
 
 _workers: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+_receiving_pid: Final = ContextVar("dledger_receiving_pid", default=0)  # a fork inherits it
 before_process_exit: Final[list[Callable[[], None]]] = []  # run as a pool process exits
 
 
@@ -29,6 +32,24 @@ def _running() -> list[Any]:
 def is_worker() -> bool:
     """Return whether this process is a Celery worker or one of its pool processes."""
     return bool(_running())
+
+
+def mark_receiving_thread() -> None:
+    """Record that the calling thread receives a worker's tasks."""
+    _receiving_pid.set(os.getpid())
+
+
+def ends_task(payload: dict[str, Any]) -> bool:
+    """Return whether a worker may be sending a message because a task has ended.
+
+    A task that has expired, is revoked or is a dead letter ends without running. That happens on
+    the receiving thread, or on a timer's, where only its parent identifies an error callback.
+    """
+    return is_worker() and bool(
+        _receiving_pid.get() == os.getpid()
+        or (payload.get("headers") or {}).get("parent_id")
+        or follow_ups.ended_requests()
+    )
 
 
 def may_block() -> bool:

@@ -194,3 +194,22 @@ def test_deleting_a_queue_deletes_the_readers_of_its_dead_letters(shop):
         assert f"{shop.group}%failures" in [each.name for each in admin.groups()]
         connection.default_channel.queue_delete(shop.queue)
         assert f"{shop.group}%failures" not in [each.name for each in admin.groups()]
+
+
+@plain
+def test_a_full_team_gets_the_error_callbacks_of_tasks_that_never_ran(shop):
+    @shop.app.task(name="note", shared=False)
+    def note(text):
+        shop.errors.append(text)
+
+    @shop.app.task(name="relay", shared=False)
+    def relay(_request, _error, _traceback):  # Celery calls this kind directly
+        note.delay("dead")
+
+    shop.invert.s(1).on_error(relay.s()).delay()
+    shop.use_up()
+    chord([shop.invert.s(1).set(expires=0.001)])(shop.invert.si(1).on_error(note.si("expired")))
+    with shop.site.admin() as admin:
+        admin.teams().set(shop.group, stored_bytes=1)
+    with start_worker(shop.app):
+        wait_until(lambda: {*shop.errors} == {"dead", "expired"})
