@@ -8,7 +8,7 @@ import pytest
 from celery import chain, chord, signals
 from celery.exceptions import NotRegistered
 
-from dledger import Message, ReplayTarget
+from dledger import GroupConfig, Message, ReplayTarget
 from dledger.client import failed_tasks
 from dledger.client.leasing.pop_requests import Popper
 from dledger.errors import DeadLetteredError
@@ -213,3 +213,14 @@ def test_a_full_team_gets_the_error_callbacks_of_tasks_that_never_ran(shop):
         admin.teams().set(shop.group, stored_bytes=1)
     with start_worker(shop.app):
         wait_until(lambda: {*shop.errors} == {"dead", "expired"})
+
+
+@plain
+def test_a_dead_letter_is_recorded_although_its_pop_uses_up_the_delivery_rate(shop):
+    result, group = shop.invert.delay(1), f"{shop.group}%failures"
+    shop.use_up()
+    with shop.site.admin() as admin:
+        admin.create_group(GroupConfig(name=group))
+        admin.teams().set(group, delivery_messages_per_second=1)
+    with shop.recorded():
+        assert result.state == "FAILURE"
