@@ -376,8 +376,10 @@ class ClientHandlers(Service):
         group = store.group(consumer.group)
         if group is None:
             if error := self._catalog.group_refusal(consumer.group):
-                refusal = Refusal(self._context.clock.wall_ms(), "", str(error))
-                self._context.activity.refused(consumer.group, refusal)
+                # A heartbeat also names the client's groups that read from other broker groups.
+                if any(store.topic(each.topic) for each in consumer.subscriptions):
+                    refusal = Refusal(self._context.clock.wall_ms(), "", str(error))
+                    self._context.activity.refused(consumer.group, refusal)
                 return False
             self._catalog.ensure_group_soon(consumer.group)
             group = GroupConfig(name=consumer.group)

@@ -15,7 +15,7 @@ from broker.context import BrokerContext
 from broker.disk.queue_walk import paced
 from broker.lite.reports import LiteReport
 from broker.monitoring.backlogs import Backlog, Backlogs, FirstUnconsumed, group_offsets
-from broker.monitoring.delivery_holds import DeliveryHolds, DeliveryServices
+from broker.monitoring.delivery_holds import HEARTBEAT_RECENT_MS, DeliveryHolds, DeliveryServices
 from broker.monitoring.viewer import Viewer
 from broker.runtime.background_reads import background_reads
 from dledger.errors import RepairPendingError
@@ -24,7 +24,6 @@ from dledger.remoting.bodies.backlogs import Hold, LiteMessage
 from dledger.units import format_duration
 
 SCAN_MAX_S: Final = 2.0  # a request that times out would lose the findings about sends too
-HEARTBEAT_RECENT_MS: Final = 35_000  # clients send one at least every 30 s
 
 
 class DeliveryFindings:

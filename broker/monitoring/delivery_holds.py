@@ -43,6 +43,8 @@ from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.backlogs import Hold
 from dledger.units import format_duration
 
+HEARTBEAT_RECENT_MS: Final = 35_000  # clients send one at least every 30 s
+
 # The holds that `broker.pop.selection` reports.
 OF_SELECTION: Final = {
     hold.kind: hold
@@ -123,6 +125,12 @@ class DeliveryHolds:
         if context.clients.is_broadcasting(self._group) and not config.consume_broadcast_enable:
             yield Hold(Kind.DISABLED, "broadcasting is disabled for this group", is_stuck=True)
         now_ms = context.clock.wall_ms()
+        refusal = (
+            None if self._group in context.store.groups else context.activity.refusal(self._group)
+        )
+        if refusal and refusal.at_ms >= now_ms - HEARTBEAT_RECENT_MS:
+            text = f"{context.config.broker_name} refuses the consumers: {refusal.text}"
+            yield Hold(Kind.NO_GROUP, text, is_stuck=True)
         history = context.clients.histories.of(self._group)
         if crashes := crash_loop(history, now_ms):
             period, ago = now_ms - crashes[-1].joined_ms, now_ms - crashes[0].at_ms

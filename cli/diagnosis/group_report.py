@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from cli.diagnosis.causes import Reason, State, of_hold, unknown
 from cli.diagnosis.pending_messages import BROADCASTING
 from cli.diagnosis.reasons import Loss, Reasons
+from dledger.findings import Kind
 from dledger.member_events import MemberHistory, fullest
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ def report_of(status: GroupStanding) -> GroupReport:
         retries=[(timer, reasons.of_retry(timer)) for timer in timers],
         losses=[] if reasons.is_broadcasting else reasons.losses(),
         missing={**status.retries.missing, **status.backlogs.missing},
-        lag=None if gaps else sum(row.queue.lag for row in lagging),
+        lag=None if gaps or Kind.NO_GROUP in holds else sum(row.queue.lag for row in lagging),
     )
 
 

@@ -223,6 +223,7 @@ class Rebalancer:
                     error,
                 )
                 self.last_error = error
+                self._session.denials.record(error)
         return len(takeable) == len(added) and not any(results)
 
     def _moved(self, key: tuple[str, str], task: asyncio.Task[bool]) -> None:

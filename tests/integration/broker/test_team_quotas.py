@@ -316,3 +316,17 @@ def test_an_output_creates_its_topic_beyond_the_quota(cluster, admin, producer, 
     producer.send(Message(name, b"x"))
     with consumer_of(cluster, name, name) as consumer:
         consumer.ack_and_send(consumer.receive()[0], [Message(f"{name}-out", b"x")])
+
+
+def test_only_a_broker_group_with_the_topic_reports_a_refused_group(cluster, admin, name, caplog):
+    at, old, new = {"nameserver": cluster.nameserver}, f"{name}-old", f"{name}-new"
+    admin.create_topic(old, queue_count=1, broker_names=["broker-b"])
+    admin.create_topic(new, queue_count=1)
+    run_command("consumer", "reset", "--group", old, "--topic", old, "--to", "earliest", **at)
+    admin.teams().set(name, groups=1)
+    with PushConsumer(new, subscriptions={name: "*", "missing": "*"}, **at):  # it joins everywhere
+        assert f"consumers of {new}".encode() not in run_command("doctor", code=None, **at).stdout
+    with PushConsumer(new, subscriptions={new: "*"}, **at):
+        wait_until(lambda: "retrying until it is granted" in caplog.text)
+        text = run_command("consumer", "why", "--group", new, **at).stdout.decode()
+        assert "broker-b refuses the consumers" in text and "no backlog" not in text

@@ -166,7 +166,6 @@ def test_every_listed_kind_is_reported():
     listed = [why for sites in REFUSALS.values() for _, why in sites]
     listed += [why for whys in EXITS.values() for why in whys]
     reported = kinds_in("monitoring/delivery_holds.py") | {*KINDS.values()}
-    reported |= kinds_in("monitoring/delivery_findings.py") & {Kind.NO_GROUP}  # it has no backlog
     assert {why for why in listed if isinstance(why, Kind)} <= reported
     assert kinds_in("pop/selection.py") == set(OF_SELECTION)
 
