@@ -201,15 +201,18 @@ class Subscribers(Service):
 
     def _table_entries(self, new: list[Subscription]) -> list[bytes]:
         context = self._context
-        fitting = set()
+        fitting, admitted = set(), set()
         for group in sorted({group for _, group, _ in new}):  # each takes room from the next
             if self._has_room(group):
                 fitting.add(group)
+            if self._catalog.group_refusal(group) is None:
+                admitted.add(group)
             if context.store.group(group) is None:
                 self._catalog.ensure_group_soon(group)
         added = defaultdict[int, list[Pair]](list)  # by age
         for topic, group, age_ms in new:
-            if group in fitting or (context.store.topic(topic) and context.store.group(group)):
+            # Beyond `groups_max`, a group without a record may still read, so its topics wait.
+            if group in fitting or (context.store.topic(topic) and group in admitted):
                 added[age_ms].append((topic, group))
         changes = [
             topic_groups.ChangeTopicGroups(pairs, subscribed_ms=_subscribed_ms(context, age_ms))
