@@ -285,7 +285,7 @@ class Refusal(StrEnum):
     MESSAGE_GONE = "message-gone"  # the message to redeliver is no longer stored
     REPLY_NOT_DELIVERED = "reply-not-delivered"
     LITE_GROUP = "lite-group"  # it reads no retry topic, but the parent honors `ONLY_FOR_GROUP`
-    TEAM_COUNT = "team-count"  # of topics or consumer groups; an output still creates its topic
+    TEAM_COUNT = "team-count"  # of topics or consumer groups; it is no missing permission
     RETIRED = "retired"  # the broker group stores no new messages
 
 
@@ -317,7 +317,7 @@ class Refusal(StrEnum):
 # consumer gave back, as "queue:offset" separated by commas. Other redeliveries may follow a crash.
 # EXT_RENEWAL: this lease change may keep the receipt handle. It then returns the same pop time.
 # EXT_OUTPUT: a running task makes this send. It may use the outputs' share of the disk, and no
-# backlog limit refuses it.
+# backlog limit refuses it. In a creation: tasks need the topic or group, even beyond a quota.
 # EXT_DELAYED: each message of this send has its own delay or delivery time, and waits as a timer
 # even if that time has passed. A retry therefore finds the first attempt in the same queue.
 # EXT_DUE_MS: in the response to such a batch, the due time of each message, separated by commas.

@@ -145,7 +145,9 @@ class DLedgerBroker(AsyncBroker):
             for other in list(self._connections):
                 if other.is_closed():
                     self._connections.pop(other, None)
-            client = WorkQueueClient(self._client_arguments, self.queue_name)
+            client = WorkQueueClient(
+                self._client_arguments, self.queue_name, is_worker=self._is_worker
+            )
             connection = self._connections[loop] = _Connection(client, self._lease_s)
         await connection.start()
         return connection
@@ -195,6 +197,9 @@ class DLedgerBroker(AsyncBroker):
                 delay=delay_s or None,
                 priority=min(int(level), PRIORITY_MAX) if has_priority else None,
             )
+
+    def _is_worker(self) -> bool:
+        return self.is_worker_process or _current_run.get() is not None
 
     def _is_retry_interval(self, message: BrokerMessage) -> bool:
         """Return whether the label `delay` only configures `SmartRetryMiddleware` in this send."""

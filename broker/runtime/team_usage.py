@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
+from broker.messages.fair_share import is_in_reserve
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.topic_groups import topics_of
 from broker.runtime.usage import Usage
@@ -132,8 +133,18 @@ class TeamUsage(Service):
                 return TeamCountError(_reached(f"cannot create {name}", team, quota))
         return None
 
-    def check_creation(self, quota: Quota, names: Iterable[str]) -> None:
-        """Raise the error of `creation_refusal`, if any."""
+    def check_creation(
+        self, quota: Quota, names: Iterable[str], *, is_output: bool = False
+    ) -> None:
+        """Raise the error of `creation_refusal`, if any.
+
+        What an output needs may exceed the quota, but not take the broker group's reserve.
+        """
+        if is_output:
+            limit = self._usage.limit(Resource.TOPICS if quota is Quota.TOPICS else Resource.GROUPS)
+            pending = sum(kind is quota for kind, _ in self._creating)
+            if limit is None or not is_in_reserve(len(self._known(quota)) + pending + 1, limit):
+                return
         if refusal := self.creation_refusal(quota, names):
             raise refusal
 

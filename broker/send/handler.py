@@ -260,8 +260,7 @@ class SendHandlers:
                 created(None, refusal)
                 return
             try:
-                if not is_output:
-                    self._context.team_usage.check_creation(Quota.TOPICS, [name])
+                self._context.team_usage.check_creation(Quota.TOPICS, [name], is_output=is_output)
                 self._catalog.ensure_topic(config, created, groups)
             except InvariantError:
                 raise

@@ -42,7 +42,7 @@ from broker.topics.automatic_attributes import latest_group
 from broker.topics.catalog import check_capacity
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.attributes import Owner
-from dledger.codes import EXT_COPY, LANGUAGE
+from dledger.codes import EXT_COPY, EXT_OUTPUT, LANGUAGE
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
 from dledger.message import validate_group
@@ -237,7 +237,8 @@ class GroupHandlers:
         limit = self._context.config.limits.groups_max
         check_capacity("groups_max", limit, self._context.store.groups, wanted)
         if not (EXT_COPY in command.ext and self._context.may(command, ADMINISTER)):
-            self._context.team_usage.check_creation(Quota.GROUPS, wanted)
+            is_output = EXT_OUTPUT in command.ext and len(wanted) == 1
+            self._context.team_usage.check_creation(Quota.GROUPS, wanted, is_output=is_output)
 
 
 def _check_deletable(name: str) -> None:

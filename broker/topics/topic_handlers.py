@@ -56,6 +56,7 @@ from dledger.codes import (
     EXT_DEFAULT_RETENTION_MS,
     EXT_HAS_BINDINGS,
     EXT_NO_FORWARD,
+    EXT_OUTPUT,
     Permission,
 )
 from dledger.codes import RequestCode as Code
@@ -356,7 +357,8 @@ class TopicHandlers:
         limit = self._context.config.limits.topics_max
         check_capacity("topics_max", limit, self._context.store.topics, wanted)
         if not (EXT_COPY in command.ext and self._context.may(command, ADMINISTER)):
-            self._context.team_usage.check_creation(Quota.TOPICS, wanted)
+            is_output = EXT_OUTPUT in command.ext and len(wanted) == 1
+            self._context.team_usage.check_creation(Quota.TOPICS, wanted, is_output=is_output)
 
     def _consumers(self, topic: str, *, sharing_only: bool) -> set[str]:
         if sharing_only:  # as another broker group asks before it creates the topic

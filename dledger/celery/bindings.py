@@ -11,8 +11,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from dledger.client.cluster.binding_requests import change_bindings
+from dledger.client.cluster.creations import for_output
 from dledger.client.workqueue import WorkQueueClient
-from dledger.codes import EXCHANGE_SUFFIX
+from dledger.codes import EXCHANGE_SUFFIX, Refusal
 from dledger.errors import ConnectFailedError, DLedgerError, NotPermittedError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
@@ -42,8 +43,11 @@ class ExchangeBindings:
         """
         await self._client.ensure_topic(self._topic, is_ordered=True)
         # A broker group stores a binding only if it has a part of the queue.
-        with suppress(NotPermittedError):
+        try:
             await self._client.ensure_topic_in(self._queue, await self._broker_names())
+        except NotPermittedError as error:
+            if error.refusal is Refusal.TEAM_COUNT:
+                raise
         if await self._change(BindingChange(add=list(rules), takes_over=is_complete)):
             if is_complete:
                 self._declared.update(self._topic_ids.items())
@@ -166,7 +170,8 @@ class ExchangeBindings:
         """Have the queue's workers read the topic from its present end, unless they have begun."""
         admin = self._client.admin
         if not any(await self._client.group_configs(self._queue)):
-            await admin.create_group(GroupConfig(name=self._queue))
+            with for_output():
+                await admin.create_group(GroupConfig(name=self._queue))
         for queue in await admin.queues(self._topic):
             if await admin.committed(self._queue, queue) is None:
                 await admin.set_committed(self._queue, queue, await admin.offset_max(queue))

@@ -27,7 +27,6 @@ from dledger.celery.routing import Destination
 from dledger.celery.routing_channel import RoutingChannel, priority_max_of
 from dledger.celery.shared_queues import SharedQueue
 from dledger.client.leasing.leases import Disposition, Lease
-from dledger.codes import Refusal
 from dledger.errors import ClientClosedError, DLedgerError
 
 if TYPE_CHECKING:
@@ -258,12 +257,7 @@ class Channel(RoutingChannel):
         arguments = kwargs.get("arguments") or {}
         limit = int(arguments.get("x-delivery-limit") or connection.options.delivery_limit or 0)
         with self.cluster_client.failing_fast(name):
-            try:
-                self.cluster_client.run(self._declare(name, priority_max_of(arguments), limit))
-            except DLedgerError as error:
-                # A running task's send creates the topic, and the queue's workers declare the rest.
-                if error.refusal is not Refusal.TEAM_COUNT or follow_ups.current_run() is None:
-                    raise
+            self.cluster_client.run(self._declare(name, priority_max_of(arguments), limit))
 
     async def _declare(self, name: str, priority_max: int, delivery_limit: int) -> None:
         client = self.cluster_client.queues

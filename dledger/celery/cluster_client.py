@@ -102,7 +102,9 @@ class ClusterClient:
     async def _start(self) -> None:
         default_s = SEND_TIMEOUT_S if worker.is_worker() else SHORT_SEND_TIMEOUT_S
         timeout_s = self.cluster.send_timeout_s or default_s
-        self.queues = WorkQueueClient(self.identity, "celery", timeout_s)
+        self.queues = WorkQueueClient(
+            self.identity, "celery", timeout_s, is_worker=worker.is_worker
+        )
         await self.queues.start()
 
     def close(self) -> None:

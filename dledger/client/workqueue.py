@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ import msgspec
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.binding_requests import change_bindings
+from dledger.client.cluster.creations import for_output
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
@@ -101,19 +102,27 @@ class WorkQueueClient:
         identity: The arguments `nameserver`, `tls`, `access_key` and `secret_key` of a client.
         producer_group: Identifies the application to operators.
         timeout_s: The timeout of a send or a declaration, including retries.
+        is_worker: Returns whether the caller runs tasks. Its team's quota then refuses it no topic,
+            because that could end a chain. Nor is anyone refused a part of an existing queue.
 
     Attributes:
         session: The producer's session, which all receivers share.
     """
 
     def __init__(
-        self, identity: Mapping[str, Any], producer_group: str, timeout_s: float = SEND_TIMEOUT_S
+        self,
+        identity: Mapping[str, Any],
+        producer_group: str,
+        timeout_s: float = SEND_TIMEOUT_S,
+        *,
+        is_worker: Callable[[], bool] = bool,
     ) -> None:
         session = SessionConfig(operation_timeout_s=timeout_s, heartbeat_s=_HEARTBEAT_S)
         sending = ProducerConfig(send_timeout_s=timeout_s, session=session)
         self.producer = OutputProducer(producer_group, config=sending, **identity)
         self.admin = AsyncAdmin(config=AdminConfig(session=session), **identity)
         self.session = self.producer.session
+        self._is_worker = is_worker
         self._declaring = asyncio.Lock()
         self._topics: set[str] = set()  # known to exist
         self._priorities: dict[str, int] = {}  # the highest priority, by topic
@@ -172,7 +181,8 @@ class WorkQueueClient:
                 if is_ordered:
                     await self.create_ordered_topic(topic, force=True)
                 else:
-                    await self.admin.create_topic(topic, force=True)
+                    with for_output(self._is_worker()):
+                        await self.admin.create_topic(topic, force=True)
                 logger.info("topic created: topic=%s", topic)
             self._topics.add(topic)
 
@@ -180,7 +190,8 @@ class WorkQueueClient:
         """Create a topic with one queue in the cluster. For `force`, see `Admin.create_topic`."""
         running = sorted((await self.admin.cluster()).brokers)
         names = (await self.admin.migration().prefer_routed(running))[:1] or None
-        await self.admin.create_topic(topic, queue_count=1, broker_names=names, force=force)
+        with for_output(self._is_worker()):
+            await self.admin.create_topic(topic, queue_count=1, broker_names=names, force=force)
 
     async def extend_topic(self, topic: str, broker_name: str) -> None:
         """Create a topic in a broker group that lacks it, unless no broker group has it."""
@@ -189,12 +200,14 @@ class WorkQueueClient:
         except RouteNotFoundError:
             return
         if broker_name not in route.groups:
-            await self.admin.create_topic(topic, broker_names=[broker_name])
+            with for_output():
+                await self.admin.create_topic(topic, broker_names=[broker_name])
 
     async def ensure_topic_in(self, topic: str, broker_names: Sequence[str]) -> None:
         """Create a topic in those of the broker groups that lack it. Their leaders are asked."""
         if None in [await self._topic_config(name, topic) for name in broker_names]:
-            await self.admin.create_topic(topic, broker_names=broker_names, force=True)
+            with for_output():
+                await self.admin.create_topic(topic, broker_names=broker_names, force=True)
             await self.session.route(topic, refresh=True)
             # Another process may have deleted the queue with its settings.
             if priority_max := self._priorities.pop(topic, 0):
@@ -246,7 +259,8 @@ class WorkQueueClient:
             own = await group_config(self.session, name, queue)
             config = next(filter(None, [own, *known]), GroupConfig(name=queue))
             changed = msgspec.structs.replace(config, retry_max=count - 1)
-            await self.admin.topology().extend_groups(name, [changed])
+            with for_output():
+                await self.admin.topology().extend_groups(name, [changed])
 
         if any(each is None or each.retry_max != count - 1 for each in known):
             await fan_out(await self.session.require_broker_names(), update)

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
+from dledger.client.cluster.creations import is_for_output
 from dledger.client.cluster.denials import DenialLog
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.heartbeats import Heartbeats, Member
@@ -36,6 +37,7 @@ from dledger.codes import (
     EXT_LEADER_ADDRESS,
     EXT_NO_FORWARD,
     EXT_OUTCOME,
+    EXT_OUTPUT,
     EXT_TERM,
     OUTCOME_REFUSED,
     OUTCOME_UNKNOWN,
@@ -578,6 +580,8 @@ class ClientSession:
             to_ext(header) if isinstance(header, msgspec.Struct) else header or {}
         )
         ext[EXT_NO_FORWARD] = "1"
+        if is_for_output(code):
+            ext[EXT_OUTPUT] = "true"
         failures = hints = 0
         has_unknown_outcome = False  # an attempt had an unknown outcome
         silent = ""  # address that has not responded since an attempt timed out

@@ -5,6 +5,7 @@ import json
 import os
 import time
 import uuid
+from contextlib import nullcontext
 from importlib import import_module
 from types import SimpleNamespace
 
@@ -13,7 +14,7 @@ import pytest
 from kombu import Exchange, Queue, binding
 
 from broker.replicated.feature_levels import Level
-from dledger import Admin, GroupConfig, Message, Producer
+from dledger import Admin, DLedgerError, GroupConfig, Message, Producer
 from dledger.celery import cluster_client
 from dledger.client.workqueue import WorkQueueClient
 from dledger.errors import ConnectFailedError, SendFailedError
@@ -323,11 +324,30 @@ def test_a_full_team_can_revoke_a_delayed_task(replicated, name):
         assert sum(each.offset_max for each in admin.bounds(name)) == 1  # the revoked copy
 
 
-def test_a_running_task_reaches_a_new_queue_of_a_full_team(replicated, name, monkeypatch):
-    run = SimpleNamespace(prepare_send=lambda call: call(), send=lambda call, _: call())
-    with replicated.app() as app, replicated.admin() as admin:
+@pytest.mark.parametrize("is_worker", [False, True])
+def test_only_a_worker_declares_a_new_queue_in_a_full_team(
+    replicated, name, monkeypatch, is_worker
+):
+    monkeypatch.setattr("dledger.celery.worker._running", lambda: [None] * is_worker)
+    queue = Queue(f"{name}-new", Exchange(name), "key", queue_arguments={"x-delivery-limit": 3})
+    with replicated.admin() as admin, replicated.connection() as connection:
         admin.create_topic(name)
-        admin.teams().set(name, topics=1)
-        monkeypatch.setattr("dledger.celery.follow_ups.current_run", lambda: run)
-        app.send_task("next", queue=f"{name}-new")
-        wait_until(lambda: f"{name}-new" in admin.topics())
+        admin.create_group(GroupConfig(name=name))
+        admin.teams().set(name, topics=1, groups=1)
+        with nullcontext() if is_worker else pytest.raises(DLedgerError, match="quota of topics"):
+            connection.Producer().publish("x", "key", exchange=queue.exchange, declare=[queue])
+            wait_until(lambda: sum(each.offset_max for each in admin.bounds(queue.name)) == 1)
+
+
+@pytest.mark.parametrize("site", ["production"], indirect=True)
+def test_a_queue_follows_its_exchange_beyond_the_quota(site, name):
+    queue, topic = Queue(name, Exchange(f"x{name}", "fanout")), site.prefix + name
+    with site.admin() as admin, site.connection() as connection:
+        admin.create_topic(topic, broker_names=["broker-a"])
+        admin.create_topic(f"{topic}-other", broker_names=["broker-b"])
+        admin.create_topic(f"{site.prefix}x{name}%exchange", broker_names=["broker-b"])
+        admin.teams().set(name, prefixes=[topic], topics=1)
+        with connection.SimpleQueue(queue, no_ack=True) as simple:
+            simple.put(1)
+            assert simple.get(timeout=30).payload == 1
+        wait_until(lambda: len(admin.topic(topic)) == 2)
