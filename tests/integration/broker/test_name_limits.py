@@ -33,7 +33,7 @@ def test_a_kept_topic_waits_for_a_group_beyond_the_limit_of_groups():
             for number in range(5):
                 admin.create_group(GroupConfig(name=f"g{number}"))
             with PushConsumer("late", subscriptions={"t": "*"}, **at):
-                wait_until(lambda: "late" in admin.retention().waiting_for("t"))
+                wait_until(lambda: "late" in admin.retention().waiting_for("t")["broker-a"])
                 queue = producer.send(Message("t", b"x")).queue
             admin.set_committed("g0", queue, 1)
             cluster.advance(days=4)
