@@ -73,6 +73,7 @@ def test_saved_regression_passes(regression: Regression) -> None:
 # `make check-controls` runs all controls, starting from seed 0.
 QUICK_S, QUICK_SEEDS = 20.0, 25
 QUICK_APPLICATION_S = 10.0  # most of that layer's seeds are skipped, so their number is no cost
+ALWAYS = {"full-disk-refuses-deliveries", "wall-clock-ages"}  # quick only from the recorded seed
 MORE_SEEDS = {"raft": 100, "broker": 100, "application": 3000}  # code changes alter a seed
 
 
@@ -80,7 +81,8 @@ def quick_controls() -> list[str]:
     return [
         name
         for name, (seeds, cpu_s) in recorded_costs().items()
-        if (cpu_s <= QUICK_S and seeds <= QUICK_SEEDS)
+        if name in ALWAYS
+        or (cpu_s <= QUICK_S and seeds <= QUICK_SEEDS)
         or (cpu_s <= QUICK_APPLICATION_S and CONTROLS[name].layer == "application")
     ]
 
