@@ -14,7 +14,7 @@ from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.creations import for_output
 from dledger.client.workqueue import WorkQueueClient
 from dledger.codes import EXCHANGE_SUFFIX, Refusal
-from dledger.errors import ConnectFailedError, DLedgerError, NotPermittedError
+from dledger.errors import ConnectFailedError, DLedgerError, NotPermittedError, PartlyDoneError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.pop import BindingChange
@@ -22,6 +22,10 @@ from dledger.remoting.bodies.pop import BindingChange
 logger = logging.getLogger(__name__)
 
 _RulesByBroker = dict[str, list[BindingRule] | None]
+
+
+def _lacks_permission(error: DLedgerError) -> bool:
+    return isinstance(error, NotPermittedError) and error.refusal is not Refusal.TEAM_COUNT
 
 
 class ExchangeBindings:
@@ -46,8 +50,13 @@ class ExchangeBindings:
         try:
             await self._client.ensure_topic_in(self._queue, await self._broker_names())
         except NotPermittedError as error:
-            if error.refusal is Refusal.TEAM_COUNT:
+            if not _lacks_permission(error):
                 raise
+        except PartlyDoneError as error:  # some broker groups have the queue already
+            if not all(map(_lacks_permission, error.failures.values())):
+                raise
+            if is_complete and await self._has_other_rules(rules):
+                raise  # this worker would skip their tasks where it reads the exchange
         if await self._change(BindingChange(add=list(rules), takes_over=is_complete)):
             if is_complete:
                 self._declared.update(self._topic_ids.items())
@@ -61,6 +70,11 @@ class ExchangeBindings:
             )
         await self._start_at_end()
         return False
+
+    async def _has_other_rules(self, rules: Sequence[BindingRule]) -> bool:
+        """Return whether a broker group stores a rule that is not among these."""
+        stored = [await self._request(name, BindingChange()) for name in await self._broker_names()]
+        return any(rule not in rules for found in stored for rule in found or ())
 
     async def remove(self, rules: Sequence[BindingRule]) -> None:
         """Remove rules. Messages that were published before still reach the queue."""

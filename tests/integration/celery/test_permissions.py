@@ -4,7 +4,7 @@ import kombu
 import pytest
 
 import dledger.celery  # noqa: F401 - a bare kombu.Connection does not load entry points
-from dledger import Admin
+from dledger import Admin, GroupConfig
 from tests.support.users import cluster_with_users
 from tests.support.waiting import wait_until
 
@@ -92,3 +92,21 @@ def test_a_queue_is_not_deleted_as_empty_while_it_is_bound_to_a_hidden_exchange(
             for name in ("mail", "mail-2"):
                 kombu.Queue(name)(cleaning).delete(if_empty=True)
         assert {"mail", "mail-2"}.intersection(admin.topics()) == {"mail"}
+
+
+def test_a_worker_that_may_not_extend_its_queue_reads_the_rest_of_the_exchange(tmp_path):
+    news = kombu.Exchange("news", "topic")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        rights.cluster.add_group(1)
+        admin.create_topic("news%exchange", queue_count=1)
+        admin.create_topic("mail", broker_names=["broker-a"])
+        admin.create_group(GroupConfig(name="mail"))
+        worker = rights.user("worker", ("Topic:*", "Pub", "Sub"), ("Group:*", "Sub"))
+        with connection(worker) as working:
+            queue = kombu.Queue("mail", news, "k")(working)
+            queue.declare()
+            for number in range(4):
+                working.Producer().publish(number, exchange=news, routing_key="k")
+            assert {queue.get(no_ack=True).payload for _ in range(4)} == {0, 1, 2, 3}
+        with connection(worker) as other, pytest.raises(Exception, match="needs Create or Update"):
+            other.Consumer([kombu.Queue("mail", news, "other")], callbacks=[print]).consume()
