@@ -448,9 +448,7 @@ def make_services(
         times,
         clients,
         crashes,
-        TopicHandlers(
-            context, reader, topics, creations.check, peer_groups.owners.has_silent_owner
-        ),
+        TopicHandlers(context, reader, topics, creations.check, peer_groups.owners),
         GroupHandlers(context, peer_groups.queue_deleted),
         ReleaseHandlers(context),
         subscribers,

@@ -30,7 +30,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import check_parent
 from broker.replicated import commands
-from broker.replicated.bindings import has_bindings
+from broker.replicated.bindings import has_bindings, is_routed
 from broker.replicated.feature_levels import LevelTooLowError
 from broker.runtime.bulk_changes import change_each
 from broker.runtime.message_reader import MessageReader
@@ -45,6 +45,7 @@ from broker.topics.catalog import check_capacity
 from broker.topics.consumption import awaited_groups, groups_for_copy
 from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
+from broker.topics.topic_owners import TopicOwners
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.attributes import MESSAGE_TYPE, Owner
@@ -119,10 +120,10 @@ class TopicHandlers:
         reader: MessageReader,
         changes: TopicChanges,
         check_creation: Callable[[str, bool, bool], Awaitable[Clearance]],
-        has_silent_owner: Callable[[str], bool],
+        owners: TopicOwners,
     ) -> None:
-        """`check_creation` is `CreationGuard.check`, and `has_silent_owner` is of `TopicOwners`."""
-        self._has_silent_owner = has_silent_owner
+        """`check_creation` is `CreationGuard.check`."""
+        self._owners = owners
         self._check_creation = check_creation
         self._context = context
         self._reader = reader
@@ -219,8 +220,11 @@ class TopicHandlers:
         topic = self._topic(command.header(GetTopicConfigHeader).topic)
         store = self._context.store
         # A broker group that is down may be the only one that knows the bindings.
-        without = BINDINGS_UNKNOWN if self._has_silent_owner(topic.name) else "0"
-        ext = {EXT_HAS_BINDINGS: "1" if has_bindings(store.rows, topic.topic_id) else without}
+        without = BINDINGS_UNKNOWN if self._owners.has_silent_owner(topic.name) else "0"
+        is_bound = has_bindings(store.rows, topic.topic_id) or self._has_hidden_queue(
+            command, topic
+        )
+        ext = {EXT_HAS_BINDINGS: "1" if is_bound else without}
         hours = self._context.config.store.retention_hours
         ext[EXT_DEFAULT_RETENTION_MS] = str(int(hours * HOUR_MS))
         connection.reply(command, 0, ext, body=encode_topic_config(topic))
@@ -359,6 +363,18 @@ class TopicHandlers:
         if not (EXT_COPY in command.ext and self._context.may(command, ADMINISTER)):
             is_output = EXT_OUTPUT in command.ext and len(wanted) == 1
             self._context.team_usage.check_creation(Quota.TOPICS, wanted, is_output=is_output)
+
+    def _has_hidden_queue(self, command: Command, topic: TopicConfig) -> bool:
+        """Return whether a user who may delete a topic cannot see a queue whose workers read it."""
+        context = self._context
+        if context.authorizer is None or not context.may(command, of_topic(topic.name, DELETE)):
+            return False
+        return any(
+            not context.may(command, RequiredPermission(Kind.GROUP, name, SEE))
+            and not is_routed(context.store.rows, topic.topic_id, name)
+            and (context.store.topic(name) or self._owners.possible_owners(name))
+            for name in awaited_groups(context, topic.name) - {topic.name}
+        )
 
     def _consumers(self, topic: str, *, sharing_only: bool) -> set[str]:
         if sharing_only:  # as another broker group asks before it creates the topic

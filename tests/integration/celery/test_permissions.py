@@ -110,3 +110,29 @@ def test_a_worker_that_may_not_extend_its_queue_reads_the_rest_of_the_exchange(t
             assert {queue.get(no_ack=True).payload for _ in range(4)} == {0, 1, 2, 3}
         with connection(worker) as other, pytest.raises(Exception, match="needs Create or Update"):
             other.Consumer([kombu.Queue("mail", news, "other")], callbacks=[print]).consume()
+
+
+def unbound_reader(rights, admin, topic, broker_name):
+    """Create the kept queue `mail`, and return a user who may not store its binding to a topic."""
+    rights.cluster.add_group(1)
+    admin.create_topic(topic, queue_count=1, broker_names=["broker-a"])
+    admin.create_topic("mail", broker_names=[broker_name], keep_until_consumed=True)
+    admin.create_group(GroupConfig(name="mail"))
+    return rights.user("reader", ("Topic:*", "Sub"), ("Group:mail", "Sub"))
+
+
+@pytest.mark.parametrize("broker_name", ["broker-a", "broker-b"])
+def test_deleting_a_queue_spares_a_hidden_queue_that_reads_its_exchange(tmp_path, broker_name):
+    mail = kombu.Queue("mail", QUEUE.exchange, "celery")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        reader = unbound_reader(rights, admin, "celery", broker_name)
+        rules = (
+            ("Topic:celery", "Pub", "Sub", "Delete"),
+            ("Group:celery", "Sub", "Update", "Delete"),
+        )
+        with connection(reader) as reading, connection(rights.user("owner", *rules)) as owning:
+            mail(reading).declare()
+            owning.Producer().publish("x", exchange=QUEUE.exchange, routing_key="celery")
+            QUEUE(owning).get(no_ack=True)
+            QUEUE(owning).delete()
+            assert mail(reading).get(no_ack=True).payload == "x"
