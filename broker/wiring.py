@@ -370,7 +370,7 @@ def make_services(
         context, catalog, commits, reader, resets.pending, times, crashes, redirect=redirect
     )
     others = OtherReplicas(context, client)
-    task_queues = TaskQueues(context)
+    task_queues = TaskQueues(context, peer_groups.owners.is_kept)
     creations = CreationGuard(context, peer_groups.owners, peer_groups.creations, other_groups)
     ids, peers = IdTable(context), TopicPeers(context, other_groups)
     admission = Admission(context, ids, peers)

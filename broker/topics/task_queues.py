@@ -21,7 +21,7 @@ until it also waits for its workers.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -131,7 +131,11 @@ def skip_topic_on_error(context: BrokerContext, task: str, topic: str) -> Iterat
 class TaskQueues:
     """Marker of task queues as kept until consumed."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(
+        self, context: BrokerContext, is_kept_elsewhere: Callable[[str], bool] = lambda _: False
+    ) -> None:
+        """`is_kept_elsewhere` is `TopicOwners.is_kept`."""
+        self._is_kept_elsewhere = is_kept_elsewhere
         self._context = context
         self._sampled: dict[int, int] = {}  # by topic ID: the term of `_inspect_newest`
         self._inspected: dict[Queue, range] = {}  # offsets that hold no task
@@ -203,10 +207,16 @@ class TaskQueues:
     def _feeds_kept_queue(self, topic: TopicConfig) -> bool:
         """Return whether a topic is an unmarked exchange of a queue that is kept until consumed."""
         store = self._context.store
-        return KEEP_UNTIL_CONSUMED not in topic.attributes and any(
-            (queue := store.topic(name)) is not None and policy_of(queue).keep_until_consumed
-            for name in bindings.queues_of(store.rows, topic.topic_id)
-        )
+        if KEEP_UNTIL_CONSUMED in topic.attributes:
+            return False
+        names = set(bindings.queues_of(store.rows, topic.topic_id))
+        if topic.name.endswith(EXCHANGE_SUFFIX):  # without a stored binding, workers read it
+            names |= awaited_groups(self._context, topic.name)
+        return any(map(self._is_kept, names))
+
+    def _is_kept(self, name: str) -> bool:
+        queue = self._context.store.topic(name)
+        return policy_of(queue).keep_until_consumed if queue else self._is_kept_elsewhere(name)
 
     def _first_needed(
         self, consumption: Consumption, topic: TopicConfig, queue_id: int, offsets: range

@@ -128,6 +128,11 @@ class TopicOwners:
         reports = (report for name, report in self._reports.items() if name not in ignored)
         return {group for report in reports for group in report.deleted.get(topic, ())}
 
+    def is_kept(self, topic: str) -> bool:
+        """Return whether a topic was reported as kept until consumed."""
+        reported = (report.topics.get(topic) for report in self._reports.values())
+        return any(each and each.is_kept for each in reported)
+
     def is_lite_parent(self, topic: str) -> bool:
         """Return whether a topic was reported or announced as a parent of lite topics."""
         reported = (report.topics.get(topic) for report in self._reports.values())
