@@ -119,12 +119,15 @@ class DLedgerBroker(AsyncBroker):
             "secret_key": secret_key,
         }
         # Code without a loop sends each task with `asyncio.run`, or from several threads.
+        self._started_as_worker = False
         self._connections: dict[asyncio.AbstractEventLoop, _Connection] = {}
 
     # --- lifecycle ----------------------------------------------------------------------------
 
     async def startup(self) -> None:
         """Start the broker. It may be started again after `shutdown`."""
+        # An application that embeds a receiver starts as a client, so the limits apply to it.
+        self._started_as_worker = self.is_worker_process
         await self._connection()  # first, because startup event handlers may send tasks
         await super().startup()
 
@@ -162,8 +165,8 @@ class DLedgerBroker(AsyncBroker):
             DLedgerError: As for `AsyncProducer.send`.
         """
         run = _current_run.get()
-        if run is None:
-            await self._send(message, is_output=False)
+        if run is None:  # a task's helper thread may lack the task's context
+            await self._send(message, is_output=self._started_as_worker)
             return
         try:
             await self._send(message, is_output=True)
@@ -199,7 +202,7 @@ class DLedgerBroker(AsyncBroker):
             )
 
     def _is_worker(self) -> bool:
-        return self.is_worker_process or _current_run.get() is not None
+        return self._started_as_worker or _current_run.get() is not None
 
     def _is_retry_interval(self, message: BrokerMessage) -> bool:
         """Return whether the label `delay` only configures `SmartRetryMiddleware` in this send."""

@@ -493,6 +493,22 @@ def test_a_task_can_send_to_its_own_full_queue(cluster):
     asyncio.run(main())
 
 
+def test_a_worker_process_can_send_to_a_full_queue_without_a_tasks_context(cluster):
+    async def main():
+        broker = DLedgerBroker(cluster.nameserver, queue_name="helped")
+        step = broker.register_task(lambda: None, "step")
+        await step.kiq()
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            await admin.retention().set("helped", backlog_messages_max=1)
+            broker.is_worker_process = True
+            await broker.startup()
+            await step.kiq()
+            assert sum(each.offset_max for each in await admin.bounds("helped")) == 2
+        await broker.shutdown()
+
+    asyncio.run(main())
+
+
 def test_a_task_whose_follow_up_was_not_sent_runs_again(cluster, monkeypatch):
     async def main():
         broker, ran = DLedgerBroker(cluster.nameserver, queue_name="pipeline"), []
