@@ -178,7 +178,7 @@ class Channel(RoutingChannel):
             self.cluster_client.begin(
                 self.sending(payload, destination), f"message to {destination.topic}"
             )
-        elif self.connection.options.is_confirmed or follow_ups.current_run() is not None:
+        elif self.connection.options.is_confirmed or _may_be_output(payload):
             send = partial(self._send_and_wait, payload, destination)
             self.send_confirmed([(payload, destination)], send)
         else:
@@ -210,7 +210,7 @@ class Channel(RoutingChannel):
     def _send_outside_task(self, messages: Sequence[_Outgoing], send: Callable[[], None]) -> None:
         """A worker only logs a state that it cannot send, because the error could end it."""
         try:
-            with self._as_outputs([each for each in messages if worker.ends_task(each[0])]):
+            with self._as_outputs([each for each in messages if _may_be_output(each[0])]):
                 follow_ups.outside_task(send)
         except DLedgerError as error:
             if not worker.is_worker() or not all(_is_reply(each) for _, each in messages):
@@ -551,6 +551,12 @@ class Channel(RoutingChannel):
         for queue in queues:
             await queue.stop()
         await self._prefetch.close(CLOSE_S)
+
+
+def _may_be_output(payload: dict[str, Any]) -> bool:
+    """Celery does not know the task of a helper thread, so any running task may be the sender."""
+    is_in_task = follow_ups.current_run() is not None
+    return is_in_task or follow_ups.has_running_task() or worker.ends_task(payload)
 
 
 def _is_reply(destination: Destination) -> bool:

@@ -44,6 +44,7 @@ _UNKNOWN: Final = object()  # stands for the id of a task that Celery has not an
 _numbers: Final = itertools.count()
 _is_optional: Final = ContextVar("dledger_optional_step", default=False)
 _runs: Final[weakref.WeakKeyDictionary[Any, Run]] = weakref.WeakKeyDictionary()  # by request
+_active: Final[weakref.WeakSet[Run]] = weakref.WeakSet()
 _received: Final[weakref.WeakValueDictionary[str, Any]] = weakref.WeakValueDictionary()  # by marker
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_received.clear)  # a pool process acknowledges nothing
@@ -319,7 +320,13 @@ def current_run() -> Run | None:
     run = _runs.get(request)
     if run is None and (marker := (request.get("properties") or {}).get(_PROPERTY)) is not None:
         run = _runs[request] = Run(task, marker)
+        _active.add(run)
     return run
+
+
+def has_running_task() -> bool:
+    """Return whether any thread of this process runs a task for a worker."""
+    return bool(_active)
 
 
 def prepare_send(step: Callable[[], object]) -> None:
@@ -358,4 +365,5 @@ def task_succeeded(sender: Any, **_: Any) -> None:
 def task_ended(task: Any, state: str | None = None, **_: Any) -> None:
     """Receive Celery's `task_postrun` signal."""
     if (run := _runs.get(task.request)) is not None:
+        _active.discard(run)
         run.end(state)

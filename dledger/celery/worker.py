@@ -31,7 +31,7 @@ def _running() -> list[Any]:
 
 def is_worker() -> bool:
     """Return whether this process is a Celery worker or one of its pool processes."""
-    return bool(_running())
+    return bool(_running()) or follow_ups.has_running_task()  # a spawned one knows no worker
 
 
 def mark_receiving_thread() -> None:
