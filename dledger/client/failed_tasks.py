@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from dledger.client.admin.dead_letters import DeadLetter, dead_letter
 from dledger.client.cluster.session import ClientSession
@@ -41,6 +41,7 @@ _POLLS_MAX: Final = 6  # of all queues of a worker, per `POLL_S`
 _POP_MAX: Final = 16
 _QUOTA_PAUSE_S: Final = 0.1
 
+T = TypeVar("T")
 Report = Callable[[DeadLetter], Awaitable[None]]
 
 
@@ -111,7 +112,7 @@ class FailedTasks:
     async def _process_all(self, messages: list[ReceivedMessage]) -> bool:
         """Process the dead letters of a pop, and return whether any was acknowledged."""
         try:
-            counts = await asyncio.gather(*map(self._crash_count, messages))
+            counts = await self._with_leases(messages, self._crash_counts(messages))
         except DLedgerError:
             await self._popper.release_unused(messages)
             raise
@@ -120,6 +121,9 @@ class FailedTasks:
             await self._popper.release_unused(messages)
             return await self._process(suspect, highest)
         return any(await asyncio.gather(*map(self._process, messages)))
+
+    async def _crash_counts(self, messages: list[ReceivedMessage]) -> list[int]:
+        return [await self._crash_count(message) for message in messages]
 
     async def _crash_count(self, message: ReceivedMessage) -> int:
         """Return how often the lease of a dead letter has expired, at least.
@@ -145,8 +149,8 @@ class FailedTasks:
             if crash_count >= CRASHES_MAX:
                 text = "workers died while recording a dead letter, giving up: queue=%s id=%s"
                 logger.error(text, self._queue, message.message_id)
-            elif self._is_recent(letter) and not await self._is_replayed(message):
-                await self._report_with_lease(letter)
+            elif self._is_recent(letter):
+                await self._with_leases([message], self._report_unless_replayed(letter))
             await self._popper.ack(message)
         except Exception as error:  # each result backend has its own exceptions
             text = "cannot record a dead letter's task as failed, retrying: queue=%s id=%s error=%r"
@@ -156,17 +160,21 @@ class FailedTasks:
             return False
         return True
 
-    async def _report_with_lease(self, letter: DeadLetter) -> None:
-        reporting = asyncio.ensure_future(self._report(letter))
+    async def _report_unless_replayed(self, letter: DeadLetter) -> None:
+        if not await self._is_replayed(letter.message):
+            await self._report(letter)
+
+    async def _with_leases(self, messages: list[ReceivedMessage], work: Awaitable[T]) -> T:
+        """Return the result of `work`, and renew the messages' leases until then."""
+        working = asyncio.ensure_future(work)
         try:
-            while not (await asyncio.wait([reporting], timeout=LEASE_S / 3))[0]:
-                with suppress(DLedgerError):
-                    await self._popper.change(
-                        letter.message, round(LEASE_S * 1000), is_renewal=True
-                    )
-            reporting.result()
+            while not (await asyncio.wait([working], timeout=LEASE_S / 3))[0]:
+                for message in messages:
+                    with suppress(DLedgerError):
+                        await self._popper.change(message, round(LEASE_S * 1000), is_renewal=True)
+            return working.result()
         finally:
-            reporting.cancel()
+            working.cancel()
 
     def _is_recent(self, letter: DeadLetter) -> bool:
         failed_ms = max(letter.failed_at_ms, default=letter.message.store_timestamp_ms)
@@ -184,14 +192,12 @@ class FailedTasks:
     async def _pull_one(self, queue: MessageQueue, offset: int) -> PullResult:
         """Wait for a delivery quota, which each new pop would use up again."""
         subscription = self._receiver.subscriptions[queue.topic]
-        now_s = asyncio.get_running_loop().time
-        deadline_s = now_s() + LEASE_S / 3
         while True:
             try:
                 return await self._puller.pull(
                     queue, offset, subscription, count_max=1, bytes_max=1, suspend_s=0
                 )
             except BrokerResponseError as error:
-                if error.code != ResponseCode.FLOW_CONTROL or now_s() >= deadline_s:
+                if error.code != ResponseCode.FLOW_CONTROL:
                     raise
             await asyncio.sleep(_QUOTA_PAUSE_S)

@@ -224,3 +224,15 @@ def test_a_dead_letter_is_recorded_although_its_pop_uses_up_the_delivery_rate(sh
         admin.teams().set(group, delivery_messages_per_second=1)
     with shop.recorded():
         assert result.state == "FAILURE"
+
+
+@plain
+def test_a_dead_letter_is_recorded_although_its_size_uses_up_the_rate_for_long(shop, monkeypatch):
+    monkeypatch.setattr(failed_tasks, "LEASE_S", 1.5)
+    result, group = shop.invert.delay(1), f"{shop.group}%failures"
+    shop.use_up()
+    with shop.site.admin() as admin:
+        admin.create_group(GroupConfig(name=group))
+        admin.teams().set(group, delivery_bytes_per_second=500)
+    with shop.recorded():
+        assert result.state == "FAILURE"
