@@ -11,7 +11,7 @@ that costs more than `BATCH_MAX_S` is refused permanently, since it would shut o
 
 Pulls and pops are trimmed to the tokens that are left. A consumer group that has just received
 messages waits until its team's bucket is half full; otherwise the group that retries fastest would
-take every token.
+take every token. That wait is in proportion to the delivery, so small reads are not held up.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from dledger.teams import DELIVERY_RATES, SEND_RATES, Quota, Team, TeamDirectory
 
 BATCH_MAX_S: Final = 2.0
 _SHARE_S: Final = 0.5  # the tokens that any send can pass with, in seconds of quota
-_TURN_S: Final = 0.5  # after a delivery, the other groups of the team go first
+_TURN_S: Final = 0.5  # after a delivery, the other groups of the team go first for at most this
+_SMALL_SHARE: Final = 0.1  # of a team's rate; a group that receives less lets no other go first
 _TRACKED_MAX: Final = 50_000
 _ROUNDING: Final = 1e-6
 _THROTTLING_S: Final = 5.0  # after a shortage; clients retry sooner
@@ -109,7 +110,7 @@ class Quotas:
         self._teams = teams or TeamDirectory()
         # By kind, name and quota names: the configuration that was read, and its buckets.
         self._known: dict[tuple[str, str, _Names], tuple[_Config, list[_Limit]]] = {}
-        self._delivered_s: dict[str, float] = {}  # by consumer group with a quota
+        self._next_turn_s: dict[str, float] = {}  # by consumer group of a team with a rate
         self.refused = 0
 
     def check_send(
@@ -166,7 +167,7 @@ class Quotas:
         Raises:
             PullQuotaExceededError: The quota named in the message is exhausted.
         """
-        had_turn = group and now_s - self._delivered_s.get(group.name, -math.inf) < _TURN_S
+        had_turn = group and now_s < self._next_turn_s.get(group.name, -math.inf)
         for limit in self._of_group(group, now_s):
             cost = limit.rate if had_turn and limit.name in DELIVERY_RATES else 1
             if not limit.admits(cost, now_s):
@@ -187,8 +188,10 @@ class Quotas:
         """Charge delivered messages to the quotas of a consumer group and its team."""
         if group and (limits := self._of_group(group, now_s)):
             _charge(limits, count, size_bytes, now_s)
-            if count:
-                self._delivered_s[group.name] = now_s
+            if shared := [each for each in limits if each.name in DELIVERY_RATES]:
+                cost_s = max((size_bytes if each.is_size else count) / each.rate for each in shared)
+                from_s = max(now_s - _TURN_S, self._next_turn_s.get(group.name, -math.inf))
+                self._next_turn_s[group.name] = min(from_s + cost_s / _SMALL_SHARE, now_s + _TURN_S)
 
     def send_limits(self, topic: TopicConfig, now_s: float) -> dict[str, float]:
         """Return the rates of a topic's own quotas that throttle it now, by name. Has no effect."""
@@ -212,7 +215,7 @@ class Quotas:
             self._known.pop(("topic", name, _ATTRIBUTES), None)
         for name in groups:
             self._known.pop(("consumer group", name, _ATTRIBUTES), None)
-            self._delivered_s.pop(name, None)
+            self._next_turn_s.pop(name, None)
 
     def _refuse(self, limit: _Limit, now_s: float) -> str:
         self.refused += 1

@@ -154,3 +154,18 @@ def test_a_group_that_retries_slowly_gets_a_part_of_its_teams_rate():
                 delivered[name] += count
     assert delivered["shop-slow"] == 80
     assert 400 <= sum(delivered.values()) <= 420
+
+
+def test_small_reads_do_not_wait_behind_a_group_that_drains_a_backlog():
+    quotas = Quotas(TeamDirectory([Team("shop", ("shop-",), {Quota.DELIVERY_MESSAGES: 1000})]))
+    delivered = {"shop-small": 0, "shop-bulk": 0}
+    for tick in range(500):
+        for name, wanted in (("shop-small", 1), ("shop-bulk", 256)):
+            group, now_s = GroupConfig(name=name), tick / 50
+            with suppress(PullQuotaExceededError):
+                quotas.check_pull(group, now_s)
+                count, _ = quotas.trim_pull(group, wanted, 1, now_s)
+                quotas.pulled(group, count, 1, now_s)
+                delivered[name] += count
+    assert delivered["shop-small"] == 500
+    assert 10_000 <= sum(delivered.values()) <= 11_000
