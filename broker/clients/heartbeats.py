@@ -159,15 +159,21 @@ class ClientHandlers(Service):
         self._connections[connection.id] = connection
         now_ms = self._now_ms()
         clients = self._context.clients
+        refusal: Exception | None = None  # the client is still registered in its other groups
         for group in heartbeat.producers:
-            clients.register_producer(identity, group, now_ms)
-        refusal: SubscriptionDiffersError | None = None
+            try:
+                clients.register_producer(identity, group, now_ms)
+            except FlowControlError as error:
+                refusal = error
         for consumer in heartbeat.consumers:
             try:
                 self._register_consumer(identity, consumer, heartbeat, now_ms)
             except SubscriptionDiffersError as error:
-                # Still register the client in its other groups.
                 refusal = error
+            except FlowControlError as error:
+                refusal = error
+                at_ms = self._context.clock.wall_ms()
+                self._context.activity.refused(consumer.group, Refusal(at_ms, "", str(error)))
         if refusal is not None:
             raise refusal
 

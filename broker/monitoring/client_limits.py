@@ -20,7 +20,10 @@ def client_limit_findings(context: BrokerContext, forwarder: Forwarder) -> Itera
         for host, count in hosts.most_common(1):
             noun = f"{protocol} connections, {count:,} of them from {host}"
             yield from _near_limit(len(peers), limits.connections_max, noun)
-    yield from _near_limit(clients.member_count, limits.members_max, "group members")
+    if clients.member_count >= WARNING_SHARE * limits.members_max:  # the search reads all groups
+        count, group = context.clients.largest_group()
+        noun = f"group members, {count:,} of them in {group}"
+        yield from _near_limit(clients.member_count, limits.members_max, noun)
     yield from _near_limit(group_count, limits.groups_max, "connected groups")
     yield from _near_limit(poll_count, limits.parked_pulls_max, "waiting pulls or pops")
     yield from _near_limit(forwarder.count, limits.forwards_max, "forwarded requests")

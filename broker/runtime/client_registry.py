@@ -457,6 +457,12 @@ class ClientRegistry:
             member_count=self._member_count,
         )
 
+    def largest_group(self) -> tuple[int, str]:
+        """Return the member count and the name of the largest producer or consumer group."""
+        sizes = [(len(entry.members), name) for name, entry in self._consumers.items()]
+        sizes += [(len(members), name) for name, members in self._producers.items()]
+        return max(sizes, default=(0, ""))
+
     def __repr__(self) -> str:
         return f"<ClientRegistry consumers={len(self._consumers)} members={self._member_count}>"
 

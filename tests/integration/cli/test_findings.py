@@ -26,6 +26,7 @@ from dledger.codes import RequestCode
 from dledger.errors import FlowControlError
 from dledger.findings import Kind, Level
 from dledger.raft.node import RaftNode
+from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import encode_request
 from dledger.testing import LocalCluster
@@ -413,3 +414,24 @@ def test_a_replica_at_its_connection_limit_is_not_reported_as_down():
         assert "refuses new connections: connections_max = 30 is reached" in problem.text
         sockets.close()
         wait_until(lambda: not findings(user))
+
+
+def test_the_limit_of_members_names_its_largest_group_and_the_refused_one():
+    with LocalCluster(1, settings={"limits": {"members_max": 1}}) as cluster:
+        user = {"nameserver": cluster.nameserver}
+        host, port = cluster.address(cluster.leader()).split(":")
+        with Admin(**user) as admin, socket.create_connection((host, int(port))) as connection:
+            admin.create_group(GroupConfig(name="pay"))
+            admin.create_topic("t", queue_count=1)
+            with Producer("shop", **user) as producer:
+                admin.set_committed("pay", producer.send(Message("t", b"x")).queue, 0)
+            wait_until(lambda: not findings(user, Kind.CLIENTS))
+            consumers = [ConsumerData(group="pay")]  # after a producer group that is refused too
+            heartbeat = HeartbeatData(client_id="c", producers=["shop", "x"], consumers=consumers)
+            body = encode_heartbeat(heartbeat)
+            connection.sendall(encode_request(RequestCode.HEART_BEAT, 1, body=body))
+            assert connection.recv(1)
+            why = run(cluster, "consumer", "why", "--group", "pay", "--json")
+            assert "members_max = 1 is reached" in why.output
+            [problem] = findings(user, Kind.CLIENTS)
+            assert "1 of them in shop" in problem.text
