@@ -70,6 +70,7 @@ class Reserves:
     Attributes:
         unit_bytes, retention_free_bytes: `store.disk_free_min_bytes`, and the setting of that name.
         snapshot_bytes: For the snapshot that precedes the deletion of segments.
+        inline_bytes: Its part for inline timers, whose deliveries release it and may use it.
         merge_bytes: For merging files of the id index.
         move_bytes: For moving the messages that must stay out of the oldest segments.
         owed_bytes: For the copies that pending delayed messages and open transactions will need.
@@ -78,6 +79,7 @@ class Reserves:
     unit_bytes: int
     retention_free_bytes: int = 0
     snapshot_bytes: int = 0
+    inline_bytes: int = 0
     merge_bytes: int = 0
     move_bytes: int = 0
     owed_bytes: int = 0
@@ -90,12 +92,12 @@ class Reserves:
     @property
     def for_owed_copies(self) -> int:
         """The space that deliveries of delayed messages and commits of transactions must leave."""
-        return self.for_log + self.snapshot_bytes + self.move_bytes
+        return self.for_log + self.snapshot_bytes - self.inline_bytes + self.move_bytes
 
     @property
     def for_copies(self) -> int:
         """The space that other copies of stored messages must leave."""
-        return self.for_owed_copies + self.owed_bytes
+        return self.for_owed_copies + self.inline_bytes + self.owed_bytes
 
     @property
     def for_new_data(self) -> int:

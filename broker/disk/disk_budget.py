@@ -270,6 +270,7 @@ class DiskBudget:
             unit_bytes=context.config.store.disk_free_min_bytes,
             retention_free_bytes=context.config.store.retention_free_bytes,
             snapshot_bytes=store.snapshot_bytes(),
+            inline_bytes=store.timers.inline_bytes(),
             merge_bytes=merge_bytes_max(store.ids),
             move_bytes=move_bytes,
             owed_bytes=delayed_bytes + context.gate.owed_half_bytes,

@@ -144,6 +144,12 @@ def test_space_is_freed_before_new_data_is_refused_and_that_before_copies(free, 
         assert space.bytes_short() or space.successors()
 
 
+def test_only_deliveries_may_use_the_snapshot_reserve_of_inline_timers():
+    reserves = Reserves(unit_bytes=16 * MIB, snapshot_bytes=80 * MIB, inline_bytes=77 * MIB)
+    space = view([report(100)], reserves=reserves)
+    assert space.limits().copies.offset < space.own.offset_end < space.limits().owed_copies.offset
+
+
 def test_a_replica_without_a_report_is_assumed_to_have_room():
     assert view([report(50), None, None]).bytes_short() == 0
     assert view([report(500), report(50), None]).bytes_short() == 0
