@@ -190,6 +190,8 @@ class Quotas:
             _charge(limits, count, size_bytes, now_s)
             if shared := [each for each in limits if each.name in DELIVERY_RATES]:
                 cost_s = max((size_bytes if each.is_size else count) / each.rate for each in shared)
+                if count and not all(each.admits(1, now_s) for each in shared):
+                    cost_s = math.inf  # many groups with small shares could take every token
                 from_s = max(now_s - _TURN_S, self._next_turn_s.get(group.name, -math.inf))
                 self._next_turn_s[group.name] = min(from_s + cost_s / _SMALL_SHARE, now_s + _TURN_S)
 

@@ -169,3 +169,11 @@ def test_small_reads_do_not_wait_behind_a_group_that_drains_a_backlog():
                 delivered[name] += count
     assert delivered["shop-small"] == 500
     assert 10_000 <= sum(delivered.values()) <= 11_000
+
+
+def test_a_group_that_takes_the_last_token_lets_the_others_go_first():
+    quotas = Quotas(TeamDirectory([Team("shop", ("shop-",), {Quota.DELIVERY_MESSAGES: 1000})]))
+    quotas.pulled(GroupConfig(name="shop-first"), 999, 1, 0.0)
+    quotas.pulled(last := GroupConfig(name="shop-last"), 1, 1, 0.0)
+    with pytest.raises(PullQuotaExceededError):
+        quotas.check_pull(last, 0.1)
