@@ -301,7 +301,8 @@ def test_groups_that_were_not_checked_in_time_are_unknown(tmp_path, monkeypatch)
 
 def test_every_kind_of_hold_has_a_scenario():
     named = re.findall(r"\bKind\.(\w+)", Path(delivery_holds.__file__).read_text())
-    elsewhere = {Kind.OUTPUTS}  # needs two broker groups: see test_output_obstacles.py
+    # These need two broker groups: see test_output_obstacles.py and test_team_quotas.py.
+    elsewhere = {Kind.OUTPUTS, Kind.NO_GROUP}
     assert {Kind[name] for name in named} == {each.values[0] for each in SCENARIOS} | elsewhere
 
 
