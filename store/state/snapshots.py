@@ -255,8 +255,8 @@ class Snapshots:
     def verify(self, applied_index: int) -> bool:
         """Return whether a snapshot's checksum matches. Delete the snapshot if it does not."""
         directory = self._directory_of(applied_index)
-        info = _load(directory)
         with store_errors(directory):
+            info = _load(directory)
             if info is not None and _matches(directory / DATA_FILE, info):
                 self._read_format(info)
                 return True

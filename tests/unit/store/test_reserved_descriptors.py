@@ -75,6 +75,17 @@ def test_a_snapshot_waits_for_a_descriptor(tmp_path: Path) -> None:
     store.close()
 
 
+def test_the_check_of_a_snapshot_waits_for_a_descriptor(tmp_path: Path) -> None:
+    store = StateStore.open(tmp_path / "state", map_bytes=1 << 20, boot_id=lambda: "b")
+    snapshots = Snapshots(tmp_path / "snapshots")
+    with store.copying() as copy_to:
+        snapshots.commit(snapshots.prepare(copy_to))
+    store.close()
+    with all_taken(), pytest.raises(DiskFullError):
+        snapshots.verify(0)
+    assert snapshots.verify(0)
+
+
 def test_without_a_reserve_a_segment_roll_fails_retryably(
     tmp_path: Path,
 ) -> None:
