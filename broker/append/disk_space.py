@@ -90,14 +90,19 @@ class Reserves:
         return 2 * self.unit_bytes
 
     @property
+    def for_maintenance(self) -> int:
+        """The space that it takes to move messages and delete their old segments."""
+        return self.for_log + self.snapshot_bytes + self.move_bytes
+
+    @property
     def for_owed_copies(self) -> int:
         """The space that deliveries of delayed messages and commits of transactions must leave."""
-        return self.for_log + self.snapshot_bytes - self.inline_bytes + self.move_bytes
+        return self.for_maintenance - self.inline_bytes
 
     @property
     def for_copies(self) -> int:
         """The space that other copies of stored messages must leave."""
-        return self.for_owed_copies + self.inline_bytes + self.owed_bytes
+        return self.for_maintenance + self.owed_bytes
 
     @property
     def for_new_data(self) -> int:
@@ -126,6 +131,7 @@ class Limits(NamedTuple):
     copies: Limit = Limit()
     owed_copies: Limit = Limit()
     log: Limit = Limit(0)
+    maintenance: Limit = Limit()  # refuses nothing; beyond it, the leader rewrites the log
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -168,6 +174,7 @@ class GroupSpace:
             copies=cautious(reserves.for_copies),
             owed_copies=self._limit(reserves.for_owed_copies),
             log=self._lowest(log_end),
+            maintenance=self._limit(reserves.for_maintenance),
         )
 
     def usable_bytes(self) -> int:

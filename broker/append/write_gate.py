@@ -118,7 +118,7 @@ class WriteGate:
     @property
     def is_in_maintenance_reserve(self) -> bool:
         """Whether the log has grown into the space that is reserved for snapshots and moves."""
-        return self._log_end() > self.limits.owed_copies.offset
+        return self._log_end() > self.limits.maintenance.offset
 
     @property
     def room_bytes(self) -> int:

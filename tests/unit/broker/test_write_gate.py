@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.append.disk_space import Limit, Limits
+from broker.append.disk_space import DiskReport, GroupSpace, Limit, Limits, Reserves
 from broker.append.write_gate import LAST_BYTES, WriteGate
 from dledger.errors import (
     DiskFullError,
@@ -74,3 +74,13 @@ def test_a_filling_disk_refuses_new_data_first_and_acks_last(end, is_log_full, a
         else:
             with pytest.raises(DiskFullError):
                 check()
+
+
+@pytest.mark.parametrize(("free_bytes", "is_reached"), [(122, False), (121, True)])
+def test_the_maintenance_reserve_includes_the_snapshot_of_inline_timers(free_bytes, is_reached):
+    reserves = Reserves(unit_bytes=16, snapshot_bytes=80, inline_bytes=77, move_bytes=10)
+    own = DiskReport(free_bytes=free_bytes, offset_end=0, retained_offset=0, preallocated_bytes=0)
+    gate = WriteGate(Leadership(), disk_free_min_bytes=16, pending_bytes_max=1)
+    gate.limits = GroupSpace(own_id="a", own=own, peers={}, majority=1, reserves=reserves).limits()
+    assert gate.is_in_maintenance_reserve == is_reached
+    gate.check_messages(10, is_owed=True)
