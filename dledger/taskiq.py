@@ -20,6 +20,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextvars import ContextVar
@@ -58,6 +59,8 @@ _CLOSE_S: Final = 10.0
 _ACK_WAIT_S: Final = 5.0  # then a finished task gives up its place, and its ack continues alone
 _CALL_DELAY: Final = "dledger_call_delay"  # a label: the caller has set `delay`, not the task
 _current_run: Final[ContextVar[_Run | None]] = ContextVar("dledger_taskiq_run", default=None)
+# Of the brokers that were started as workers. Their tasks may send through any other broker.
+_worker_connections: Final[weakref.WeakSet[_Connection]] = weakref.WeakSet()
 
 
 class DLedgerBroker(AsyncBroker):
@@ -119,7 +122,6 @@ class DLedgerBroker(AsyncBroker):
             "secret_key": secret_key,
         }
         # Code without a loop sends each task with `asyncio.run`, or from several threads.
-        self._started_as_worker = False
         self._connections: dict[asyncio.AbstractEventLoop, _Connection] = {}
 
     # --- lifecycle ----------------------------------------------------------------------------
@@ -127,8 +129,10 @@ class DLedgerBroker(AsyncBroker):
     async def startup(self) -> None:
         """Start the broker. It may be started again after `shutdown`."""
         # An application that embeds a receiver starts as a client, so the limits apply to it.
-        self._started_as_worker = self.is_worker_process
-        await self._connection()  # first, because startup event handlers may send tasks
+        is_worker = self.is_worker_process
+        connection = await self._connection()  # first, because event handlers may send tasks
+        if is_worker:
+            _worker_connections.add(connection)
         await super().startup()
 
     async def shutdown(self) -> None:
@@ -138,6 +142,7 @@ class DLedgerBroker(AsyncBroker):
         finally:
             connection = self._connections.pop(asyncio.get_running_loop(), None)
             if connection is not None:
+                _worker_connections.discard(connection)
                 await connection.close()
 
     async def _connection(self) -> _Connection:
@@ -166,7 +171,7 @@ class DLedgerBroker(AsyncBroker):
         """
         run = _current_run.get()
         if run is None:  # a task's helper thread may lack the task's context
-            await self._send(message, is_output=self._started_as_worker)
+            await self._send(message, is_output=self._is_worker())
             return
         try:
             await self._send(message, is_output=True)
@@ -202,7 +207,7 @@ class DLedgerBroker(AsyncBroker):
             )
 
     def _is_worker(self) -> bool:
-        return self._started_as_worker or _current_run.get() is not None
+        return bool(_worker_connections) or _current_run.get() is not None
 
     def _is_retry_interval(self, message: BrokerMessage) -> bool:
         """Return whether the label `delay` only configures `SmartRetryMiddleware` in this send."""

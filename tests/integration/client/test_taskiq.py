@@ -503,7 +503,10 @@ def test_a_worker_process_can_send_to_a_full_queue_without_a_tasks_context(clust
             broker.is_worker_process = True
             await broker.startup()
             await step.kiq()
-            assert sum(each.offset_max for each in await admin.bounds("helped")) == 2
+            other = DLedgerBroker(cluster.nameserver, queue_name="helped")
+            await step.kicker().with_broker(other).kiq()
+            await other.shutdown()
+            assert sum(each.offset_max for each in await admin.bounds("helped")) == 3
         await broker.shutdown()
 
     asyncio.run(main())
