@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
+from random import Random
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -24,8 +26,8 @@ from dledger.client.consumer.pull_requests import Puller, SkipResult
 from dledger.client.results import PullResult
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import log_failure, run_concurrently
-from dledger.codes import ONLY_HIGHER
-from dledger.errors import DLedgerError, InvalidParameterError
+from dledger.codes import ONLY_HIGHER, ResponseCode
+from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterError
 from dledger.message import Property, ReceivedMessage
 from dledger.message.dead_letter_ids import restore_dead_letter_topic
 from dledger.model import MessageQueue, PullStatus
@@ -36,6 +38,7 @@ logger = logging.getLogger(__name__)
 _FLOW_PAUSE_S = 0.02
 _PULL_FAILURE_MIN_S = 0.05
 _PULL_FAILURE_MAX_S = 3.0
+_QUOTA_PAUSE_S = 0.3  # at most, for each refused queue of a broker group
 _CLOSE_COMMIT_S = 5.0
 _UNACKED_POLL_S = 0.01
 _RESET_CHECK_INTERVAL_S = 1.0  # while a window is full
@@ -90,6 +93,8 @@ class AssignedQueues:
         self._puller = Puller(session, group)
         self._readers: dict[MessageQueue, asyncio.Task[None]] = {}
         self._is_reading = True
+        self._throttled = Counter[str]()  # the queues that wait for a quota, by broker group
+        self._random = Random(f"{session.client_id}/{group}")
         # Commits of a queue are serialized, so that an older offset never follows a newer one.
         self._committing: WeakKeyDictionary[ProcessQueue, asyncio.Lock] = WeakKeyDictionary()
         self.windows: dict[MessageQueue, ProcessQueue] = {}
@@ -429,7 +434,7 @@ class AssignedQueues:
                     window.queue,
                     error,
                 )
-                await asyncio.sleep(backoff_s(failures, _PULL_FAILURE_MIN_S, _PULL_FAILURE_MAX_S))
+                await self._pause_after(error, window.queue.broker_name, failures)
                 continue
             failures = 0
             self._session.denials.last = None
@@ -447,6 +452,22 @@ class AssignedQueues:
                 self._deliveries.offer(window, fresh)
             elif window.next_offset == before and result.status is not PullStatus.NO_NEW_MESSAGE:
                 await asyncio.sleep(_FLOW_PAUSE_S)  # no progress: avoid a busy loop
+
+    async def _pause_after(self, error: DLedgerError, broker_name: str, failures: int) -> None:
+        """Wait before a failed pull is repeated.
+
+        Queues that share a quota pause alike, and for random times. With a backoff, the queue that
+        was served last would always retry first, and take the whole quota.
+        """
+        if not (isinstance(error, BrokerResponseError) and error.code == ResponseCode.FLOW_CONTROL):
+            await asyncio.sleep(backoff_s(failures, _PULL_FAILURE_MIN_S, _PULL_FAILURE_MAX_S))
+            return
+        self._throttled[broker_name] += 1
+        try:
+            most_s = min(_PULL_FAILURE_MAX_S, _QUOTA_PAUSE_S * self._throttled[broker_name])
+            await asyncio.sleep(self._random.uniform(most_s / 3, most_s))
+        finally:
+            self._throttled[broker_name] -= 1
 
     async def _wait_for_capacity(self, window: ProcessQueue) -> None:
         """Wait while a queue is at its prefetch limit; check regularly for an offset reset."""
