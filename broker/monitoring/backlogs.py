@@ -16,8 +16,9 @@ from broker.replicated.pop_table import (
     valid_cursor,
 )
 from broker.replicated.topic_generations import first_offset
-from broker.replicated.topic_groups import waits_for
+from broker.replicated.topic_groups import sources_of, waits_for
 from broker.runtime.message_reader import MessageReader
+from dledger.codes import OWN_GROUP_DECIDED
 from dledger.errors import DLedgerError
 from dledger.model import ConsumeFrom, MessageModel, TopicConfig
 
@@ -193,6 +194,17 @@ def group_offsets(context: BrokerContext, group: str) -> dict[tuple[str, int], i
         for queue_id in range(topic.read_queue_count)
     }
     return minimums | offsets
+
+
+def task_queue_starts(context: BrokerContext, group: str) -> dict[tuple[str, int], int]:
+    """Return the minimum offsets of a group's task queue, which waits for it before any worker."""
+    store = context.store
+    topic = store.topic(group)
+    is_task_queue = topic is not None and OWN_GROUP_DECIDED in topic.attributes
+    if topic is None or not is_task_queue or not sources_of(store.rows, group, group):
+        return {}
+    queue_ids = range(topic.read_queue_count)
+    return {(group, at): store.queue_bounds(topic.topic_id, at)[0] for at in queue_ids}
 
 
 def queue_lag(

@@ -18,7 +18,7 @@ from broker.access.permissions import SEE, SEE_ALL, USE, checks, of_topic, on_gr
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
-from broker.monitoring.backlogs import Backlogs, FirstUnconsumed, group_offsets
+from broker.monitoring.backlogs import Backlogs, FirstUnconsumed, group_offsets, task_queue_starts
 from broker.monitoring.delivery_holds import DeliveryHolds, DeliveryServices
 from broker.monitoring.queue_progress import QueueProgress
 from broker.replicated.topic_groups import waits_for
@@ -139,6 +139,7 @@ class ConsumerStatusHandlers:
         online = context.clients.consumer_group(group)
         members = [] if online is None else list(online.members.values())
         names = {name for name, _ in stored if waits_for(context.store, name, group)}
+        names.update(name for name, _ in task_queue_starts(context, group))
         names.update(online.subscriptions if online else (), [system_topics.retry_topic(group)])
         topics = self._usable(command, [header.topic, *sorted(names - {header.topic})])
         refs = [(topic, n) for topic in topics for n in range(topic.read_queue_count)]

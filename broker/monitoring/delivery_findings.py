@@ -14,10 +14,17 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.disk.queue_walk import paced
 from broker.lite.reports import LiteReport
-from broker.monitoring.backlogs import Backlog, Backlogs, FirstUnconsumed, group_offsets
+from broker.monitoring.backlogs import (
+    Backlog,
+    Backlogs,
+    FirstUnconsumed,
+    group_offsets,
+    task_queue_starts,
+)
 from broker.monitoring.delivery_holds import HEARTBEAT_RECENT_MS, DeliveryHolds, DeliveryServices
 from broker.monitoring.viewer import Viewer
 from broker.runtime.background_reads import background_reads
+from dledger.codes import OWN_GROUP_DECIDED
 from dledger.errors import RepairPendingError
 from dledger.findings import LONG_MS, REFUSAL_RECENT_MS, Finding, Kind, Level, unknown
 from dledger.remoting.bodies.backlogs import Hold, LiteMessage
@@ -53,6 +60,8 @@ class DeliveryFindings:
     async def _scan(self, viewer: Viewer, deadline_s: float) -> list[Finding]:
         context = self._context
         names = {*context.store.groups_with_offsets(), *context.clients.consumer_groups()}
+        topics = context.store.topics.values()
+        names.update(topic.name for topic in topics if OWN_GROUP_DECIDED in topic.attributes)
         found: list[tuple[int, Finding]] = []
         seen: list[FirstUnconsumed] = []
         async for group in paced(sorted(names)):
@@ -71,7 +80,8 @@ class DeliveryFindings:
     async def _backlogs_of(self, group: str, viewer: Viewer) -> AsyncIterator[Backlog]:
         """Yield a group's visible backlogs, a few in each loop iteration."""
         by_topic: dict[str, dict[tuple[str, int], int]] = {}
-        for queue, offset in group_offsets(self._context, group).items():
+        offsets = task_queue_starts(self._context, group) | group_offsets(self._context, group)
+        for queue, offset in offsets.items():
             by_topic.setdefault(queue[0], {})[queue] = offset
         async for topic in paced(sorted(by_topic)):
             if viewer.sees_topic(topic):

@@ -35,7 +35,7 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
 
     async def operation(admin: AsyncAdmin) -> GroupReport:
         found = await explain_group(admin, group)
-        if found.status.config is None:
+        if found.status.config is None and not found.lagging:  # a task queue precedes its group
             await require_group(admin, group)
         return found
 

@@ -22,7 +22,7 @@ from dledger import (
     PushConsumer,
 )
 from dledger.access.credentials import Credentials
-from dledger.codes import RequestCode
+from dledger.codes import TASK_PROPERTY, RequestCode
 from dledger.errors import FlowControlError
 from dledger.findings import Kind, Level
 from dledger.raft.node import RaftNode
@@ -435,3 +435,16 @@ def test_the_limit_of_members_names_its_largest_group_and_the_refused_one():
             assert "members_max = 1 is reached" in why.output
             [problem] = findings(user, Kind.CLIENTS)
             assert "1 of them in shop" in problem.text
+
+
+def test_a_task_queue_that_never_had_a_worker_is_reported():
+    with LocalCluster(1, settings={"timing": {"retention_check_s": 0.1}}) as cluster:
+        user = {"nameserver": cluster.nameserver}
+        with Producer("shop", **user) as producer:
+            producer.send(Message("typo", b"x", properties={TASK_PROPERTY: "1"}))
+        cluster.advance(minutes=2)
+        wait_until(lambda: [f.group for f in findings(user, Kind.NO_CONSUMER)] == ["typo"])
+        why = json.loads(run(cluster, "consumer", "why", "--group", "typo", "--json").stdout)
+        assert (why["lag"], why["queues"][0]["kind"]) == (1, Kind.NO_CONSUMER)
+        run(cluster, "consumer", "release", "--group", "typo", "--topic", "typo", "--yes")
+        assert not findings(user, Kind.NO_CONSUMER)
