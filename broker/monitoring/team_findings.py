@@ -10,7 +10,7 @@ from broker.context import BrokerContext
 from broker.disk.queue_walk import paced
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.disk_usage import find_pin
-from broker.monitoring.finding_texts import describe_pin
+from broker.monitoring.finding_texts import amount_of, describe_pin
 from broker.monitoring.viewer import Viewer
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.team_usage import HELD
@@ -60,6 +60,7 @@ class TeamFindings:
             finding = _finding(team, quota, usage, topic=topic * viewer.sees_topic(topic))
             if quota is Quota.STORED_BYTES:
                 finding = await self._with_pin(finding, consumption, viewer)
+                finding = self._with_pending(finding)
             found.append(finding)
         return found + self._of_traces(viewer)
 
@@ -75,6 +76,14 @@ class TeamFindings:
         return {
             team.name: name async for name in paced(names) if (team := owner(name)) and sees(name)
         }
+
+    def _with_pending(self, finding: Finding) -> Finding:
+        """Add the messages of the finding's topic that no retention deletes."""
+        text = finding.text
+        for resource in (Resource.TRANSACTIONS, Resource.DELAYED_MESSAGES):
+            if finding.topic and (count := self._context.usage.of(resource, finding.topic)):
+                text += f"; it has {amount_of(resource, count)}"
+        return replace(finding, text=text)
 
     async def _with_pin(
         self, finding: Finding, consumption: Consumption, viewer: Viewer

@@ -20,6 +20,8 @@ from dledger import (
     Producer,
     ProducerConfig,
     PushConsumer,
+    TransactionProducer,
+    TransactionState,
 )
 from dledger.access.credentials import Credentials
 from dledger.codes import TASK_PROPERTY, RequestCode
@@ -448,3 +450,16 @@ def test_a_task_queue_that_never_had_a_worker_is_reported():
         assert (why["lag"], why["queues"][0]["kind"]) == (1, Kind.NO_CONSUMER)
         run(cluster, "consumer", "release", "--group", "typo", "--topic", "typo", "--yes")
         assert not findings(user, Kind.NO_CONSUMER)
+
+
+def test_a_full_team_is_told_of_its_open_transactions():
+    def undecided(*_):
+        return TransactionState.UNKNOWN
+
+    with LocalCluster(1) as cluster:
+        user = {"nameserver": cluster.nameserver}
+        with Admin(**user) as admin, TransactionProducer("p", checker=undecided, **user) as sender:
+            admin.teams().set("shop", stored_bytes=1)
+            sender.send(Message("shop-orders", b"x"), undecided)
+        [problem] = findings(user, Kind.TEAM_QUOTA)
+        assert problem.text.endswith("shop-orders uses the most; it has 1 open transaction")
