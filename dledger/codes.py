@@ -380,6 +380,7 @@ DEAD_LETTER_PREFIX = "%DLQ%"
 GROUP_TOPIC_PREFIXES = (RETRY_PREFIX, DEAD_LETTER_PREFIX)
 # The end of the name of a topic that holds the messages of a Celery exchange.
 EXCHANGE_SUFFIX = "%exchange"
+REPLIES_SUFFIX = "%replies"  # of the topic for the results of Celery's `rpc://` backend
 # The attribute of an exchange that names the broker groups that were down at its creation.
 EXCHANGE_AWAITS = "exchange.awaits"
 # The attribute of an exchange that has adopted a binding which another broker group may have lost.

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from cli.diagnosis.causes import State, of_hold, plural
 from cli.diagnosis.checks import Observation
 from cli.web.charts import Sample
+from dledger.codes import EXCHANGE_SUFFIX, REPLIES_SUFFIX
 from dledger.findings import LONG_MS, REFUSAL_RECENT_MS, Finding, Level, Verdict, verdict
 from dledger.remoting.bodies.backlogs import Hold
 
@@ -122,6 +123,8 @@ class TopicRow:
     @property
     def is_unconsumed(self) -> bool:
         """Whether the topic has messages but no consumer group."""
+        if self.name.endswith((EXCHANGE_SUFFIX, REPLIES_SUFFIX)) and not self.is_kept:
+            return False  # Celery reads events, commands and replies without storing offsets
         return bool(self.messages) and not (self.is_consumed or self.is_internal)
 
 

@@ -27,6 +27,7 @@ from dledger.celery.routing import Destination
 from dledger.celery.routing_channel import RoutingChannel, priority_max_of
 from dledger.celery.shared_queues import SharedQueue
 from dledger.client.leasing.leases import Disposition, Lease
+from dledger.codes import REPLIES_SUFFIX
 from dledger.errors import ClientClosedError, DLedgerError
 
 if TYPE_CHECKING:
@@ -560,4 +561,4 @@ def _may_be_output(payload: dict[str, Any]) -> bool:
 
 
 def _is_reply(destination: Destination) -> bool:
-    return destination.topic.endswith("%replies")
+    return destination.topic.endswith(REPLIES_SUFFIX)

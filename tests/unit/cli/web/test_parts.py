@@ -17,7 +17,7 @@ from cli.web.bodies import TEXT_BYTES_MAX, body_views
 from cli.web.charts import HOUR_MS, History, Sample, charts, round_up
 from cli.web.listing import Listing
 from cli.web.middleware import SecurityMiddleware
-from cli.web.overview import make_overview
+from cli.web.overview import TopicRow, make_overview
 from cli.web.pages.login import local_path
 from cli.web.sessions import SESSIONS_MAX, Sessions
 from dledger.errors import InvalidParameterError
@@ -243,3 +243,10 @@ def test_a_message_that_is_sent_again_keeps_what_its_producer_gave_it():
 def test_what_a_form_would_damage_is_not_edited():
     with pytest.raises(InvalidParameterError, match="is not UTF-8 text"):
         asyncio.run(SEND.defaults(Shelf(b"\xff"), {"id": "x"}))
+
+
+def test_the_transient_topics_of_celery_need_no_consumer_group():
+    for name in ("celeryev%exchange", "shop|celery%replies"):
+        assert not TopicRow(name=name, messages=1).is_unconsumed
+    assert TopicRow(name="media%exchange", messages=1, is_kept=True).is_unconsumed
+    assert TopicRow(name="orders", messages=1).is_unconsumed
