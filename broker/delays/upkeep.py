@@ -67,10 +67,11 @@ class TimerUpkeep:
         """
         context, last_key = self._context, b""
         timers = context.store.timers
-        logger.info("moving delayed messages into the log: count=%d", timers.inline_count())
         while self._has_inline_timers():
             context.gate.measure()
             context.gate.check_optional("the move of delayed messages", timers.inline_bytes())
+            if not last_key:
+                logger.info("moving delayed messages into the log: count=%d", timers.inline_count())
             some = timers.after(last_key, count_max=TIMERS_PER_COMMAND, bytes_max=COMMAND_BYTES_MAX)
             if not some:
                 return
