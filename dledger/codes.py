@@ -285,7 +285,7 @@ class Refusal(StrEnum):
     MESSAGE_GONE = "message-gone"  # the message to redeliver is no longer stored
     REPLY_NOT_DELIVERED = "reply-not-delivered"
     LITE_GROUP = "lite-group"  # it reads no retry topic, but the parent honors `ONLY_FOR_GROUP`
-    TEAM_COUNT = "team-count"  # of topics or consumer groups; it is no missing permission
+    TEAM_COUNT = "team-count"  # the quota of topics or groups, not a missing permission
     RETIRED = "retired"  # the broker group stores no new messages
 
 

@@ -555,7 +555,7 @@ class Channel(RoutingChannel):
 
 
 def _may_be_output(payload: dict[str, Any]) -> bool:
-    """Celery does not know the task of a helper thread, so any running task may be the sender."""
+    """Return whether a task may have caused a send. A helper thread's task is unknown."""
     is_in_task = follow_ups.current_run() is not None
     return is_in_task or follow_ups.has_running_task() or worker.ends_task(payload)
 

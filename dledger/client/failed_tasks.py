@@ -190,7 +190,7 @@ class FailedTasks:
         return (await self._pull_one(queue, replayed)).offset_max <= replayed
 
     async def _pull_one(self, queue: MessageQueue, offset: int) -> PullResult:
-        """Wait for a delivery quota, which each new pop would use up again."""
+        """Pull one message. Wait for a delivery quota, which a new pop would use up again."""
         subscription = self._receiver.subscriptions[queue.topic]
         while True:
             try:

@@ -102,8 +102,8 @@ class WorkQueueClient:
         identity: The arguments `nameserver`, `tls`, `access_key` and `secret_key` of a client.
         producer_group: Identifies the application to operators.
         timeout_s: The timeout of a send or a declaration, including retries.
-        is_worker: Returns whether the caller runs tasks. Its team's quota then refuses it no topic,
-            because that could end a chain. Nor is anyone refused a part of an existing queue.
+        is_worker: Returns whether the caller runs tasks. Its new topics may then exceed its team's
+            quota, because a refusal could end a chain. Any caller may extend an existing queue.
 
     Attributes:
         session: The producer's session, which all receivers share.
