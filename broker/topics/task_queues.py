@@ -139,6 +139,7 @@ class TaskQueues:
         self._context = context
         self._sampled: dict[int, int] = {}  # by topic ID: the term of `_inspect_newest`
         self._inspected: dict[Queue, range] = {}  # offsets that hold no task
+        self._kombu_topic_ids: set[int] = set()  # an inspection found a message from kombu
         self._yielded_s = 0.0
 
     async def mark(self) -> None:
@@ -151,6 +152,7 @@ class TaskQueues:
             arrivals = context.appender.task_arrivals.topic_ids
             arrivals.difference_update([key for key in arrivals if not store.topic_by_id(key)])
             self._sampled = {key: at for key, at in self._sampled.items() if store.topic_by_id(key)}
+            self._kombu_topic_ids = set(filter(store.topic_by_id, self._kombu_topic_ids))
             self._inspected = {
                 queue: done for queue, done in self._inspected.items() if queue in store.queues
             }
@@ -185,7 +187,7 @@ class TaskQueues:
         offsets = range(self._first_needed(consumption, topic, queue[1], offsets), offsets.stop)
         while at < offsets.stop:
             stored, count = await self._read_repaired(queue, range(at, offsets.stop))
-            if await self._has_task(decode_stored_batch(stored, packed=[])):
+            if await self._find_task(topic, decode_stored_batch(stored, packed=[])):
                 await self._keep(topic)
                 return
             at += count
@@ -210,7 +212,8 @@ class TaskQueues:
         if KEEP_UNTIL_CONSUMED in topic.attributes:
             return False
         names = set(bindings.queues_of(store.rows, topic.topic_id))
-        if topic.name.endswith(EXCHANGE_SUFFIX):  # without a stored binding, workers read it
+        # Without a stored binding, workers read the exchange. A direct one may lack the suffix.
+        if topic.name.endswith(EXCHANGE_SUFFIX) or topic.topic_id in self._kombu_topic_ids:
             names |= awaited_groups(self._context, topic.name)
         return any(map(self._is_kept, names))
 
@@ -239,7 +242,7 @@ class TaskQueues:
             # Large messages fill a step before it reaches the newest one.
             stored = self._read(queue, range(high - 1, high))[0]
             stored += self._read(queue, range(max(low, high - 1 - SPANS_PER_STEP), high - 1))[0]
-            if await self._has_task(decode_stored_batch(stored, packed=[])):
+            if await self._find_task(topic, decode_stored_batch(stored, packed=[])):
                 await self._keep(topic)
                 return
             await self._pace()
@@ -248,10 +251,13 @@ class TaskQueues:
         if not is_empty:
             self._sampled[topic.topic_id] = term
 
-    async def _has_task(self, messages: list[ReceivedMessage]) -> bool:
+    async def _find_task(self, topic: TopicConfig, messages: list[ReceivedMessage]) -> bool:
+        """Return whether a message is a task, and record a topic with other messages from kombu."""
         for message in messages:
             if TASK_PROPERTY in message.properties or has_task_body(message):
                 return True
+            if b"delivery_info" in message.body and _envelope(message.body) is not None:
+                self._kombu_topic_ids.add(topic.topic_id)
             if len(message.body) > _SMALL_BYTES:  # inflating takes long
                 message.body = b""
                 await self._pace()

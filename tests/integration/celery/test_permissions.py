@@ -139,12 +139,15 @@ def test_deleting_a_queue_spares_a_hidden_queue_that_reads_its_exchange(tmp_path
 
 
 @pytest.mark.parametrize("broker_name", ["broker-a", "broker-b"])
-def test_an_exchange_keeps_messages_for_a_kept_queue_that_reads_it(tmp_path, broker_name):
-    mail = kombu.Queue("mail", kombu.Exchange("news", "topic"), "k")
+@pytest.mark.parametrize(("kind", "topic"), [("topic", "news%exchange"), ("direct", "news")])
+def test_an_exchange_keeps_messages_for_a_kept_queue_that_reads_it(
+    tmp_path, broker_name, kind, topic
+):
+    mail = kombu.Queue("mail", kombu.Exchange("news", kind), "news")
     with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
-        reader = unbound_reader(rights, admin, "news%exchange", broker_name)
+        reader = unbound_reader(rights, admin, topic, broker_name)
         with connection(reader) as reading, connection(rights.own) as sending:
             mail(reading).declare()
-            sending.Producer().publish("x", exchange=mail.exchange, routing_key="k")
+            sending.Producer().publish("x", "news", exchange=mail.exchange, declare=[mail.exchange])
             rights.cluster.advance(days=5)
             assert mail(reading).get(no_ack=True).payload == "x"

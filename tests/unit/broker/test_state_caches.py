@@ -85,7 +85,7 @@ KEPT = {
     "send/reply.py:ReplyHandlers": ("clients that are not connected", "_absent"),
     "topics/task_queues.py:TaskQueues": (
         "topic IDs are never reused",
-        "_sampled _inspected _yielded_s",
+        "_sampled _inspected _kombu_topic_ids _yielded_s",
     ),
     "admin/own_creations.py:OwnCreations": ("requests in flight", "_checking _passed"),
     "admin/peer_groups.py:PeerGroups": (
