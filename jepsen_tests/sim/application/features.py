@@ -255,7 +255,10 @@ def _bulk_traffic(draft: Draft) -> None:
     is_limited = cluster.retention_bytes or cluster.disk_bytes
     if not is_limited and random.random() < 0.5:
         return
-    model = random.choice([step for step in draft.steps if isinstance(step, Send)])
+    sends = [step for step in draft.steps if isinstance(step, Send)]
+    # Only messages that must stay can keep a disk full.
+    delayed = [step for step in sends if cluster.disk_bytes and step.delay_s >= DAY_S]
+    model = random.choice(delayed or sends)
     topic = next(each for each in draft.topics if each.name == model.topic)
     logs, share = Topic(name="logs"), random.choice((0.0, 0.5) if is_limited else (0.5, 1.0))
     if share:
