@@ -76,6 +76,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--balancers", metavar="HOST,…", help="load balancers that send a PROXY header"
     )
+    parser.add_argument(
+        "--connections-max", type=int, metavar="N", help="connections to accept (default 4096)"
+    )
     options = parser.parse_args(arguments)
     listen = split_address(options.listen)
     if listen is None:
@@ -101,6 +104,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 "credentials": options.credentials,
                 "access": options.access,
                 "balancers": options.balancers,
+                "connections_max": options.connections_max,
             },
         )
     except ConfigError as error:

@@ -41,6 +41,7 @@ class NameserverConfig:
             `reads`: also reads of routes, topics and key-value entries, filtered by the user's
             permissions. `report`: like `changes`, but audit-logs requests that `reads` would deny.
         balancers: Addresses and networks whose connections begin with a PROXY header.
+        connections_max: Connections of clients and brokers. Further ones are refused.
     """
 
     host: str = "127.0.0.1"
@@ -51,8 +52,11 @@ class NameserverConfig:
     credentials: Path | None = None
     access: Literal["changes", "report", "reads"] = "changes"
     balancers: list[str] = field(default_factory=list)
+    connections_max: int = 4096
 
     def __post_init__(self) -> None:
+        if self.connections_max < 1:
+            raise ConfigError("connections_max", self.connections_max, "must be at least 1")
         if not 0 <= self.port <= 65_535:
             raise ConfigError("port", self.port, "must be from 0 to 65535")
         if not 1 <= self.expiry_seconds <= 3600:
@@ -113,7 +117,8 @@ class NameserverServer:
             names=[config.host],
             balancers=config.balancers,
         )
-        self._server = RemotingServer(self.handlers, ServerConfig(), acceptor)
+        limits = ServerConfig(connections_max=config.connections_max)
+        self._server = RemotingServer(self.handlers, limits, acceptor)
         self._expiry: asyncio.Task[None] | None = None
 
     @property

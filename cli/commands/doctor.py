@@ -41,7 +41,7 @@ def doctor(
     addresses = nameserver_list(nameserver, data)
     planned = local_replica_groups(nameserver, data)
     found = asyncio.run(_run_checks(addresses, planned))
-    if not found.has_routes:
+    if not found.has_routes and not found.refusals:
         raise CommandError(found.denial or f"no nameserver answers at {';'.join(addresses)}")
     if found.denial and not any(f.advice and f.kind != Kind.SENDS for f in found.reported):
         raise CommandError(found.denial)

@@ -48,6 +48,15 @@ ExpirySeconds = Annotated[
         help="Unregister brokers that have been silent for this many seconds.",
     ),
 ]
+ConnectionsMax = Annotated[
+    int | None,
+    typer.Option(
+        "--connections-max",
+        metavar="N",
+        min=1,
+        help="Accept this many connections of clients and brokers. Default: 4096.",
+    ),
+]
 NameserverStartData = Annotated[
     Path | None,
     directory_option(
@@ -132,6 +141,7 @@ def nameserver_start(
     client_certificates: ClientCertificates = None,
     access: Access = None,
     balancers: Balancers = None,
+    connections_max: ConnectionsMax = None,
     json_output: JsonLogOption = False,
 ) -> None:
     """Run a nameserver until Ctrl-C."""
@@ -160,6 +170,7 @@ def nameserver_start(
         ("--tls-client-certificates", client_certificates),
         ("--access", access),
         ("--balancers", balancers),
+        ("--connections-max", connections_max),
     ):
         if value is not None:
             arguments += [option, str(value)]

@@ -102,7 +102,7 @@ CHECKS: Final[Mapping[str, Check]] = {
     Kind.OVERLOAD: Check(
         "too many writes wait for replication, so further ones are refused", _NEAR
     ),
-    Kind.CLIENTS: Check("a replica refuses further connections, members or requests", _NEAR),
+    Kind.CLIENTS: Check("a server refuses further connections, members or requests", _NEAR),
     Kind.SENDS: Check("", "a leader did not report its limits"),
     Kind.CONSUMER_LAG: Check(
         "",
@@ -174,6 +174,7 @@ def diagnose(
     subscription_errors: Sequence[str] = (),
     *,
     auth_errors: Mapping[str, str] | None = None,
+    refusals: Mapping[str, str] | None = None,
 ) -> list[Finding]:
     """Run all checks and return their findings. A check without data yields no finding.
 
@@ -184,8 +185,9 @@ def diagnose(
         remembered: Broker groups that have registered in the past.
         subscription_errors: Errors that prevented checking some consumer groups.
         auth_errors: Authentication and authorization errors, by nameserver address.
+        refusals: The reasons of the nameservers that refused the connection, by address.
     """
-    findings = [*_nameservers(nameservers, auth_errors or {})]
+    findings = [*_nameservers(nameservers, auth_errors or {}, refusals or {})]
     for group in sorted(set(remembered) - {each.group for each in replicas}):
         text = f"{group}: none of its replicas is registered; if it was shut down for good: "
         text += command_line("broker-group forget", group)
@@ -209,21 +211,23 @@ def diagnose(
 
 
 def _nameservers(
-    nameservers: Mapping[str, Routes | None], auth_errors: Mapping[str, str]
+    nameservers: Mapping[str, Routes | None],
+    auth_errors: Mapping[str, str],
+    refusals: Mapping[str, str],
 ) -> Iterable[Finding]:
     for address, routes in nameservers.items():
         if address in auth_errors:
             text = f"{address} denied access: {auth_errors[address]}"
             yield unknown(Kind.RIGHTS, text)
-            continue
-        if routes is None:
-            level, text = Level.PROBLEM, f"{address} does not answer"
+        elif address in refusals:
+            text = f"nameserver {address} refuses new connections: {refusals[address]}"
+            yield Finding(kind=Kind.CLIENTS, level=Level.PROBLEM, text=text)
+        elif routes is None:
+            text = f"{address} does not answer"
+            yield Finding(kind=Kind.NAMESERVER, level=Level.PROBLEM, text=text)
         else:
-            level, text = (
-                Level.GOOD,
-                f"{address} answers; broker groups: {', '.join(sorted(routes)) or 'none'}",
-            )
-        yield Finding(kind=Kind.NAMESERVER, level=level, text=text)
+            text = f"{address} answers; broker groups: {', '.join(sorted(routes)) or 'none'}"
+            yield Finding(kind=Kind.NAMESERVER, level=Level.GOOD, text=text)
 
 
 def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:

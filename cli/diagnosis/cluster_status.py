@@ -60,6 +60,7 @@ class ClusterStatus:
         remembered: Broker groups that have registered in the past.
         subscription_errors: Errors that prevented checking some consumer groups.
         auth_errors: Authentication and authorization errors, by nameserver address.
+        refusals: The reasons of the nameservers that refused the connection, by address.
         reported: The findings of the leaders about the topics and groups that the user may see.
         agreement: The findings of the comparison of the broker groups.
         compared_s: The monotonic time of that comparison.
@@ -71,6 +72,7 @@ class ClusterStatus:
     remembered: frozenset[str] = frozenset()
     subscription_errors: Sequence[str] = ()
     auth_errors: Mapping[str, str] = field(default_factory=dict)
+    refusals: Mapping[str, str] = field(default_factory=dict)
     reported: Sequence[Finding] = ()
     agreement: Sequence[Finding] = ()
     compared_s: float = 0.0
@@ -113,6 +115,7 @@ class ClusterStatus:
             self.remembered,
             self.subscription_errors,
             auth_errors=self.auth_errors,
+            refusals=self.refusals,
         )
         if self.denial and self.has_routes:  # say so once, not for each replica and check
             found = [each for each in found if not each.is_unknown]
@@ -141,14 +144,17 @@ async def collect_status(
     clock = clock or SystemClock()
     results = await asyncio.gather(*(_routes(remoting, each) for each in nameservers))
     responses = dict(zip(nameservers, results, strict=True))
-    known = {each: None if isinstance(a, str) else a for each, a in responses.items()}
-    auth_errors = {
-        each: response for each, response in responses.items() if isinstance(response, str)
-    }
-    if all(routes is None for routes in known.values()):
-        return ClusterStatus(nameservers=known, auth_errors=auth_errors)
+    known = {each: None if isinstance(a, DLedgerError) else a for each, a in responses.items()}
+    errors = {each: a for each, a in responses.items() if isinstance(a, DLedgerError)}
+    status = ClusterStatus(
+        nameservers=known,
+        auth_errors={each: text for each, error in errors.items() if (text := _denial(error))},
+        refusals={each: text for each, error in errors.items() if (text := _refusal(error))},
+    )
+    if not status.has_routes:
+        return status
     replicas = await _observe_all(remoting, _replica_groups(known, planned), clock)
-    status = ClusterStatus(nameservers=known, replicas=replicas, auth_errors=auth_errors)
+    status = replace(status, replicas=replicas)
     (differences, subscription_errors), remembered, reported = await asyncio.gather(
         _differences(remoting, [each.address for each in replicas if each.serves]),
         _keys(remoting, _responding(known), BROKER_GROUPS_NAMESPACE),
@@ -238,14 +244,19 @@ def _denial(error: DLedgerError) -> str:
     return str(error) if isinstance(error, NotAdmittedError) else ""
 
 
-async def _routes(remoting: RemotingClient, address: str) -> Routes | str | None:
-    response = await _request(remoting, address, RequestCode.GET_BROKER_CLUSTER_INFO)
-    if not isinstance(response, Command):
-        return response
+def _refusal(error: DLedgerError) -> str:
+    """Return the reason why a server refused the connection, or "" for any other error."""
+    if isinstance(error, BrokerResponseError) and error.code == ResponseCode.SYSTEM_BUSY:
+        return error.remark
+    return ""
+
+
+async def _routes(remoting: RemotingClient, address: str) -> Routes | DLedgerError:
     try:
+        response = await _call(remoting, address, RequestCode.GET_BROKER_CLUSTER_INFO)
         brokers = decode_cluster_info(response.body).brokers
-    except DLedgerError:
-        return None
+    except DLedgerError as error:
+        return error
     return {name: data.addresses for name, data in brokers.items()}
 
 
@@ -286,9 +297,9 @@ async def _observe(remoting: RemotingClient, group: str, address: str, clock: Cl
         response = await _call(remoting, address, RequestCode.GET_BROKER_RUNTIME_INFO)
         table = decode_kv_table(response.body)
     except DLedgerError as error:
-        if isinstance(error, BrokerResponseError) and error.code == ResponseCode.SYSTEM_BUSY:
-            return Observation(group=group, address=address, table=None, refusal=error.remark)
-        return Observation(group=group, address=address, table=None, denial=_denial(error))
+        return Observation(
+            group=group, address=address, table=None, denial=_denial(error), refusal=_refusal(error)
+        )
     took_ms = (clock.monotonic() - began_s) * 1000
     return Observation(
         group=group,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,7 +16,9 @@ import pytest
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from dledger import Admin, Message, Producer, PushConsumer
+from dledger.codes import RequestCode
 from dledger.model import GroupConfig
+from dledger.remoting.commands import encode_request
 from tests.support.commands import run_command
 from tests.support.ports import free_port_base
 from tests.support.process_cluster import registered
@@ -83,6 +86,25 @@ def test_doctor_reports_inconsistent_subscriptions(cluster: LocalCluster) -> Non
 def test_doctor_fails_without_a_nameserver() -> None:
     done = run_command("doctor", "--nameserver", "127.0.0.1:1", code=1)
     assert b"no nameserver answers" in done.stderr
+
+
+def test_doctor_reports_a_nameserver_at_its_connection_limit() -> None:
+    port = free_port_base()
+    address = f"127.0.0.1:{port}"
+    start = ["nameserver", "start", "--listen", address, "--connections-max", "1"]
+    command = [sys.executable, "-m", "cli", *start]
+    with subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE) as server:
+        try:
+            assert any(b"nameserver ready" in line for line in server.stderr)
+            with socket.create_connection(("127.0.0.1", port), timeout=30) as client:
+                client.sendall(encode_request(RequestCode.GET_BROKER_CLUSTER_INFO, 1))
+                assert client.recv(1)
+                report = run("doctor", "--nameserver", address, code=4)
+        finally:
+            server.kill()
+    (finding,) = report["findings"]
+    assert finding["text"].startswith(f"nameserver {address} refuses new connections")
+    assert "connections_max = 1" in finding["text"]
 
 
 def test_config_show_reads_running_replicas_and_files(cluster: LocalCluster) -> None:
