@@ -147,7 +147,7 @@ class LiteDelivery(Service):
         check_lease(header.invisible_ms, min(header.message_count_max, header.per_topic_max))
         group = header.consumer_group
         topic, _ = admit_consumer(context, header.topic, group, header.client_id)
-        check_group(context, self._catalog, group)
+        check_group(context, self._catalog, group, topic.name)
         pop = _Pop(connection, command, header, topic)
         self._subscriptions.seen(*pop.key, pop.client)
         self.polls.admit(pop, poll_time_ms(context, command, header.poll_ms))

@@ -37,6 +37,7 @@ from dledger.remoting.bodies.backlogs import (
     Backlog,
     ClientInfo,
     GroupBacklog,
+    Hold,
     MemberInfo,
     QueueBacklog,
     RefusalInfo,
@@ -164,7 +165,7 @@ class ConsumerStatusHandlers:
             ],
             queues=queues,
             is_whole=len(refs) <= QUEUES_SHOWN_MAX,
-            refusal=self._refusal(command, group, holds),
+            refusal=self._refusal(command, group, (h for queue in queues for h in queue.holds)),
             is_broadcasting=context.clients.is_broadcasting(group),
             holds=holds.of_group,
             member_history=context.clients.histories.of(group),
@@ -230,7 +231,7 @@ class ConsumerStatusHandlers:
             deleted=max(deleted, sum(backlog.deleted for backlog in backlogs)),
             rate=rate,
             lags={backlog.topic: backlog.messages for backlog in backlogs},
-            refusal=self._refusal(command, name, holds),
+            refusal=self._refusal(command, name, [hold] if hold else []),
             hold=hold,
             is_disabled=config is not None and not config.consume_enable,
             is_broadcasting=context.clients.is_broadcasting(name),
@@ -260,8 +261,8 @@ class ConsumerStatusHandlers:
                 group, Refusal(self._context.clock.wall_ms(), topic, text)
             )
 
-    def _refusal(self, command: Command, group: str, holds: DeliveryHolds) -> RefusalInfo | None:
-        for hold in holds.of_group:
+    def _refusal(self, command: Command, group: str, holds: Iterable[Hold]) -> RefusalInfo | None:
+        for hold in holds:
             if hold.kind == findings.Kind.DELIVERY_QUOTA:  # released tools know no holds
                 return RefusalInfo(at_ms=self._context.clock.wall_ms(), text=hold.text)
         found = self._context.activity.refusal(group)

@@ -101,6 +101,8 @@ class DeliveryHolds:
         if topic.topic_id not in self._topics:
             self._topics[topic.topic_id] = list(self._of_topic(topic))
         holds += self.of_group + self._topics[topic.topic_id]
+        if not self._needs_quota(topic, lag):
+            holds = [hold for hold in holds if hold.kind != Kind.DELIVERY_QUOTA]
         if lag.is_popped or (self._online and self._online.consume_type == "CONSUME_POP"):
             holds += self._of_pops(topic, queue_id)
         else:
@@ -147,6 +149,16 @@ class DeliveryHolds:
             yield Hold(Kind.OUTPUTS, text, is_stuck=True)
         if limit := context.quotas.pull_limit(config, context.clock.monotonic()):
             yield Hold(Kind.DELIVERY_QUOTA, f"a quota limits the deliveries: {limit}")
+
+    def _needs_quota(self, topic: TopicConfig, lag: QueueLag) -> bool:
+        """Return whether a higher rate would help. Other groups may have used up a team's."""
+        context, names = self._context, [topic.name]
+        if self._online and topic.name == system_topics.retry_topic(self._group):
+            names += self._online.subscriptions  # their pops also take retries
+        now_s = context.clock.monotonic()
+        return lag.messages > lag.unacked and any(
+            context.quotas.is_reading(self._group, name, now_s) for name in names
+        )
 
     def _of_topic(self, topic: TopicConfig) -> Iterator[Hold]:
         context, online = self._context, self._online

@@ -266,7 +266,7 @@ class PopHandlers(Service):
         """Respond with the undelivered messages that a pop would get, without leasing them."""
         header = command.header(PeekMessageHeader)
         topic = readable_topic(self._context, header.topic, header.queue_id, any_queue=True)
-        check_group(self._context, self._catalog, header.consumer_group)
+        check_group(self._context, self._catalog, header.consumer_group, topic.name)
         request = PopRequest(connection, command, header.consumer_group, topic)
         request.queue_id = header.queue_id
         request.count_max = max(1, min(header.message_count_max, COUNT_MAX))
@@ -301,7 +301,7 @@ class PopHandlers(Service):
     ) -> PopRequest:
         context = self._context
         topic = readable_topic(context, header.topic, header.queue_id, any_queue=True)
-        check_group(context, self._catalog, header.consumer_group)
+        check_group(context, self._catalog, header.consumer_group, topic.name)
         check_not_lite(context, topic, header.consumer_group)
         if len(header.attempt_id) > _ATTEMPT_ID_MAX:
             raise InvalidParameterError(f"attemptId exceeds {_ATTEMPT_ID_MAX} characters")

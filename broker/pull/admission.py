@@ -61,7 +61,7 @@ def check_may_consume(group: GroupConfig) -> None:
         raise PermissionDeniedError(f"subscription group no permission, {group.name}")
 
 
-def check_group(context: BrokerContext, catalog: Catalog, name: str) -> None:
+def check_group(context: BrokerContext, catalog: Catalog, name: str, topic: str) -> None:
     """Check that a consumer group may read now, creating it in the background if needed.
 
     Raises:
@@ -69,7 +69,7 @@ def check_group(context: BrokerContext, catalog: Catalog, name: str) -> None:
         DLedgerError: As for `check_group_may_consume`.
     """
     group = check_group_may_consume(context, catalog, name)
-    context.quotas.check_pull(group, context.clock.monotonic())
+    context.quotas.check_pull(group, context.clock.monotonic(), topic)
 
 
 def check_group_may_consume(

@@ -565,7 +565,7 @@ class PullHandlers(Service):
 
     def _admit(self, connection: Connection, command: Command, header: PullMessageHeader) -> Pull:
         topic = readable_topic(self._context, header.topic, header.queue_id)
-        check_group(self._context, self._catalog, header.consumer_group)
+        check_group(self._context, self._catalog, header.consumer_group, topic.name)
         check_not_lite(self._context, topic, header.consumer_group)
         pull = Pull(connection, command, header, topic)
         limits = self._context.config.limits

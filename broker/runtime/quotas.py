@@ -111,6 +111,7 @@ class Quotas:
         # By kind, name and quota names: the configuration that was read, and its buckets.
         self._known: dict[tuple[str, str, _Names], tuple[_Config, list[_Limit]]] = {}
         self._next_turn_s: dict[str, float] = {}  # by consumer group of a team with a rate
+        self._read_s: dict[tuple[str, str], float] = {}  # by consumer group with a rate, and topic
         self.refused = 0
 
     def check_send(
@@ -161,14 +162,19 @@ class Quotas:
                 room = max(0, int(limit.tokens(now_s) + limit.rate * BATCH_MAX_S))
                 _charge([limit], min(count, room), min(size_bytes, room), now_s)
 
-    def check_pull(self, group: GroupConfig | None, now_s: float) -> None:
+    def check_pull(self, group: GroupConfig | None, now_s: float, topic: str = "") -> None:
         """Check that a consumer group and its team have quota left.
 
         Raises:
             PullQuotaExceededError: The quota named in the message is exhausted.
         """
-        had_turn = group and now_s < self._next_turn_s.get(group.name, -math.inf)
-        for limit in self._of_group(group, now_s):
+        if group is None or not (limits := self._of_group(group, now_s)):
+            return
+        if len(self._read_s) >= _TRACKED_MAX:
+            self._read_s.clear()
+        self._read_s[group.name, topic] = now_s
+        had_turn = now_s < self._next_turn_s.get(group.name, -math.inf)
+        for limit in limits:
             cost = limit.rate if had_turn and limit.name in DELIVERY_RATES else 1
             if not limit.admits(cost, now_s):
                 raise PullQuotaExceededError(self._refuse(limit, now_s))
@@ -204,6 +210,10 @@ class Quotas:
         """Describe a quota that throttles a consumer group now, if any. Has no effect."""
         limits = self._of_group(group, now_s)
         return next((each.used_up for each in limits if each.is_throttling(now_s)), None)
+
+    def is_reading(self, group: str, topic: str, now_s: float) -> bool:
+        """Return whether a consumer group with a rate has just tried to read a topic."""
+        return now_s - self._read_s.get((group, topic), -math.inf) < _THROTTLING_S
 
     def is_throttling(self, team: Team, quota: Quota, now_s: float) -> bool:
         """Return whether one of a team's rates throttles it now. Has no effect."""

@@ -273,7 +273,10 @@ class PendingMessages:
         assignee: Assignee | None,
         lite: LiteMessage | None = None,
     ) -> Reason:
-        config, refusal = self._status.config, self._status.backlogs.found[broker_name].refusal
+        config, backlog = self._status.config, self._status.backlogs.found[broker_name]
+        refusal = backlog.refusal
+        if refusal and any(hold.text == refusal.text for hold in backlog.holds):
+            refusal = None  # a quota's hold, repeated for released tools; it may be another queue's
         for hold in queue.holds:
             if (
                 hold.is_stuck
@@ -296,7 +299,7 @@ class PendingMessages:
             at = At(refusal.at_ms)
             return because(Cause.REFUSED, State.STUCK, text, refused=at, error=refusal.text)
         if assignee is None and not self._seen:
-            return self._offline(self._status.backlogs.found[broker_name])
+            return self._offline(backlog)
         if assignee is not None:
             text = "{client} is assigned the queue and has not fetched the message yet"
             found = because(Cause.QUEUED, self._stalled(queue), text, client=assignee.client_id)

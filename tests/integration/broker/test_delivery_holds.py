@@ -21,7 +21,15 @@ from broker.runtime.message_reader import MessageReader
 from cli.diagnosis.causes import moment
 from cli.diagnosis.group_report import report_of
 from cli.diagnosis.pending_messages import PendingMessages
-from dledger.attributes import GUARD, MESSAGE_TYPE, PRIORITY_FACTOR, QUOTA_MESSAGES, REFUSE, WARN
+from dledger.attributes import (
+    GUARD,
+    MESSAGE_TYPE,
+    PRIORITY_FACTOR,
+    QUOTA_BYTES,
+    QUOTA_MESSAGES,
+    REFUSE,
+    WARN,
+)
 from dledger.client.admin.backlogs import GroupStanding, Parts
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
@@ -359,3 +367,25 @@ def test_the_probe_for_retention_examines_no_consumer_group(tmp_path, monkeypatc
             return (await client.call(Code.GET_RETENTION_RISKS, {"topic": "t"})).code
 
     assert asyncio.run(run()) == ResponseCode.SUCCESS
+
+
+@pytest.mark.parametrize("leased", [0, 3], ids=["unread", "all in flight"])
+def test_a_quota_is_not_blamed_for_a_queue_that_needs_none(tmp_path, monkeypatch, leased):
+    async def run():
+        async with single_broker(tmp_path) as (broker, client):
+            rig = Rig(broker, client, monkeypatch)
+            await rig.start(pops=True)
+            await rig.submit(CommitOffsets([("g", "t", 0, 0)]))
+            await rig.set_group(attributes={QUOTA_BYTES: "1000"})
+            if leased:
+                assert len(await rig.popper.pop(count=leased)) == leased
+            await client.create_topic("bulk", queues=1)
+            for _ in range(2):
+                await client.send("bulk", bytes(100_000))
+            assert len(await Popper(client, "bulk").pop()) == 1
+            [hold] = (await rig.backlog()).queue("bulk", 0).holds
+            assert hold.kind == Kind.DELIVERY_QUOTA
+            assert not await rig.holds()
+            assert (await rig.why_last()).kind not in (Kind.DELIVERY_QUOTA, Kind.REFUSED)
+
+    asyncio.run(run())
