@@ -39,6 +39,8 @@ _FLOW_PAUSE_S = 0.02
 _PULL_FAILURE_MIN_S = 0.05
 _PULL_FAILURE_MAX_S = 3.0
 _QUOTA_PAUSE_S = 0.3  # at most, for each refused queue of a broker group
+_QUOTA_BUCKET_S = 1.0  # a broker saves up unused quota for this long
+_QUOTA_SHORT_PAUSES = 2
 _CLOSE_COMMIT_S = 5.0
 _UNACKED_POLL_S = 0.01
 _RESET_CHECK_INTERVAL_S = 1.0  # while a window is full
@@ -465,6 +467,8 @@ class AssignedQueues:
         self._throttled[broker_name] += 1
         try:
             most_s = min(_PULL_FAILURE_MAX_S, _QUOTA_PAUSE_S * self._throttled[broker_name])
+            if failures <= _QUOTA_SHORT_PAUSES:  # the other refused queues may all be empty
+                most_s = min(most_s, _QUOTA_BUCKET_S)
             await asyncio.sleep(self._random.uniform(most_s / 3, most_s))
         finally:
             self._throttled[broker_name] -= 1

@@ -15,7 +15,8 @@ from dledger.teams import Quota, Team, TeamDirectory
 from tests.support.virtual_loop import run_virtual
 
 
-def test_every_queue_gets_a_part_of_the_rate(monkeypatch):
+def deliveries(monkeypatch, queue_count, lagging):
+    """Count by queue for 300 s at 20 a second. Queues that do not lag have rare messages."""
     quotas = Quotas(TeamDirectory([Team("shop", ("shop",), {Quota.DELIVERY_MESSAGES: 20})]))
     group, delivered = GroupConfig(name="shop"), Counter()
 
@@ -27,6 +28,9 @@ def test_every_queue_gets_a_part_of_the_rate(monkeypatch):
         except PullQuotaExceededError as error:
             raise BrokerResponseError(error.response_code, str(error)) from None
         count, _ = quotas.trim_pull(group, 32, 1, now_s)
+        if queue.queue_id >= lagging:
+            await asyncio.sleep(5 + queue.queue_id / 10)
+            count, now_s = 1, asyncio.get_running_loop().time()
         quotas.pulled(group, count, 0, now_s)
         delivered[queue.queue_id] += count
         return PullResult(PullStatus.FOUND, [], offset + count, 0, 10_000)
@@ -45,12 +49,21 @@ def test_every_queue_gets_a_part_of_the_rate(monkeypatch):
             isolation=None,
             changed=Mock(),
         )
-        for queue_id in range(8):
+        for queue_id in range(queue_count):
             await queues.assign(MessageQueue("t", "broker-a", queue_id))
         await asyncio.sleep(300)
         await queues.stop_reading()
 
     monkeypatch.setattr(Puller, "pull", pull)
     run_virtual(main())
+    return delivered
+
+
+def test_queues_without_lag_leave_no_part_of_the_rate_unused(monkeypatch):
+    assert deliveries(monkeypatch, 64, lagging=1).total() > 0.9 * 300 * 20
+
+
+def test_every_queue_gets_a_part_of_the_rate(monkeypatch):
+    delivered = deliveries(monkeypatch, 8, lagging=8)
     assert delivered.total() > 0.9 * 300 * 20
     assert min(delivered[queue_id] for queue_id in range(8)) > 500  # an equal part is 750
