@@ -17,8 +17,12 @@ from dledger.celery.routing import Binding, Destination, expression_of
 from dledger.client.failed_tasks import FailedTasks, Report
 from dledger.client.leasing.fetcher import DELIVERY_LIMIT, Fetcher
 from dledger.client.leasing.leases import Disposition, Lease
+from dledger.client.leasing.pop_requests import PopSource
 from dledger.client.leasing.receiver import Receiver
-from dledger.errors import DLedgerError
+from dledger.client.retry import backoff_s
+from dledger.codes import ResponseCode
+from dledger.errors import BrokerResponseError, DLedgerError
+from dledger.message import ReceivedMessage
 from dledger.message.binding_rules import BindingRule, address_to_queue
 from dledger.runtime.lifecycle import start_task
 
@@ -26,6 +30,7 @@ logger = logging.getLogger(__name__)
 
 REPAIR_S: Final = 30.0
 _RESCHEDULE_PAUSE_S: Final = 5.0
+_QUOTA_WAIT_S: Final = 10.0
 
 # Called on kombu's thread with a payload and its lease.
 Reader = Callable[[dict[str, Any], Lease], None]
@@ -125,12 +130,24 @@ class SharedQueue:
         sources = await receiver.sources()
         random.shuffle(sources)  # a backlog in one broker group must not starve the others
         for source in sources:
-            while found := await receiver.pop(source, 1, leases.lease_s):
+            while found := await self._pop_one(receiver, source):
                 lease = leases.add(receiver.popper, found[0])
                 payload = None if lease is None else self._open(lease)
                 if lease is not None and payload is not None:
                     return payload, lease
         return None
+
+    async def _pop_one(self, receiver: Receiver, source: PopSource) -> list[ReceivedMessage]:
+        """Lease the next message, if any. Wait a limited time for a delivery quota."""
+        now_s = asyncio.get_running_loop().time
+        deadline_s, failures = now_s() + _QUOTA_WAIT_S, 0
+        while True:
+            try:
+                return await receiver.pop(source, 1, self._prefetch.leases.lease_s)
+            except BrokerResponseError as error:
+                if error.code != ResponseCode.FLOW_CONTROL or now_s() >= deadline_s:
+                    raise
+            await asyncio.sleep(backoff_s(failures := failures + 1))
 
     async def _open_receiver(self) -> Receiver:
         if self._receiver is None:
