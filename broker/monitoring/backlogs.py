@@ -41,6 +41,7 @@ class QueueLag(NamedTuple):
         acked: The number of acknowledged messages above the committed offset. Pop consumers
             acknowledge in any order, so one slow message holds the committed offset back.
         is_popped: Whether the consumer group pops from the queue.
+        is_first_leased: Whether a consumer has a lease on the first unconsumed message.
     """
 
     first: int
@@ -48,6 +49,7 @@ class QueueLag(NamedTuple):
     unacked: int
     acked: int = 0
     is_popped: bool = False
+    is_first_leased: bool = False
 
 
 class Backlog(NamedTuple):
@@ -227,12 +229,14 @@ def queue_lag(
     messages, unacked = max(0, high - first), 0
     if topic.is_lite and (state := LiteTable(store.rows, topic.topic_id).group(group)):
         messages = min(messages, max(0, high - state.settled))
-    now_ms = context.group_clock.now_ms()
+    now_ms, is_leased = context.group_clock.now_ms(), False
     for start, run in runs_of_queue(store.rows, key) if row.run_count else ():
         deleted = max(0, low - start)
         bits = unpack_bits(run.bits) >> deleted
         if bits:
-            first = min(first, start + deleted + (bits & -bits).bit_length() - 1)
+            if (lowest := start + deleted + (bits & -bits).bit_length() - 1) < first:
+                first, is_leased = lowest, run.until_ms > now_ms
             messages += bits.bit_count()
             unacked += bits.bit_count() if run.until_ms > now_ms else 0
-    return QueueLag(first, messages, unacked, max(0, high - position - messages), is_popped=True)
+    acked = max(0, high - position - messages)
+    return QueueLag(first, messages, unacked, acked, is_popped=True, is_first_leased=is_leased)

@@ -118,7 +118,10 @@ class DeliveryHolds:
             return None
         offset = context.store.consumer_offset(group, topic.name, queue_id)
         lag = queue_lag(context, group, topic, queue_id, offset)
-        return next(iter(self.of_queue(topic, queue_id, lag, stored_ms)), None)
+        holds = self.of_queue(topic, queue_id, lag, stored_ms)
+        if lag.is_first_leased:  # it has had its turn
+            holds = [hold for hold in holds if hold.kind not in (Kind.PRIORITY, Kind.REDELIVERIES)]
+        return next(iter(holds), None)
 
     def _of_group(self) -> Iterator[Hold]:
         context, config = self._context, self._config

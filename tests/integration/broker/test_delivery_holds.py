@@ -389,3 +389,19 @@ def test_a_quota_is_not_blamed_for_a_queue_that_needs_none(tmp_path, monkeypatch
             assert (await rig.why_last()).kind not in (Kind.DELIVERY_QUOTA, Kind.REFUSED)
 
     asyncio.run(run())
+
+
+def test_a_finding_blames_no_priority_for_a_leased_message(tmp_path, monkeypatch):
+    async def run():
+        async with single_broker(tmp_path) as (broker, client):
+            rig = Rig(broker, client, monkeypatch)
+            await rig.start(pops=True)
+            await rig.popper.pop(count=1)
+            await client.send("t", b"urgent", queue_id=1)
+            topic = broker._services.context.store.topic("t")
+            await rig.submit(PutTopic(replace(topic, attributes={MESSAGE_TYPE: "PRIORITY"})))
+            assert await rig.holds() == [Kind.PRIORITY]  # for the later messages
+            return (await client.call(Code.GET_FINDINGS)).body
+
+    monkeypatch.setattr(delivery_findings, "LONG_MS", -1)
+    assert b"with 1 in flight" in asyncio.run(run())
