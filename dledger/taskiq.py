@@ -199,12 +199,11 @@ class DLedgerBroker(AsyncBroker):
         # The task id becomes a key, so `dledger message` can find the task. Keys cannot contain
         # spaces.
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
-        with client.producer.sending_output(queue) if is_output else contextlib.nullcontext():
-            await client.producer.send(
-                Message(queue, message.message, keys=keys, properties={TASK_PROPERTY: "1"}),
-                delay=delay_s or None,
-                priority=min(int(level), PRIORITY_MAX) if has_priority else None,
-            )
+        await client.producer.select(is_output=is_output).send(
+            Message(queue, message.message, keys=keys, properties={TASK_PROPERTY: "1"}),
+            delay=delay_s or None,
+            priority=min(int(level), PRIORITY_MAX) if has_priority else None,
+        )
 
     def _is_worker(self) -> bool:
         return bool(_worker_connections) or _current_run.get() is not None

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from queue import Empty
 from typing import TYPE_CHECKING, Any, Final
@@ -66,9 +66,10 @@ class PublishBatch:
         """
         waiting, self._waiting = self._waiting, []
         if waiting:
+            is_output = any(_is_output(message) for message, _ in waiting)
             try:
                 self.channel.send_confirmed(
-                    waiting, lambda: self.channel.cluster_client.run(self._send(waiting))
+                    waiting, lambda: self.channel.cluster_client.run(self._send(waiting, is_output))
                 )
             except DLedgerError as error:
                 from kombu.exceptions import BatchPublishError  # absent in kombu without batches
@@ -76,11 +77,10 @@ class PublishBatch:
                 text = f"some of {len(waiting)} messages may not have been sent: {error}"
                 raise BatchPublishError(text) from error
 
-    async def _send(self, waiting: list[tuple[dict[str, Any], Destination]]) -> None:
+    async def _send(self, waiting: list[_Outgoing], is_output: bool) -> None:
         async def send(message: dict[str, Any], destination: Destination) -> None:
-            await self.channel.sending(
-                message, destination
-            )  # an invalid message fails only this task
+            # An invalid message fails only this task.
+            await self.channel.sending(message, destination, is_output=is_output)
 
         sending = [send(message, destination) for message, destination in waiting]
         results = await asyncio.gather(*sending, return_exceptions=True)
@@ -143,12 +143,7 @@ class Channel(RoutingChannel):
         """
         if self.closed:  # kombu keeps the old channel if it reconnects during a declaration
             raise ConnectionError("the channel is closed: publish on a new channel")
-        destination = self.route(message, exchange, routing_key)
-        if exchange.endswith(".pidbox"):  # a full team must be able to stop its tasks
-            with self._as_outputs([(message, destination)]):
-                self._send(message, destination)
-        else:
-            self._send(message, destination)
+        self._send(message, self.route(message, exchange, routing_key))
         self.revoke_delayed(message, exchange)
 
     def revoke_delayed(self, message: dict[str, Any], exchange: str) -> None:
@@ -157,7 +152,7 @@ class Channel(RoutingChannel):
             revoke(self.cluster_client, self._names, message)
 
     def sending(
-        self, payload: dict[str, Any], destination: Destination
+        self, payload: dict[str, Any], destination: Destination, *, is_output: bool = False
     ) -> Coroutine[Any, Any, None]:
         """Encode a message and return a coroutine that sends it.
 
@@ -165,7 +160,9 @@ class Channel(RoutingChannel):
             MessageRejectedError: The message is invalid.
         """
         message, deliver_at = to_message(payload, destination)
-        return self.cluster_client.send(message, deliver_at, is_exchange=destination.is_shared)
+        return self.cluster_client.send(
+            message, deliver_at, is_exchange=destination.is_shared, is_output=is_output
+        )
 
     def create_publish_batch(self, max_size: int) -> PublishBatch:
         """Return a new batch for `producer.batch()`."""
@@ -179,17 +176,18 @@ class Channel(RoutingChannel):
             self.cluster_client.begin(
                 self.sending(payload, destination), f"message to {destination.topic}"
             )
-        elif self.connection.options.is_confirmed or _may_be_output(payload):
+        elif self.connection.options.is_confirmed or _may_come_from_task(payload):
             send = partial(self._send_and_wait, payload, destination)
             self.send_confirmed([(payload, destination)], send)
         else:
-            self.cluster_client.send_later(
-                self.sending(payload, destination), f"message to {destination.topic}"
-            )
+            sending = self.sending(payload, destination, is_output=_is_output(payload))
+            self.cluster_client.send_later(sending, f"message to {destination.topic}")
 
     def _send_and_wait(self, payload: dict[str, Any], destination: Destination) -> None:
         message, deliver_at = to_message(payload, destination)
-        self.cluster_client.send_and_wait(message, deliver_at, is_exchange=destination.is_shared)
+        self.cluster_client.send_and_wait(
+            message, deliver_at, is_exchange=destination.is_shared, is_output=_is_output(payload)
+        )
 
     def send_confirmed(self, messages: Sequence[_Outgoing], send: Callable[[], None]) -> None:
         """Call a function that sends messages and waits, on behalf of the running task if any."""
@@ -202,28 +200,19 @@ class Channel(RoutingChannel):
             for payload, destination in messages
             if not _is_reply(destination) and not self._is_event(payload)
         }
-        with self._as_outputs(messages):
-            if not task_ids and _is_reply(messages[0][1]):
-                run.reply(send, repr(messages[0][0]["body"]))
-            else:
-                run.send(send, task_ids)
+        if not task_ids and _is_reply(messages[0][1]):
+            run.reply(send, repr(messages[0][0]["body"]))
+        else:
+            run.send(send, task_ids)
 
     def _send_outside_task(self, messages: Sequence[_Outgoing], send: Callable[[], None]) -> None:
         """A worker only logs a state that it cannot send, because the error could end it."""
         try:
-            with self._as_outputs([each for each in messages if _may_be_output(each[0])]):
-                follow_ups.outside_task(send)
+            follow_ups.outside_task(send)
         except DLedgerError as error:
             if not worker.is_worker() or not all(_is_reply(each) for _, each in messages):
                 raise
             logger.warning("cannot send the state of a task: error=%s", error)
-
-    @contextlib.contextmanager
-    def _as_outputs(self, messages: Sequence[_Outgoing]) -> Iterator[None]:
-        with contextlib.ExitStack() as stack:
-            for topic in {destination.topic for _, destination in messages}:
-                stack.enter_context(self.cluster_client.queues.producer.sending_output(topic))
-            yield
 
     def _is_event(self, payload: dict[str, Any]) -> bool:
         """Return whether a message is like Celery's events, of which every task causes several.
@@ -554,7 +543,13 @@ class Channel(RoutingChannel):
         await self._prefetch.close(CLOSE_S)
 
 
-def _may_be_output(payload: dict[str, Any]) -> bool:
+def _is_output(payload: dict[str, Any]) -> bool:
+    """Control commands count too, because a full team must be able to stop its tasks."""
+    exchange = payload["properties"].get("delivery_info", {}).get("exchange") or ""
+    return exchange.endswith(".pidbox") or _may_come_from_task(payload)
+
+
+def _may_come_from_task(payload: dict[str, Any]) -> bool:
     """Return whether a task may have caused a send. A helper thread's task is unknown."""
     is_in_task = follow_ups.current_run() is not None
     return is_in_task or follow_ups.has_running_task() or worker.ends_task(payload)

@@ -138,7 +138,7 @@ class ClusterClient:
         return self._loop.run(work)
 
     def send_and_wait(
-        self, message: Message, deliver_at: float | None, *, is_exchange: bool
+        self, message: Message, deliver_at: float | None, *, is_exchange: bool, is_output: bool
     ) -> None:
         """Send a message from another thread and block until it is committed.
 
@@ -147,7 +147,7 @@ class ClusterClient:
         with self.failing_fast(message.topic):
             if is_exchange and not self.queues.knows_topic(message.topic):
                 self._loop.run(self.queues.ensure_topic(message.topic, is_ordered=True))
-            producer = self.queues.producer
+            producer = self.queues.producer.select(is_output=is_output)
             send = functools.partial(producer.send, self._ranked(message), deliver_at=deliver_at)
             self._loop.run_future(send, producer.flush)
 
@@ -219,12 +219,18 @@ class ClusterClient:
         self._tasks.spawn(work, name)
 
     async def send(
-        self, message: Message, deliver_at: float | None = None, *, is_exchange: bool = False
+        self,
+        message: Message,
+        deliver_at: float | None = None,
+        *,
+        is_exchange: bool = False,
+        is_output: bool = False,
     ) -> None:
         """Send a message and wait until a majority of replicas has it."""
         if is_exchange:
             await self.queues.ensure_topic(message.topic, is_ordered=True)
-        await self.queues.producer.send(self._ranked(message), deliver_at=deliver_at)
+        producer = self.queues.producer.select(is_output=is_output)
+        await producer.send(self._ranked(message), deliver_at=deliver_at)
 
 
 class ClusterClientPool:

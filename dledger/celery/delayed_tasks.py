@@ -100,10 +100,8 @@ async def _recall(cluster_client: ClusterClient, broker_name: str, timer: TimerI
     try:
         payload = as_revoked(to_payload(await client.admin.message(timer.offset_message_id)))
         is_exchange = timer.topic.endswith(EXCHANGE_SUFFIX)
-        with client.producer.sending_output(timer.topic):  # it replaces an accepted task
-            await cluster_client.send(
-                *to_message(payload, Destination(timer.topic, timer.tags, is_exchange))
-            )
+        copy, deliver_at = to_message(payload, Destination(timer.topic, timer.tags, is_exchange))
+        await cluster_client.send(copy, deliver_at, is_output=True)  # it replaces an accepted task
     except (DLedgerError, ValueError, KeyError) as error:
         text = "cannot tell the workers that a delayed task was revoked: task=%s error=%s"
         logger.warning(text, timer.keys, error)

@@ -199,8 +199,7 @@ class SharedQueue:
         address_to_queue(payload["properties"]["delivery_info"], self._queue)
         message, deliver_at = to_message(payload, Destination(self._name))
         try:
-            with self._client.producer.sending_output(self._name):
-                await self._cluster_client.send(message, deliver_at)
+            await self._cluster_client.send(message, deliver_at, is_output=True)
         except DLedgerError as error:
             text = "cannot reschedule a task that arrived before its ETA, retrying: id=%s error=%s"
             logger.warning(text, message.keys, error)

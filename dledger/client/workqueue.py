@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -27,7 +27,7 @@ from dledger.client.consumer.filters import subscribe
 from dledger.client.leasing.fetcher import DELIVERY_LIMIT, POP_MAX
 from dledger.client.leasing.pop_requests import Popper, consumer_data
 from dledger.client.leasing.receiver import HookFilter, Receiver
-from dledger.client.producer.producer import AsyncProducer
+from dledger.client.producer.task_producer import TaskProducer
 from dledger.client.results import QueueProgress
 from dledger.codes import (
     BINDINGS_UNKNOWN,
@@ -73,26 +73,6 @@ def is_invalid(error: BaseException) -> bool:
     return isinstance(error, MessageRejectedError | InvalidParameterError)
 
 
-class OutputProducer(AsyncProducer):
-    """A producer that can mark sends as outputs, which brokers accept beyond the usual limits.
-
-    An output is a send that a task must make before its own message is acknowledged.
-    """
-
-    @contextlib.contextmanager
-    def sending_output(self, topic: str) -> Iterator[None]:
-        """Mark the requests to a topic as outputs until the block ends. Thread-safe.
-
-        Messages share requests, so concurrent sends to the topic are marked too.
-        """
-        outputs, token = self._sender.outputs, object()
-        outputs[token] = topic
-        try:
-            yield
-        finally:
-            del outputs[token]
-
-
 class WorkQueueClient:
     """The clients of one cluster that all work queues of a process share.
 
@@ -119,7 +99,7 @@ class WorkQueueClient:
     ) -> None:
         session = SessionConfig(operation_timeout_s=timeout_s, heartbeat_s=_HEARTBEAT_S)
         sending = ProducerConfig(send_timeout_s=timeout_s, session=session)
-        self.producer = OutputProducer(producer_group, config=sending, **identity)
+        self.producer = TaskProducer(producer_group, config=sending, **identity)
         self.admin = AsyncAdmin(config=AdminConfig(session=session), **identity)
         self.session = self.producer.session
         self._is_worker = is_worker

@@ -182,14 +182,7 @@ class AsyncProducer(AsyncLifetime):
         self.group = group
         self.config = config or ProducerConfig()
         clock = clock or SystemClock()
-        self._session = ClientSession(
-            self.config.session,
-            nameserver_addresses(nameserver),
-            clock,
-            tls=client_tls(tls),
-            credentials=client_credentials(access_key, secret_key),
-            producer_group=group,
-        )
+        self._session = self._create_session(nameserver, tls, access_key, secret_key, clock)
         self._sends = sends if (sends := SendHookRunner(hooks, group)) else None
         self._clock = clock
         self._unique_keys = unique_keys or UniqueKeyGenerator(clock)
@@ -267,6 +260,27 @@ class AsyncProducer(AsyncLifetime):
         await self._idle.wait()
         if self._tracer is not None:
             await self._tracer.close()
+        await self._close_session()
+
+    def _create_session(
+        self,
+        nameserver: str | Sequence[str] | None,
+        tls: TlsConfig | bool | None,
+        access_key: str | None,
+        secret_key: str | None,
+        clock: Clock,
+        /,
+    ) -> ClientSession:
+        return ClientSession(
+            self.config.session,
+            nameserver_addresses(nameserver),
+            clock,
+            tls=client_tls(tls),
+            credentials=client_credentials(access_key, secret_key),
+            producer_group=self.group,
+        )
+
+    async def _close_session(self) -> None:
         await self._session.close()
 
     async def _loop_ends(self) -> None:

@@ -364,8 +364,7 @@ class BatchSender:
         self.hindrance = ""  # the last attempt's error, cleared on success
         self._last_failures: dict[str, tuple[float, str]] = {}  # by topic, with the time
         self.is_final: IsFinal | None = None
-        # The topics of the outputs in flight, by a token. Other threads change it.
-        self.outputs: dict[object, str] = {}
+        self.sends_outputs = False  # see `dledger.client.producer.task_producer`
 
     def begin(self, queue: MessageQueue, batch: list[Pending], ended: Ended) -> bool:
         """Start the first attempt without a task, if the leader is known and connected.
@@ -581,7 +580,7 @@ class BatchSender:
         code = RequestCode.SEND_BATCH_MESSAGE if _is_batch(batch) else RequestCode.SEND_MESSAGE_V2
         header = send_header(self._config, self._group, queue, batch, self._clock.wall_ms())
         header[EXT_NO_FORWARD] = "1"
-        if self.outputs and queue.topic in self.outputs.copy().values():
+        if self.sends_outputs:
             header[EXT_OUTPUT] = "true"
         if batch[0].is_delayed:
             header[EXT_DELAYED] = "true"

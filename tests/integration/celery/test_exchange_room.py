@@ -1,6 +1,5 @@
 """Tests of sends through an exchange while kept messages fill the disk."""
 
-import contextlib
 from importlib import import_module
 from unittest import mock
 
@@ -34,8 +33,7 @@ class Site:
         self.context.gate.kept = KeptShare(10**9, percent * 10**7, {"full": percent * 10**7})
 
     def publish(self, key, *, is_output=False):
-        producer = self.connection.default_channel.cluster_client.queues.producer
-        with producer.sending_output(TOPIC) if is_output else contextlib.nullcontext():
+        with mock.patch("dledger.celery.follow_ups.has_running_task", return_value=is_output):
             self.connection.Producer().publish("task", key, exchange=JOBS)
 
     def stored(self, topic):

@@ -7,11 +7,11 @@ import pytest
 
 from broker.append.kept_share import DELAYED, KeptShare
 from dledger import Admin, Message, Producer, ProducerConfig, SessionConfig, SimpleConsumerConfig
-from dledger.client.workqueue import OutputProducer
+from dledger.client.producer.task_producer import TaskProducer
 from dledger.errors import DLedgerError
 from dledger.testing import LocalCluster
 from tests.support.stages import Stage
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 
 IMPATIENT = ProducerConfig(send_timeout_s=0.5)
 SHORT_CALLS = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=1.0))
@@ -52,9 +52,8 @@ def expect_refusal(reason, call):
 
 def send_output(stage, message, config=None, **options):
     async def main():
-        async with OutputProducer(config=config, **stage.place) as producer:
-            with producer.sending_output(message.topic):
-                await producer.send(message, **options)
+        async with TaskProducer("tasks", config=config, **stage.place) as producer:
+            await producer.outputs.send(message, **options)
 
     asyncio.run(main())
 
@@ -101,3 +100,30 @@ def test_the_sends_of_tasks_pass_the_backlog_limit_and_hold_back_producers(stage
         send_output(stage, output, dedup_id=str(number))
     with Producer(config=IMPATIENT, **stage.place) as producer:
         expect_refusal("backlog of 6 plus 1", lambda: producer.send(output))
+
+
+def test_an_output_passes_a_refused_send_without_taking_it_along(stage):
+    async def main():
+        config = ProducerConfig(send_timeout_s=60, in_flight_max=1)
+        async with TaskProducer("tasks", config=config, **stage.place) as producer:
+            queue = (await producer.send(message)).queue
+            refused = producer.send(message, queue=queue)
+            await until(lambda: "QUOTA" in producer._sender.hindrance)
+            output = await producer.outputs.send(message, queue=queue)
+            assert not refused.done()
+            await asyncio.to_thread(admin.teams().set, stage.near, stored_bytes=10**6)
+            assert (await refused).queue_offset == output.queue_offset + 1
+
+    message = Message(stage.near, b"out")
+    with Admin(**stage.place) as admin:
+        admin.teams().set(stage.near, stored_bytes=1)
+        asyncio.run(main())
+
+
+def test_closing_a_producer_waits_for_its_outputs(stage):
+    async def main():
+        async with TaskProducer("tasks", **stage.place) as producer:
+            sent = producer.outputs.send(Message(stage.near, b"out"))
+        assert sent.result().queue.topic == stage.near
+
+    asyncio.run(main())
