@@ -12,8 +12,9 @@ from contextlib import suppress
 
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.creations import for_output
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.workqueue import WorkQueueClient
-from dledger.codes import EXCHANGE_SUFFIX, Refusal
+from dledger.codes import EXCHANGE_SUFFIX, ONLY_FIRST, Refusal
 from dledger.errors import ConnectFailedError, DLedgerError, NotPermittedError, PartlyDoneError
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
@@ -182,10 +183,12 @@ class ExchangeBindings:
 
     async def _start_at_end(self) -> None:
         """Have the queue's workers read the topic from its present end, unless they have begun."""
-        admin = self._client.admin
+        admin, offsets = self._client.admin, Offsets(self._client.session)
         if not any(await self._client.group_configs(self._queue)):
             with for_output():
                 await admin.create_group(GroupConfig(name=self._queue))
         for queue in await admin.queues(self._topic):
             if await admin.committed(self._queue, queue) is None:
-                await admin.set_committed(self._queue, queue, await admin.offset_max(queue))
+                end = await admin.offset_max(queue)
+                # Another process may have bound the queue meanwhile, and sent tasks.
+                await offsets.commit(self._queue, queue, end, only=ONLY_FIRST)

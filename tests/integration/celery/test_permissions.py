@@ -4,7 +4,7 @@ import kombu
 import pytest
 
 import dledger.celery  # noqa: F401 - a bare kombu.Connection does not load entry points
-from dledger import Admin, GroupConfig
+from dledger import Admin, AsyncAdmin, GroupConfig
 from tests.support.users import cluster_with_users
 from tests.support.waiting import wait_until
 
@@ -151,3 +151,19 @@ def test_an_exchange_keeps_messages_for_a_kept_queue_that_reads_it(
             sending.Producer().publish("x", "news", exchange=mail.exchange, declare=[mail.exchange])
             rights.cluster.advance(days=5)
             assert mail(reading).get(no_ack=True).payload == "x"
+
+
+def test_a_second_declaration_of_an_unstored_binding_skips_nothing(tmp_path, monkeypatch):
+    async def outdated_lookup(*_):
+        return None
+
+    mail = kombu.Queue("mail", kombu.Exchange("news", "topic"), "k")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        reader = unbound_reader(rights, admin, "news%exchange", "broker-a")
+        with connection(reader) as first, connection(rights.own) as sending:
+            mail(first).declare()
+            sending.Producer().publish("x", "k", exchange=mail.exchange, declare=[mail.exchange])
+        monkeypatch.setattr(AsyncAdmin, "committed", outdated_lookup)
+        with connection(reader) as second:
+            mail(second).declare()
+            assert mail(second).get(no_ack=True).payload == "x"
