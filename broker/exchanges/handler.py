@@ -137,6 +137,12 @@ class BindingHandlers:
             lows = {at: low for at, (low, _) in enumerate(self._bounds(source))}
             for entry in encode_initial_offsets(context.store, source.name, lows, [queue]):
                 await context.raft.submit(entry)
+        elif context.store.level >= Level.TOPIC_POLICIES and not self._has_offsets(source, queue):
+            # The client commits the queue's start, which a broker group that is down would miss.
+            peers = await self._peers.peer_bindings(source.name, queue, BindingChange())
+            for name, peer in peers.items():
+                if peer.is_silent:
+                    raise _outage_error(source, queue, name)
 
     async def _reconciled(
         self, source: TopicConfig, queue: str, change: BindingChange
@@ -163,11 +169,7 @@ class BindingHandlers:
                 continue
             is_applied = bindings.changed(rules or (), change.add, change.remove) == rules
             if rules is None or name in removers or not (is_copy or (is_applied and not adds_rule)):
-                raise FlowControlError(
-                    f"the bindings of {queue} to {source.name} cannot change while broker group "
-                    f"{name}, which may route by them, does not respond; if it is gone for good, "
-                    "run `dledger broker-group forget`"
-                )
+                raise _outage_error(source, queue, name)
             if known is None:  # the binding is older than the messages that arrived here
                 change = msgspec.structs.replace(change, add=[*rules, *change.add], from_start=True)
         return change
@@ -249,3 +251,11 @@ class BindingHandlers:
                     return False
                 await asyncio.sleep(_POLL_S)
         return True
+
+
+def _outage_error(source: TopicConfig, queue: str, name: str) -> FlowControlError:
+    return FlowControlError(
+        f"the bindings of {queue} to {source.name} cannot change while broker group "
+        f"{name}, which may route by them, does not respond; if it is gone for good, "
+        "run `dledger broker-group forget`"
+    )

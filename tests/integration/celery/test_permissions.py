@@ -167,3 +167,18 @@ def test_a_second_declaration_of_an_unstored_binding_skips_nothing(tmp_path, mon
         with connection(reader) as second:
             mail(second).declare()
             assert mail(second).get(no_ack=True).payload == "x"
+
+
+def test_an_outage_refuses_only_new_unstored_bindings(tmp_path):
+    old, new = (kombu.Queue("mail", kombu.Exchange(name, "topic"), "k") for name in ("old", "new"))
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        reader = unbound_reader(rights, admin, "old%exchange", "broker-a")
+        for topic in "old%exchange", "new%exchange":
+            admin.create_topic(topic, queue_count=1, broker_names=["broker-a", "broker-b"])
+        with connection(reader) as before:
+            old(before).declare()
+        rights.cluster.stop("broker-b-0")
+        with connection(reader) as during:
+            old(during).declare()
+            with pytest.raises(Exception, match="cannot change while broker group broker-b"):
+                new(during).declare()
