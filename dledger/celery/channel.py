@@ -315,11 +315,20 @@ class Channel(RoutingChannel):
             return
         topic = binding.destination.topic
         exchange_bindings, client = self._exchange(queue, topic), self.cluster_client
+        is_routed = True
+
+        def bind() -> None:
+            nonlocal is_routed
+            is_routed = client.run(exchange_bindings.add([binding.rule]))
+
         with client.failing_fast(topic):
-            follow_ups.prepare_send(lambda: client.run(exchange_bindings.add([binding.rule])))
+            follow_ups.prepare_send(bind)
         declared = self.connection.bindings.setdefault(queue, {}).setdefault(topic, [])
         if binding not in declared:
             declared.append(binding)
+            for channel in () if is_routed else self.connection.channels:
+                if queue in channel._queues:
+                    client.run(channel._queues[queue].read_exchange(topic))
 
     def queue_unbind(
         self,

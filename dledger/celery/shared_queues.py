@@ -14,6 +14,7 @@ from dledger.celery.cluster_client import ClusterClient
 from dledger.celery.payload import is_dropped, is_early, published, to_message, to_payload
 from dledger.celery.prefetch import REQUEUES_MAX, BufferedMessage, PrefetchBuffer
 from dledger.celery.routing import Binding, Destination, expression_of
+from dledger.client.consumer.filters import subscribe
 from dledger.client.failed_tasks import FailedTasks, Report
 from dledger.client.leasing.fetcher import DELIVERY_LIMIT, Fetcher
 from dledger.client.leasing.leases import Disposition, Lease
@@ -242,6 +243,17 @@ class SharedQueue:
         return self._client.receiver(self._name, await self._unrouted())
 
     # --- bindings -------------------------------------------------------------------------------
+
+    async def read_exchange(self, topic: str) -> None:
+        """Apply a new binding that brokers do not store. The former filter would skip its tasks."""
+        if (receiver := self._receiver) is None:
+            return
+        subscription = subscribe(topic, expression_of(self._bindings[topic]), 0)
+        receiver.subscriptions = {**receiver.subscriptions, topic: subscription}
+        if (consuming := self._consuming) is not None:
+            await consuming[0].stop()  # ends the requests with the former filter
+            if self._consuming is consuming:
+                consuming[0].start()
 
     def _exchange(self, topic: str) -> ExchangeBindings:
         if topic not in self._exchanges:

@@ -182,3 +182,19 @@ def test_an_outage_refuses_only_new_unstored_bindings(tmp_path):
             old(during).declare()
             with pytest.raises(Exception, match="cannot change while broker group broker-b"):
                 new(during).declare()
+
+
+def test_a_running_consumer_applies_its_new_unstored_binding(tmp_path):
+    mail = kombu.Queue("mail", kombu.Exchange("news", "topic"), "old")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        reader, got = unbound_reader(rights, admin, "news%exchange", "broker-a"), []
+        with connection(reader) as reading, connection(rights.own) as sending:
+            reading.Consumer([mail], callbacks=[lambda body, _: got.append(body)]).consume()
+            mail(reading).bind_to(mail.exchange, "new")
+            for key in "new", "old":
+                sending.Producer().publish(
+                    key, key, exchange=mail.exchange, declare=[mail.exchange]
+                )
+            while "old" not in got:
+                reading.drain_events(timeout=100)
+            assert got == ["new", "old"]
