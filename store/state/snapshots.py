@@ -86,6 +86,7 @@ class Snapshots:
         self.incoming = directory / INCOMING
         self.damaged_count = 0
         self._keep = keep
+        self._unreadable: set[str] = set()  # names; see `_skip_if_unreadable`
         with store_errors(directory):
             make_directory(directory)
             shutil.rmtree(directory / NEW, ignore_errors=True)
@@ -235,13 +236,15 @@ class Snapshots:
     # --- validating and restoring -----------------------------------------------------------
 
     def keep_only(self, belongs: Callable[[SnapshotInfo], bool], *, warns: bool = True) -> None:
-        """Delete the snapshots that are unreadable or for which `belongs` returns False.
+        """Delete the snapshots that are damaged or for which `belongs` returns False.
 
-        With `warns` False, only the unreadable ones are logged.
+        With `warns` False, only the damaged ones are logged.
         """
         for name in self._names():
             info = _load(self.directory / name)
             if info is not None and belongs(info):
+                continue
+            if info is None and self._skip_if_unreadable(name):
                 continue
             if info is None or warns:
                 logger.warning(
@@ -300,6 +303,8 @@ class Snapshots:
                 install_file(self.data_file(info), state_directory, info)
             except CorruptRecordError as error:
                 # Fall back to the next older snapshot, if any.
+                if self._skip_if_unreadable(self._directory_of(info.applied_index).name):
+                    continue
                 logger.error("removed a damaged snapshot: reason=%s", error)
                 self.damaged_count += 1
                 self._remove(self._directory_of(info.applied_index).name)
@@ -309,6 +314,19 @@ class Snapshots:
             )
             return info
         return None
+
+    def _skip_if_unreadable(self, name: str) -> bool:
+        """After a failed check, keep a snapshot unless a second read shows damage. Return if kept.
+
+        A read error can pass, and the next start may have no other source of the state.
+        """
+        with suppress(OSError):
+            if _is_damaged(self.directory / name):
+                return False
+        logger.error("cannot read a snapshot, the next start tries it again: name=%s", name)
+        self._unreadable.add(name)
+        self._newest = self._find_newest()
+        return True
 
     def _read_format(self, info: SnapshotInfo) -> None:
         """Read the format of a snapshot that was just verified: LMDB can crash on damage."""
@@ -327,7 +345,8 @@ class Snapshots:
         return sorted(names, reverse=True)
 
     def _find_newest(self) -> SnapshotInfo | None:
-        found = (_load(self.directory / name) for name in self._names())
+        names = (name for name in self._names() if name not in self._unreadable)
+        found = (_load(self.directory / name) for name in names)
         return next((info for info in found if info is not None), None)
 
     def _remove(self, name: str) -> None:
@@ -414,6 +433,20 @@ def _load(directory: Path) -> SnapshotInfo | None:
         if error.errno in SHORTAGE_ERRNOS:
             raise  # returning None would get a valid snapshot deleted
         return None
+
+
+def _is_damaged(directory: Path) -> bool:
+    """Return whether a snapshot's files are missing or wrong. A failed read raises `OSError`."""
+    crc = 0
+    try:
+        with (directory / MANIFEST).open("rb") as file:
+            info = decode_manifest(file.read(_MANIFEST_BYTES_MAX))
+        with (directory / DATA_FILE).open("rb") as file:
+            while data := file.read(_STEP_BYTES):
+                crc = zlib.crc32(data, crc)
+            return info is None or (file.tell(), crc) != (info.size_bytes, info.crc)
+    except FileNotFoundError:
+        return True
 
 
 def _matches(path: Path, info: SnapshotInfo) -> bool:
