@@ -165,6 +165,7 @@ class Snapshots:
             else:
                 (self.directory / NEW).rename(target)
             sync_directory(self.directory)
+        self._unreadable.discard(target.name)
         self._newest = info
         self._read_format(info)
         # Delete old snapshots only after the rename is durable. The start of the log may already be
@@ -223,6 +224,7 @@ class Snapshots:
                 shutil.rmtree(target, ignore_errors=True)
                 self.incoming.rename(target)
                 sync_directory(self.directory)
+        self._unreadable.discard(target.name)
         self._newest = info
         self._read_format(info)
         for name in self._names():
