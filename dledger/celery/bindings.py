@@ -6,9 +6,11 @@ exchange's topic. The queue's workers then read that topic and apply their own b
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Final
 
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.creations import for_output
@@ -22,6 +24,7 @@ from dledger.remoting.bodies.pop import BindingChange
 
 logger = logging.getLogger(__name__)
 
+_DECLARATION_S: Final = 1.0
 _RulesByBroker = dict[str, list[BindingRule] | None]
 
 
@@ -69,7 +72,7 @@ class ExchangeBindings:
                 self._queue,
                 self._topic,
             )
-        await self._start_at_end()
+        await self._commit_start()
         return False
 
     async def _has_other_rules(self, rules: Sequence[BindingRule]) -> bool:
@@ -88,7 +91,9 @@ class ExchangeBindings:
 
     async def is_routed(self) -> bool:
         """Wait until earlier messages are routed; return whether all brokers of the topic route."""
-        names = await self._broker_names()
+        return await self._is_routed_in(await self._broker_names())
+
+    async def _is_routed_in(self, names: Sequence[str]) -> bool:
         return None not in [await self._request(name, BindingChange()) for name in names]
 
     async def repair(self, rules: Sequence[BindingRule], *, was_routed: bool = False) -> None:
@@ -181,14 +186,26 @@ class ExchangeBindings:
         self._topic_ids[broker_name] = state.topic_id
         return state.rules
 
-    async def _start_at_end(self) -> None:
-        """Have the queue's workers read the topic from its present end, unless they have begun."""
+    async def _commit_start(self) -> None:
+        """Have the queue's workers read the topic from its present end, unless they have begun.
+
+        If they have begun only in other broker groups, an outage may have interrupted a
+        declaration. The time of the binding is then unknown, so they read from the start.
+        """
         admin, offsets = self._client.admin, Offsets(self._client.session)
         if not any(await self._client.group_configs(self._queue)):
             with for_output():
                 await admin.create_group(GroupConfig(name=self._queue))
-        for queue in await admin.queues(self._topic):
-            if await admin.committed(self._queue, queue) is None:
-                end = await admin.offset_max(queue)
-                # Another process may have bound the queue meanwhile, and sent tasks.
-                await offsets.commit(self._queue, queue, end, only=ONLY_FIRST)
+        queues = await admin.queues(self._topic)
+        new = [queue for queue in queues if await admin.committed(self._queue, queue) is None]
+        begun = {queue.broker_name for queue in queues if queue not in new}
+        missed = {queue.broker_name for queue in new} - begun
+        is_late = bool(missed) and not await self._is_routed_in(sorted(begun))
+        if is_late:
+            await asyncio.sleep(_DECLARATION_S)  # a concurrent one has the exact start
+        for queue in new:
+            bound = (
+                admin.offset_min if is_late and queue.broker_name in missed else admin.offset_max
+            )
+            # Another process may have bound the queue meanwhile, and sent tasks.
+            await offsets.commit(self._queue, queue, await bound(queue), only=ONLY_FIRST)

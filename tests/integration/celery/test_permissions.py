@@ -4,7 +4,7 @@ import kombu
 import pytest
 
 import dledger.celery  # noqa: F401 - a bare kombu.Connection does not load entry points
-from dledger import Admin, AsyncAdmin, GroupConfig
+from dledger import Admin, AsyncAdmin, GroupConfig, MessageQueue
 from tests.support.users import cluster_with_users
 from tests.support.waiting import wait_until
 
@@ -198,3 +198,17 @@ def test_a_running_consumer_applies_its_new_unstored_binding(tmp_path):
             while "old" not in got:
                 reading.drain_events(timeout=100)
             assert got == ["new", "old"]
+
+
+def test_an_interrupted_declaration_of_an_unstored_binding_skips_nothing(tmp_path):
+    mail, topic = kombu.Queue("mail", kombu.Exchange("news", "topic"), "k"), "news%exchange"
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        reader = unbound_reader(rights, admin, topic, "broker-a")
+        admin.create_topic(topic, queue_count=1, broker_names=["broker-b"])
+        admin.set_committed("mail", MessageQueue(topic, "broker-a", 0), 0)
+        with connection(reader) as reading, connection(rights.own) as sending:
+            for number in range(4):
+                sending.Producer().publish(number, "k", exchange=mail.exchange)
+            mail(reading).declare()
+            received = iter(lambda: mail(reading).get(no_ack=True), None)
+            assert sorted(each.payload for each in received) == [0, 1, 2, 3]
