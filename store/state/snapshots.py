@@ -141,6 +141,10 @@ class Snapshots:
         new = self.directory / NEW
         with store_errors(new):
             size, crc = _sync(new)
+            if size != self.prepared_file.stat().st_size:
+                raise DiskFailureError(
+                    f"cannot create a snapshot: {self.prepared_file} is unreadable at byte {size}"
+                )
             try:
                 # Read the index from the copy itself: entries were applied while it was made.
                 index, term = _applied(new)
@@ -275,16 +279,18 @@ class Snapshots:
 
         Nothing is locked or deleted. False also results if the snapshot was replaced meanwhile.
         """
-        crc, path = 0, self.data_file(info)
+        size_bytes, crc, path = -1, 0, self.data_file(info)
         for start in range(0, info.size_bytes, step_bytes):
             try:
                 with path.open("rb") as file:
                     crc = zlib.crc32(os.pread(file.fileno(), step_bytes, start), crc)
+                    size_bytes = os.fstat(file.fileno()).st_size
             except OSError:
                 break
             yield None
         with store_errors(path):
-            is_intact = crc == info.crc and _load(path.parent) == info
+            matches = (size_bytes, crc) == (info.size_bytes, info.crc)
+            is_intact = matches and _load(path.parent) == info
         yield is_intact
 
     def restore_into(self, state_directory: Path) -> SnapshotInfo | None:

@@ -1,11 +1,13 @@
-"""Tests for read errors in a snapshot that a start needs."""
+"""Tests for read errors in snapshots."""
 
 import errno
 import io
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
+from dledger.errors import DiskFailureError
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
 
@@ -15,23 +17,50 @@ class FailingFile(io.FileIO):
         raise OSError(errno.EIO, "Input/output error")
 
 
-@pytest.mark.parametrize("name", ["manifest", "data.mdb"])
-def test_a_snapshot_survives_a_start_that_cannot_read_it(tmp_path, monkeypatch, name):
-    store = StateStore.open(tmp_path / "state", map_bytes=1 << 20, boot_id=lambda: "b")
-    snapshots, real_open = Snapshots(tmp_path / "snapshots"), Path.open
-    with store.copying() as copy_to:
-        snapshots.commit(snapshots.prepare(copy_to))
-    store.close()
+@contextmanager
+def unreadable(pattern):
+    real_open = Path.open
 
-    def start():
-        found = Snapshots(snapshots.directory)
-        found.keep_only(lambda _: True)
-        return found.restore_into(tmp_path)
+    def failing_open(path, *args, **options):
+        return FailingFile(path) if path.match(pattern) else real_open(path, *args, **options)
 
-    def failing_open(path, *args):
-        return FailingFile(path) if path.name == name else real_open(path, *args)
-
-    with monkeypatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Path, "open", failing_open)
-        assert start() is None
-    assert start() == snapshots.newest
+        yield
+
+
+def take(snapshots):
+    path = snapshots.directory.with_name("state")
+    with closing(StateStore.open(path, map_bytes=1 << 20)) as store, store.copying() as copy_to:
+        snapshots.commit(snapshots.prepare(copy_to))
+
+
+def restored(directory):
+    found = Snapshots(directory / "snapshots")
+    found.keep_only(lambda _: True)
+    return found.restore_into(directory)
+
+
+@pytest.fixture
+def snapshots(tmp_path):
+    take(found := Snapshots(tmp_path / "snapshots"))
+    return found
+
+
+@pytest.mark.parametrize("name", ["manifest", "data.mdb"])
+def test_a_snapshot_survives_a_start_that_cannot_read_it(tmp_path, snapshots, name):
+    with unreadable(name):
+        assert restored(tmp_path) is None
+    assert restored(tmp_path) == snapshots.newest
+
+
+def test_a_copy_that_cannot_be_read_replaces_no_snapshot(tmp_path, snapshots):
+    with unreadable("new/data.mdb"), pytest.raises(DiskFailureError, match="unreadable at byte 0"):
+        take(snapshots)
+    assert restored(tmp_path) == snapshots.newest
+
+
+def test_the_scrub_notices_a_file_that_is_longer_than_its_manifest_says(snapshots):
+    with snapshots.data_file(snapshots.newest).open("ab") as file:
+        file.write(b"x")
+    assert not any(snapshots.check_in_steps(snapshots.newest, 4096))
