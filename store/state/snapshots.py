@@ -73,7 +73,7 @@ class Snapshots:
     be deleted at any moment. Use all other methods from one thread at a time.
 
     Attributes:
-        damaged_count: The number of snapshots that were deleted because they were damaged.
+        damaged_count: The number of snapshots that were found damaged, or failed `verify`.
     """
 
     def __init__(self, directory: Path, *, keep: int = 1) -> None:
@@ -127,8 +127,11 @@ class Snapshots:
                 make_folder(new)
                 copy_to(new)
             return self.describe_prepared()
-        except BaseException:
+        except BaseException as error:
             shutil.rmtree(new, ignore_errors=True)
+            # Retention frees no space without a snapshot, so the next attempt needs this room.
+            while isinstance(error, DiskFullError) and self._unreadable:
+                self._remove(self._unreadable.pop())
             raise
 
     @property
@@ -166,7 +169,9 @@ class Snapshots:
         with store_errors(self.directory):
             if target.exists() and self.verify(info.applied_index):
                 shutil.rmtree(self.directory / NEW)  # an equivalent snapshot exists
+                info = _load(target) or info  # its bytes may differ
             else:
+                shutil.rmtree(target, ignore_errors=True)  # an unreadable one
                 (self.directory / NEW).rename(target)
             sync_directory(self.directory)
         self._unreadable.discard(target.name)
@@ -262,16 +267,17 @@ class Snapshots:
             self._remove(name)
 
     def verify(self, applied_index: int) -> bool:
-        """Return whether a snapshot's checksum matches. Delete the snapshot if it does not."""
+        """Return whether a snapshot is intact. Delete a damaged one, and skip an unreadable one."""
         directory = self._directory_of(applied_index)
         with store_errors(directory):
             info = _load(directory)
             if info is not None and _matches(directory / DATA_FILE, info):
                 self._read_format(info)
                 return True
-        logger.error("removed a damaged snapshot: applied_index=%d", applied_index)
         self.damaged_count += 1
-        self._remove(directory.name)
+        if not self._skip_if_unreadable(directory.name):
+            logger.error("removed a damaged snapshot: applied_index=%d", applied_index)
+            self._remove(directory.name)
         return False
 
     def check_in_steps(self, info: SnapshotInfo, step_bytes: int) -> Iterator[bool | None]:

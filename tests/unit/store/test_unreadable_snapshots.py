@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dledger.errors import DiskFailureError
+from dledger.errors import DiskFailureError, DiskFullError
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
 
@@ -64,3 +64,26 @@ def test_the_scrub_notices_a_file_that_is_longer_than_its_manifest_says(snapshot
     with snapshots.data_file(snapshots.newest).open("ab") as file:
         file.write(b"x")
     assert not any(snapshots.check_in_steps(snapshots.newest, 4096))
+
+
+@pytest.mark.parametrize("name", ["0*/manifest", "0*/data.mdb"])
+def test_an_unreadable_snapshot_stays_until_it_is_replaced(tmp_path, snapshots, name):
+    info = snapshots.newest
+    with unreadable(name):
+        assert not snapshots.verify(info.applied_index)
+    assert snapshots.newest is None
+    assert restored(tmp_path) == info
+    with unreadable(name):
+        take(snapshots)
+    assert restored(tmp_path) == snapshots.newest is not None
+
+
+def test_an_unreadable_snapshot_makes_room_for_its_replacement(snapshots):
+    def copy_to_full_disk(_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with unreadable("data.mdb"):
+        snapshots.verify(snapshots.newest.applied_index)
+    with pytest.raises(DiskFullError):
+        snapshots.prepare(copy_to_full_disk)
+    assert not any(snapshots.directory.iterdir())
