@@ -153,6 +153,11 @@ def open_stores(
         log.close()
         raise
     try:
+        if store.applied_index + 1 < log.first_index and snapshots.is_unreadable():
+            raise StateBehindError(
+                f"cannot read the snapshot in {snapshots.directory} to restore the state: check "
+                "the disk and start again; rebuild this replica only if the error persists"
+            )
         _check(config, log, store, ahead_max)
         recover_index(log, store)
         store.ids.keep_only(partial(_is_derived_from, log))

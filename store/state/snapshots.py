@@ -103,6 +103,10 @@ class Snapshots:
         """Whether the newest snapshot is verified and has the format of levels before 3."""
         return self._in_old_format is not None and self._in_old_format == self._newest
 
+    def is_unreadable(self) -> bool:
+        """Return whether there is a snapshot, but none could be read. Call after `keep_only`."""
+        return self._newest is None and bool(self._names())
+
     def data_file(self, info: SnapshotInfo) -> Path:
         """Return the path of a snapshot's data file."""
         return self._directory_of(info.applied_index) / DATA_FILE

@@ -513,3 +513,14 @@ def test_a_replica_does_not_start_in_an_unfinished_restore(tmp_path):
         open_stores(config, OsFileSystem(), ManualClock())
     move_aside(config.data_directory, "rebuilt")
     open_stores(config, OsFileSystem(), ManualClock()).close(clean=True)
+
+
+def test_a_start_blames_an_unreadable_snapshot(replica: Replica) -> None:
+    replica.append(40)
+    segments(replica.log)[0].unlink()
+    manifest = replica.snapshot(40).with_name("manifest")
+    shutil.rmtree(replica.directory / "state")
+    manifest.unlink()
+    manifest.mkdir()  # every read fails
+    with pytest.raises(StoreError, match="cannot read the snapshot"):
+        open_stores(replica.config, OsFileSystem(), ManualClock())
