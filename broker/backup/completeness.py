@@ -16,6 +16,7 @@ from broker.config import BrokerConfig
 from broker.messages.retention_policy import policy_of
 from broker.replicated import id_ranges, transaction_table
 from broker.replicated.commands import encode_trim_log, encode_trim_queues
+from broker.replicated.timer_commands import encode_cancel
 from broker.topics.consumption import Consumption
 from store.log.commit_log import CommitLog
 from store.state.index_buffer import Queue
@@ -42,6 +43,27 @@ def complete(directory: Path, config: BrokerConfig) -> None:
             replay.append(encode_trim_queues(minimums[at : at + _STEP]))
         if store.retained_offset < log.offset_min:
             replay.append(encode_trim_log(log.offset_min))
+
+
+def cancel_lost_timers(directory: Path, config: BrokerConfig) -> None:
+    """Replay a survivor's log, and cancel the delayed messages that it lacks.
+
+    After a snapshot installation, it may not have received the leader's copies of old messages.
+    Their timers could be neither delivered nor moved, so no segment would ever be deleted.
+    """
+    with replaying(directory, config) as replay:
+        for entries in replay.unapplied():
+            replay.apply(entries)
+        start = count = 0
+        while lost := replay.store.timers.located(start, replay.log.offset_min, count_max=_STEP):
+            replay.append(encode_cancel([timer.key for _, timer in lost]))
+            start, count = lost[-1][0] + 1, count + len(lost)
+        if replay.store.retained_offset < replay.log.offset_min:
+            logger.warning(
+                "the survivor was still catching up, so old kept and delayed messages may be "
+                "missing too; an earlier backup may have them: lost_delayed_count=%d",
+                count,
+            )
 
 
 def _check_waiting(log: CommitLog, store: StateStore) -> None:

@@ -103,13 +103,17 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     retentions: dict[int, int] = {}
 
     @property
+    def is_of_survivor(self) -> bool:
+        """Whether the replica's broker group had lost its majority."""
+        return self.cut is not None and not self.cut.groups
+
+    @property
     def member_ms(self) -> int:
         """The latest time at which the broker group is known to have had a leader in the cluster.
 
         A survivor may be copied long after the others have continued without it.
         """
-        is_survivor = self.cut is not None and not self.cut.groups
-        return self.known_ms if is_survivor else self.taken_ms
+        return self.known_ms if self.is_of_survivor else self.taken_ms
 
     def cut_indexes(self) -> dict[int, int]:
         """Return the index of each cut within this log by its time, the latest cut included."""

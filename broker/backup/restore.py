@@ -13,7 +13,7 @@ import shutil
 from pathlib import Path
 
 from broker.backup import forwarded_outputs
-from broker.backup.completeness import complete
+from broker.backup.completeness import cancel_lost_timers, complete
 from broker.backup.files import (
     BackupError,
     copy_file,
@@ -178,7 +178,7 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
         if snapshot is None and log.first_index > 1:
             raise BackupError(f"the state in {backup / 'snapshots'} is missing or damaged")
         retained = 0 if snapshot is None else read_facts(snapshot).retained_offset or 0
-        may_lack_messages = is_cut and retained < log.offset_min
+        may_lack_messages = retained < log.offset_min
         first = 1 if snapshots.newest is None else snapshots.newest.applied_index + 1
         has_forwarded = not exact and forwarded_outputs.has_forwarded(log, first, until_ms or 0)
     if has_forwarded:
@@ -186,8 +186,10 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
             raise forwarded_outputs.UnknownCopyTimeError(manifest.broker_name)
         with replaying(staging, config) as replay:
             forwarded_outputs.resend(replay, until_ms)
-    if may_lack_messages:
+    if may_lack_messages and is_cut:
         complete(staging, config)
+    elif may_lack_messages and manifest.is_of_survivor:
+        cancel_lost_timers(staging, config)
     if is_forgotten:
         _fence(config, manifest.taken_ms)
     return has_later

@@ -17,6 +17,7 @@ from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX, retentions_in_force
 from broker.disk.join_marker import move_aside
 from broker.disk.stores import open_stores
+from broker.replicated.timer_commands import encode_cancel
 from dledger.errors import StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from store.filesystem import OsFileSystem
@@ -25,6 +26,7 @@ from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
 from store.state.snapshots import Snapshots
 from store.state.state_store import StateStore
+from store.state.timer_rows import timer_key
 from tests.support.brokers import config_for
 from tests.support.clocks import ManualClock
 
@@ -57,11 +59,11 @@ class Replica:
         mark.lower_to(offset)
         mark.close()
 
-    def snapshot(self, index: int) -> Path:
+    def snapshot(self, index: int, *, is_trimmed: bool = True) -> Path:
         store = StateStore.open(self.directory / "state")
         with store.write() as batch:
             batch.set_applied(index, 1)
-            batch.set_retained(int(segments(self.log)[0].name))
+            batch.set_retained(int(segments(self.log)[0].name) if is_trimmed else 0)
         snapshots = Snapshots(self.directory / "snapshots")
         with store.copying() as copy_to:
             info = snapshots.prepare(copy_to)
@@ -524,3 +526,21 @@ def test_a_start_blames_an_unreadable_snapshot(replica: Replica) -> None:
     manifest.mkdir()  # every read fails
     with pytest.raises(StoreError, match="cannot read the snapshot"):
         open_stores(replica.config, OsFileSystem(), ManualClock())
+
+
+def test_a_survivor_is_restored_without_timers_whose_messages_it_lacks(replica, target, caplog):
+    end = replica.append(40)
+    segments(replica.log)[0].unlink()
+    lost, held = timer_key(5, 100), timer_key(5, end - 1000)
+    store = StateStore.open(replica.directory / "state")
+    with contextlib.closing(store), store.write() as batch:
+        batch.timers.add(lost, bytes(200), b"t", b"lost", 100)
+        batch.timers.add(held, bytes(200), b"t", b"held", end - 1000)
+        batch.set_applied(39, 1)
+    replica.snapshot(40, is_trimmed=False)
+    amend_manifest(target, replica.back_up(target), cut=Cut(0, 40, []))
+    new = Replica(target.parent / "new")
+    restore_replica(target, new.config)
+    with contextlib.closing(CommitLog.open(new.log, LOG_CONFIG)) as log:
+        assert [entry.body for entry in log.read_entries(41, 9, 4096)] == [encode_cancel([lost])]
+    assert "lost_delayed_count=1" in caplog.text
