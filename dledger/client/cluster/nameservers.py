@@ -40,13 +40,14 @@ class Nameservers:
         return f"<Nameservers {' '.join(self.addresses)}>"
 
     async def request_any(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> Command:
-        """Send a request to a nameserver, trying the next if the current is unreachable.
+        """Send a request to a nameserver, trying the next if the current is unreachable or busy.
 
         Raises:
             BrokerResponseError: The nameserver responded with an error.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responded.
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
+        refusal: DLedgerError | None = None
         first = self._at  # concurrent requests change it
         for attempt in range(_ROUNDS_MAX * len(self.addresses)):
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
@@ -61,9 +62,15 @@ class Nameservers:
                 self._at = first + attempt + 1
                 continue
             self._record_reachable()
+            if response.code == ResponseCode.SYSTEM_BUSY:
+                refusal = response_error(response, address)
+                self._at = first + attempt + 1
+                continue
             if response.code != ResponseCode.SUCCESS:
                 raise response_error(response, address)
             return response
+        if refusal is not None:
+            raise refusal
         self._record_unreachable(failure)
         raise failure
 
