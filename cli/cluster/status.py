@@ -332,8 +332,8 @@ def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[Repl
 def with_remembered(status: ClusterStatus) -> ClusterStatus:
     """Add an empty entry for each broker group whose replicas have all unregistered."""
     known = {group.name for group in status.groups}
-    answering = next((server.address for server in status.nameservers if server.alive), None)
-    remembered = probe.remembered_groups(answering) if answering is not None else set()
+    alive = [server.address for server in status.nameservers if server.alive]
+    remembered = next(filter(None, map(probe.remembered_groups, alive)), set())  # none if busy
     absent = [group_status(name, []) for name in sorted(remembered - known)]
     return replace(status, groups=(*status.groups, *absent))
 
