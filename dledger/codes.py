@@ -286,6 +286,7 @@ class Refusal(StrEnum):
     REPLY_NOT_DELIVERED = "reply-not-delivered"
     LITE_GROUP = "lite-group"  # it reads no retry topic, but the parent honors `ONLY_FOR_GROUP`
     TEAM_COUNT = "team-count"  # the quota of topics or groups, not a missing permission
+    BOUND_QUEUE_FULL = "bound-queue-full"  # the exchange still takes messages for other queues
     RETIRED = "retired"  # the broker group stores no new messages
 
 

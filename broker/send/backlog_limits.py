@@ -177,7 +177,7 @@ class BacklogLimits:
             )
             if full is not None:
                 cause = _NO_ROOM + gate.largest_kept_clause(topic.name)
-                raise DiskFullError(self._refusal(full, cause)).because(Refusal.BACKLOG_FULL)
+                raise DiskFullError(self._refusal(full, cause)).because(Refusal.BOUND_QUEUE_FULL)
         if not policy.has_backlog_limit:
             return None
         backlog = self.backlog_for(topic, count, size_bytes)

@@ -14,7 +14,7 @@ from broker.messages.envelopes import find_reached_queue
 from broker.replicated.transaction_table import HALF_TOPIC
 from broker.runtime.team_usage import TeamQuotaError
 from broker.send.encoding import EncodedSend
-from dledger.codes import EXCHANGE_SUFFIX, GROUP_TOPIC_PREFIXES
+from dledger.codes import EXCHANGE_SUFFIX, GROUP_TOPIC_PREFIXES, Refusal
 from dledger.message import Property
 from dledger.model import TopicConfig
 from dledger.teams import SEND_RATES, Quota, Team
@@ -117,6 +117,7 @@ def _check(context: BrokerContext, send: EncodedSend, *, has_ids: bool) -> None:
     if not error and topic.name.endswith(EXCHANGE_SUFFIX):
         stored = send.encoded.stored()
         full = find_reached_queue(context.store, topic, stored, lambda each: bool(refusal(each)))
-        error = None if full is None else refusal(full)
+        if full is not None and (error := refusal(full)):
+            raise error.because(Refusal.BOUND_QUEUE_FULL)
     if error:
         raise error

@@ -26,7 +26,13 @@ STALE_ROUTE_ATTEMPTS_MAX: Final = 8  # with backoff, over a second for the names
 _ATTEMPT_MIN_S: Final = 0.2
 # Refusals of a delayed batch that some of its messages might not get if they were sent alone.
 _OF_THE_BATCH: Final = frozenset(
-    {Refusal.DELAY_IN_BATCH, Refusal.TIMERS_FULL, Refusal.BACKLOG_FULL, Refusal.BACKLOG_NEARLY_FULL}
+    {
+        Refusal.DELAY_IN_BATCH,
+        Refusal.TIMERS_FULL,
+        Refusal.BACKLOG_FULL,
+        Refusal.BACKLOG_NEARLY_FULL,
+        Refusal.BOUND_QUEUE_FULL,
+    }
 )
 
 # Chooses further refusals, by their reason and the batch's message count, that are not retried.
@@ -161,7 +167,8 @@ class BatchRetries:
         if kind.definite and self._has_stale_route(error):
             return Decision(Action.MOVE, Remedy.REFRESH_ROUTE, pauses=True)
         is_final = self._is_final and self._is_final(error.refusal, total_messages(batch))
-        if is_final or kind.step is Step.GIVE_UP:
+        blocks_others = error.refusal is Refusal.BOUND_QUEUE_FULL and not self.is_bound
+        if is_final or blocks_others or kind.step is Step.GIVE_UP:
             return Decision(Action.SPLIT if self._may_split else Action.FAIL)
         return self._retry(kind.step, address, leader)
 

@@ -1,5 +1,6 @@
 """Tests of sends through an exchange while kept messages fill the disk."""
 
+import asyncio
 from importlib import import_module
 from unittest import mock
 
@@ -117,3 +118,40 @@ def test_an_exchange_refuses_a_task_that_is_too_large_for_its_queue(site):
     site.publish("empty")
     wait_until(lambda: site.stored("empty") == 1)
     assert (site.stored(TOPIC), site.stored("full")) == (1, 0)
+
+
+@pytest.mark.parametrize("limit", ["quota", "disk"])
+def test_a_full_queue_fails_no_task_for_another_queue_in_the_same_request(site, limit):
+    site.publish("full")
+    wait_until(lambda: site.stored("full") == 1)
+    if limit == "quota":
+        site.admin.teams().set("full", stored_bytes=1)
+    else:
+        site.fill(70)
+    channel = site.connection.default_channel
+
+    def sending(key):
+        message = channel.prepare_message("task")
+        return channel.sending(message, channel.route(message, JOBS.name, key))
+
+    async def send_together():
+        return await asyncio.gather(*sends, return_exceptions=True)
+
+    sends = [sending(key) for key in ("empty", "full", "empty")]
+    before, refused, after = channel.cluster_client.run(send_together())
+    assert (before, after) == (None, None)
+    assert refused.definite
+    assert limit in str(refused)
+    assert site.stored(TOPIC) == 3
+
+
+def test_a_refused_task_waits_for_room_in_its_queue(site):
+    refusals = [True] * 3
+
+    def accepts(topic, *, is_output):
+        return not (topic == "full" and refusals and refusals.pop())
+
+    site.fill(70)
+    with mock.patch.object(site.context.gate, "accepts_kept_topic", accepts):
+        site.publish("full")
+    assert (refusals, site.stored(TOPIC)) == ([], 1)
