@@ -14,17 +14,16 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dledger.celery import worker
 from dledger.celery.options import Cluster
-from dledger.client.retry import backoff_s
+from dledger.client.producer.task_producer import lacks_room
 from dledger.client.sync.background_loop import BackgroundLoop
 from dledger.client.sync.primitives import Semaphore
 from dledger.client.tasks import TaskSet
 from dledger.client.workqueue import SEND_TIMEOUT_S, WorkQueueClient
-from dledger.codes import Refusal
 from dledger.errors import (
     ClientClosedError,
     ConnectFailedError,
@@ -154,9 +153,9 @@ class ClusterClient:
             try:
                 self._loop.run_future(send, producer.flush)
             except SendFailedError as error:
-                if not _is_bound_queue_full(error):
+                if not lacks_room(error):
                     raise
-                self._loop.run(self._send_when_room(send))
+                self._loop.run(self.send(message, deliver_at, is_output=is_output))
 
     @contextlib.contextmanager
     def failing_fast(self, topic: str) -> Iterator[None]:
@@ -236,32 +235,9 @@ class ClusterClient:
         """Send a message and wait until a majority of replicas has it."""
         if is_exchange:
             await self.queues.ensure_topic(message.topic, is_ordered=True)
-        producer = self.queues.producer.select(is_output=is_output)
-        send = functools.partial(producer.send, self._ranked(message), deliver_at=deliver_at)
-        await self._send_when_room(send)
-
-    async def _send_when_room(self, send: Callable[[], Awaitable[object]]) -> None:
-        """Repeat a send until its timeout while an exchange refuses it for a full queue.
-
-        In the producer, it would hold up the exchange's other messages, and fail them with it.
-        """
-        now_s = asyncio.get_running_loop().time
-        deadline_s, failures = now_s() + self.queues.producer.config.send_timeout_s, 0
-        while True:
-            try:
-                await send()
-                return
-            except SendFailedError as error:
-                pause_s = backoff_s(failures := failures + 1)
-                if not _is_bound_queue_full(error) or now_s() + pause_s >= deadline_s:
-                    raise
-            await asyncio.sleep(pause_s)
-
-
-def _is_bound_queue_full(error: SendFailedError) -> bool:
-    last = error.__cause__
-    is_full = isinstance(last, DLedgerError) and last.refusal is Refusal.BOUND_QUEUE_FULL
-    return is_full and error.definite
+        await self.queues.producer.send_task(
+            self._ranked(message), is_output=is_output, deliver_at=deliver_at
+        )
 
 
 class ClusterClientPool:

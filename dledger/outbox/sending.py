@@ -191,7 +191,7 @@ def _spares_other_sends(refusal: Refusal | None, count: int) -> bool:
     """Return whether a refusal would not hit a single or smaller message, or an undelayed one."""
     if refusal is Refusal.BACKLOG_FULL:
         return count > 1
-    return refusal in (Refusal.BACKLOG_NEARLY_FULL, Refusal.TIMERS_FULL)
+    return refusal in (Refusal.BACKLOG_NEARLY_FULL, Refusal.TIMERS_FULL, Refusal.BOUND_QUEUE_FULL)
 
 
 def _way(row: Row, message: Message) -> Way:

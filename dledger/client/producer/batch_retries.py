@@ -76,6 +76,7 @@ class BatchRetries:
     Args:
         error: The error to report if no attempt is made.
         may_leave: Whether another broker group is available.
+        left_to_caller: The refusals that are retried here only if the batch is bound.
         is_bound: Whether the batch is a part of a bound batch.
 
     Attributes:
@@ -93,6 +94,7 @@ class BatchRetries:
         *,
         may_leave: bool,
         is_final: IsFinal | None = None,
+        left_to_caller: frozenset[Refusal] = frozenset(),
         is_bound: bool = False,
     ) -> None:
         self.error = error
@@ -102,6 +104,7 @@ class BatchRetries:
         self._config = config
         self.may_leave = may_leave and batch[0].may_change_group
         self._is_final = is_final
+        self._left_to_caller = left_to_caller
         self._hints = 0
         # An attempt without enough time would turn a definite failure into an unknown outcome.
         self._attempt_min_s = min(_ATTEMPT_MIN_S, config.send_timeout_s / 4)
@@ -167,8 +170,8 @@ class BatchRetries:
         if kind.definite and self._has_stale_route(error):
             return Decision(Action.MOVE, Remedy.REFRESH_ROUTE, pauses=True)
         is_final = self._is_final and self._is_final(error.refusal, total_messages(batch))
-        blocks_others = error.refusal is Refusal.BOUND_QUEUE_FULL and not self.is_bound
-        if is_final or blocks_others or kind.step is Step.GIVE_UP:
+        is_left = error.refusal in self._left_to_caller and not self.is_bound
+        if is_final or is_left or kind.step is Step.GIVE_UP:
             return Decision(Action.SPLIT if self._may_split else Action.FAIL)
         return self._retry(kind.step, address, leader)
 

@@ -364,6 +364,7 @@ class BatchSender:
         self.hindrance = ""  # the last attempt's error, cleared on success
         self._last_failures: dict[str, tuple[float, str]] = {}  # by topic, with the time
         self.is_final: IsFinal | None = None
+        self.left_to_caller: frozenset[Refusal] = frozenset()  # see `BatchRetries`
         self.sends_outputs = False  # see `dledger.client.producer.task_producer`
 
     def begin(self, queue: MessageQueue, batch: list[Pending], ended: Ended) -> bool:
@@ -468,6 +469,7 @@ class BatchSender:
             unattempted,
             may_leave=may_leave,
             is_final=self.is_final,
+            left_to_caller=self.left_to_caller,
             is_bound=is_bound,
         )
         while attempt is not None or now() < retries.last_start:

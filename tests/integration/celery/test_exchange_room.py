@@ -1,13 +1,14 @@
 """Tests of sends through an exchange while kept messages fill the disk."""
 
 import asyncio
+import time
 from importlib import import_module
 from unittest import mock
 
 import pytest
 from kombu import Connection, Exchange, Queue
 
-from dledger import Admin
+from dledger import Admin, Message
 from dledger.errors import DiskFullError
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
@@ -155,3 +156,19 @@ def test_a_refused_task_waits_for_room_in_its_queue(site):
     with mock.patch.object(site.context.gate, "accepts_kept_topic", accepts):
         site.publish("full")
     assert (refusals, site.stored(TOPIC)) == ([], 1)
+
+
+def test_a_plain_task_passes_a_refused_delayed_one(site):
+    client = site.connection.default_channel.cluster_client
+    site.admin.create_topic("later", queue_count=1)
+    site.admin.teams().set("later", delayed_messages=1)
+    message, due = Message("later", b"task"), time.time() + 3600
+
+    async def send():
+        await client.send(message, due)
+        sends = client.send(message, due), client.send(message)
+        return await asyncio.gather(*sends, return_exceptions=True)
+
+    refused, passed = client.run(send())
+    assert "quota of delayed messages" in str(refused)
+    assert passed is None
