@@ -66,10 +66,10 @@ class PublishBatch:
         """
         waiting, self._waiting = self._waiting, []
         if waiting:
-            is_output = any(_is_output(message) for message, _ in waiting)
+            marked = [(each, _is_output(each[0])) for each in waiting]  # on the task's thread
             try:
                 self.channel.send_confirmed(
-                    waiting, lambda: self.channel.cluster_client.run(self._send(waiting, is_output))
+                    waiting, lambda: self.channel.cluster_client.run(self._send(marked))
                 )
             except DLedgerError as error:
                 from kombu.exceptions import BatchPublishError  # absent in kombu without batches
@@ -77,12 +77,12 @@ class PublishBatch:
                 text = f"some of {len(waiting)} messages may not have been sent: {error}"
                 raise BatchPublishError(text) from error
 
-    async def _send(self, waiting: list[_Outgoing], is_output: bool) -> None:
-        async def send(message: dict[str, Any], destination: Destination) -> None:
+    async def _send(self, marked: list[tuple[_Outgoing, bool]]) -> None:
+        async def send(outgoing: _Outgoing, is_output: bool) -> None:
             # An invalid message fails only this task.
-            await self.channel.sending(message, destination, is_output=is_output)
+            await self.channel.sending(*outgoing, is_output=is_output)
 
-        sending = [send(message, destination) for message, destination in waiting]
+        sending = [send(outgoing, is_output) for outgoing, is_output in marked]
         results = await asyncio.gather(*sending, return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException):

@@ -172,3 +172,18 @@ def test_a_plain_task_passes_a_refused_delayed_one(site):
     refused, passed = client.run(send())
     assert "quota of delayed messages" in str(refused)
     assert passed is None
+
+
+def test_a_control_command_takes_no_task_of_its_batch_past_a_limit(site):
+    if not hasattr(producer := site.connection.Producer(), "batch"):
+        pytest.skip("kombu has no batches")
+    control = Exchange("celery.pidbox", "fanout")
+
+    def publish():
+        with producer.batch():
+            producer.publish({"method": "ping"}, exchange=control, declare=[control])
+            producer.publish("task", "full", exchange=JOBS)
+
+    site.fill(70)
+    with pytest.raises(Exception, match="topic full refuses sends"):
+        publish()
