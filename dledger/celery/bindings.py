@@ -17,7 +17,13 @@ from dledger.client.cluster.creations import for_output
 from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.workqueue import WorkQueueClient
 from dledger.codes import EXCHANGE_SUFFIX, ONLY_FIRST, Refusal
-from dledger.errors import ConnectFailedError, DLedgerError, NotPermittedError, PartlyDoneError
+from dledger.errors import (
+    ConnectFailedError,
+    DLedgerError,
+    FlowControlError,
+    NotPermittedError,
+    PartlyDoneError,
+)
 from dledger.message.binding_rules import BindingRule
 from dledger.model import GroupConfig
 from dledger.remoting.bodies.pop import BindingChange
@@ -88,6 +94,20 @@ class ExchangeBindings:
             raise ConnectFailedError(
                 f"{self._queue} stays bound: a broker group that may have {self._topic} is down"
             )
+
+    async def check_drained(self) -> None:
+        """Raise `FlowControlError` if workers have yet to apply their own rules to messages."""
+        if not await self._client.is_listed(self._topic):
+            return
+        names = await self._broker_names()
+        await self._spread(names, ())  # a new broker group may store the binding
+        if unrouted := [name for name in names if not await self._is_routed_in([name])]:
+            progress = await self._client.admin.consumer_progress(self._queue, self._topic)
+            if count := sum(each.lag for each in progress if each.queue.broker_name in unrouted):
+                raise FlowControlError(
+                    f"{self._queue} stays bound: brokers do not store its binding, so it could "
+                    f"lose up to {count} messages in {self._topic}; consume or purge them first"
+                )
 
     async def is_routed(self) -> bool:
         """Wait until earlier messages are routed; return whether all brokers of the topic route."""

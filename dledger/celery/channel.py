@@ -346,7 +346,11 @@ class Channel(RoutingChannel):
             mailbox.unbind(binding)
             return
         topic = binding.destination.topic
-        self.cluster_client.run(self._exchange(queue, topic).remove([binding.rule]))
+        exchange_bindings = self._exchange(queue, topic)
+        if binding in self.connection.bindings.get(queue, {}).get(topic, ()):
+            self.cluster_client.run(self._prefetch.settle())
+            self.cluster_client.run(exchange_bindings.check_drained())
+        self.cluster_client.run(exchange_bindings.remove([binding.rule]))
         with contextlib.suppress(KeyError, ValueError):  # another process has declared it
             self.connection.bindings[queue][topic].remove(binding)
 

@@ -212,3 +212,22 @@ def test_an_interrupted_declaration_of_an_unstored_binding_skips_nothing(tmp_pat
             mail(reading).declare()
             received = iter(lambda: mail(reading).get(no_ack=True), None)
             assert sorted(each.payload for each in received) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize("drain", [lambda queue: queue.get().ack(), kombu.Queue.purge])
+def test_an_unstored_binding_stays_until_its_messages_are_consumed(tmp_path, drain):
+    news = kombu.Exchange("news", "topic")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        reader = unbound_reader(rights, admin, "news%exchange", "broker-a")
+        with connection(reader) as reading, connection(rights.own) as sending:
+            mail = kombu.Queue("mail", news, "k")(reading)
+            mail.declare()
+            for key in "k", "other":
+                sending.Producer().publish("x", key, exchange=news)
+            with pytest.raises(Exception, match="mail stays bound"):
+                mail.unbind_from(news, "k")
+            drain(mail)
+            assert mail.get() is None
+            mail.unbind_from(news, "k")
+            sending.Producer().publish("y", "k", exchange=news)
+            assert mail.get() is None
