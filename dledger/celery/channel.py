@@ -288,13 +288,19 @@ class Channel(RoutingChannel):
         """Delete a queue and its messages. Do nothing if a condition does not hold."""
         if (if_unused and self._consumer_count(queue)) or (if_empty and self._has_messages(queue)):
             return
-        self.connection.bindings.get(queue, {}).clear()
+        bindings = self.connection.bindings.get(queue, {})
+        declared = dict(bindings)
+        bindings.clear()
         name = self._names.queue(queue)
         mailbox = self.cluster_client.mailboxes.pop(name, None)
         if mailbox is not None:
             mailbox.cancel()
-        else:
+            return
+        try:
             self.cluster_client.run(self.cluster_client.queues.delete(name))
+        except BaseException:
+            bindings.update(declared)  # or consumers would skip the tasks of unstored ones
+            raise
 
     # --- bindings -------------------------------------------------------------------------------
 

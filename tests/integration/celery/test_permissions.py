@@ -231,3 +231,17 @@ def test_an_unstored_binding_stays_until_its_messages_are_consumed(tmp_path, dra
             mail.unbind_from(news, "k")
             sending.Producer().publish("y", "k", exchange=news)
             assert mail.get() is None
+
+
+def test_a_refused_deletion_keeps_an_unstored_binding(tmp_path):
+    news = kombu.Exchange("news", "topic")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        reader = unbound_reader(rights, admin, "news%exchange", "broker-a")
+        with connection(reader) as reading, connection(rights.own) as sending:
+            mail = kombu.Queue("mail", news, "k")(reading)
+            mail.declare()
+            sending.Producer().publish("x", "k", exchange=news)
+            with pytest.raises(Exception, match="NO_PERMISSION"):
+                mail.delete()
+            mail.bind_to(news, "other")
+            assert mail.get(no_ack=True).payload == "x"
