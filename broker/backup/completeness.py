@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from broker.backup.point_in_time import OutOfReachError
+from broker.backup.queue_gaps import close_gaps
 from broker.backup.replay import replaying
 from broker.config import BrokerConfig
 from broker.messages.retention_policy import policy_of
@@ -45,8 +46,8 @@ def complete(directory: Path, config: BrokerConfig) -> None:
             replay.append(encode_trim_log(log.offset_min))
 
 
-def cancel_lost_timers(directory: Path, config: BrokerConfig) -> None:
-    """Replay a survivor's log, and cancel the delayed messages that it lacks.
+def drop_lost(directory: Path, config: BrokerConfig, taken_ms: int) -> None:
+    """Replay a survivor's log, and remove the messages that it lacks from timers and queues.
 
     After a snapshot installation, it may not have received the leader's copies of old messages.
     Their timers could be neither delivered nor moved, so no segment would ever be deleted.
@@ -58,6 +59,7 @@ def cancel_lost_timers(directory: Path, config: BrokerConfig) -> None:
         while lost := replay.store.timers.located(start, replay.log.offset_min, count_max=_STEP):
             replay.append(encode_cancel([timer.key for _, timer in lost]))
             start, count = lost[-1][0] + 1, count + len(lost)
+        close_gaps(replay, taken_ms)
         if replay.store.retained_offset < replay.log.offset_min:
             logger.warning(
                 "the survivor was still catching up, so old kept and delayed messages may be "

@@ -13,7 +13,7 @@ import shutil
 from pathlib import Path
 
 from broker.backup import forwarded_outputs
-from broker.backup.completeness import cancel_lost_timers, complete
+from broker.backup.completeness import complete, drop_lost
 from broker.backup.files import (
     BackupError,
     copy_file,
@@ -189,7 +189,7 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
     if may_lack_messages and is_cut:
         complete(staging, config)
     elif may_lack_messages and manifest.is_of_survivor:
-        cancel_lost_timers(staging, config)
+        drop_lost(staging, config, manifest.taken_ms)
     if is_forgotten:
         _fence(config, manifest.taken_ms)
     return has_later

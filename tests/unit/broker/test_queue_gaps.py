@@ -1,0 +1,76 @@
+"""A restored survivor's queues have no gaps, and keep the messages around them."""
+
+from contextlib import closing
+
+from broker.backup import queue_gaps
+from broker.backup.create import amend_manifest
+from broker.backup.manifest import Cut
+from broker.backup.replay import replaying
+from broker.backup.restore import restore_replica
+from broker.replicated.commands import encode_commit_offsets, encode_put_topic
+from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
+from broker.replicated.move_command import MoveBuilder, MovedMessage
+from broker.replicated.state_machine import BrokerStateMachine
+from dledger.message import decode_stored, encode_stored
+from dledger.model import TopicConfig
+from store.log.commit_log import CommitLog
+from store.state.state_store import StateStore
+from tests.unit.broker.test_backup_files import LOG_CONFIG, Replica, segments
+
+OFFSETS = {"before": 1, "within": 3, "after": 5, "done": 6}
+
+
+def stored(offset):
+    return encode_stored(
+        topic=b"t",
+        queue_id=0,
+        flag=0,
+        queue_offset=offset,
+        physical_offset=0,
+        sys_flag=0,
+        born_timestamp_ms=0,
+        born_host=bytes(8),
+        store_timestamp_ms=0,
+        store_host=bytes(8),
+        reconsume_times=0,
+        prepared_transaction_offset=0,
+        body=b"%d" % offset,
+        properties=b"",
+    )
+
+
+def survivor_with(directory, offsets):
+    """Return a replica whose state has six messages, and whose log has copies of some."""
+    replica, sent, moved = Replica(directory), MessagesBuilder(), MoveBuilder()
+    sent.add(1, 0, Part(1, [EncodedMessage(stored(offset)) for offset in range(6)]))
+    for offset in offsets:
+        moved.add(MovedMessage(1, 0, offset, 0, stored(offset)))
+    replica.append(1)
+    with closing(CommitLog.open(replica.log, LOG_CONFIG)) as log:
+        log.append(2, 1, encode_put_topic(TopicConfig(name="t")))
+        log.append(3, 1, sent.encode(log.offset_end + log.record_header_bytes, 1, lambda *_: 0))
+        log.append(4, 1, encode_commit_offsets((name, "t", 0, at) for name, at in OFFSETS.items()))
+        log.roll()
+        log.append(5, 1, moved.encode(log.offset_end + log.record_header_bytes))
+        with closing(StateStore.open(replica.directory / "state")) as store:
+            BrokerStateMachine(store).apply(log.read_entries(2, 3, 1 << 20))
+    segments(replica.log)[0].unlink()
+    replica.snapshot(5, is_trimmed=False)
+    return replica
+
+
+def test_consumer_groups_continue_across_a_gap(tmp_path, monkeypatch):
+    monkeypatch.setattr(queue_gaps, "COMMAND_BYTES", 3 * len(stored(0)))
+    backup, new = tmp_path / "backup", Replica(tmp_path / "new")
+    manifest = survivor_with(tmp_path / "old", [0, 1, 4, 5]).back_up(backup)
+    amend_manifest(backup, manifest, cut=Cut(0, manifest.last_index, []))
+    restore_replica(backup, new.config)
+    left = {}
+    with replaying(new.directory, new.config) as replay:
+        for entries in replay.unapplied():
+            replay.apply(entries)
+        for name in OFFSETS:
+            units = replay.store.read_units(1, 0, replay.store.consumer_offset(name, "t", 0), 9)
+            left[name] = [int(decode_stored(bytes(replay.log.read(*it[:2]))).body) for it in units]
+        assert replay.store.queue_bounds(1, 0) == (6, 10)
+    assert left == {"before": [1, 4, 5], "within": [4, 5], "after": [5], "done": []}
