@@ -14,7 +14,10 @@ from typing import Final
 
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.creations import for_output
+from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.offset_requests import Offsets
+from dledger.client.consumer.pull_requests import Puller
+from dledger.client.results import QueueProgress
 from dledger.client.workqueue import WorkQueueClient
 from dledger.codes import EXCHANGE_SUFFIX, ONLY_FIRST, Refusal
 from dledger.errors import (
@@ -95,19 +98,35 @@ class ExchangeBindings:
                 f"{self._queue} stays bound: a broker group that may have {self._topic} is down"
             )
 
-    async def check_drained(self) -> None:
-        """Raise `FlowControlError` if workers have yet to apply their own rules to messages."""
+    async def check_drained(self, expression: str) -> None:
+        """Raise `FlowControlError` if workers have yet to apply their own rules to messages.
+
+        `expression` is the workers' tag filter.
+        """
         if not await self._client.is_listed(self._topic):
             return
         names = await self._broker_names()
         await self._spread(names, ())  # a new broker group may store the binding
         if unrouted := [name for name in names if not await self._is_routed_in([name])]:
             progress = await self._client.admin.consumer_progress(self._queue, self._topic)
-            if count := sum(each.lag for each in progress if each.queue.broker_name in unrouted):
+            behind = [each for each in progress if each.lag and each.queue.broker_name in unrouted]
+            if count := sum([it.lag for it in behind if await self._may_match(it, expression)]):
                 raise FlowControlError(
                     f"{self._queue} stays bound: brokers do not store its binding, so it could "
                     f"lose up to {count} messages in {self._topic}; consume or purge them first"
                 )
+
+    async def _may_match(self, progress: QueueProgress, expression: str) -> bool:
+        """Return False if a filter rejects the whole lag, which a waiting pop skips only later."""
+        result = await Puller(self._client.session, self._queue).pull(
+            progress.queue,
+            progress.consumer_offset,
+            subscribe(self._topic, expression, 0),
+            count_max=1,
+            bytes_max=1,
+            suspend_s=0,
+        )
+        return bool(result.messages) or result.next_offset < progress.broker_offset
 
     async def is_routed(self) -> bool:
         """Wait until earlier messages are routed; return whether all brokers of the topic route."""

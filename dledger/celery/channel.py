@@ -23,7 +23,7 @@ from dledger.celery.dead_letters import FailureRecorder
 from dledger.celery.delayed_tasks import revoke
 from dledger.celery.payload import REVOKED_HEADER, is_task, task_id_of, to_message
 from dledger.celery.prefetch import PrefetchBuffer
-from dledger.celery.routing import Destination
+from dledger.celery.routing import Destination, expression_of
 from dledger.celery.routing_channel import RoutingChannel, priority_max_of
 from dledger.celery.shared_queues import SharedQueue
 from dledger.client.leasing.leases import Disposition, Lease
@@ -353,9 +353,9 @@ class Channel(RoutingChannel):
             return
         topic = binding.destination.topic
         exchange_bindings = self._exchange(queue, topic)
-        if binding in self.connection.bindings.get(queue, {}).get(topic, ()):
+        if binding in (declared := self.connection.bindings.get(queue, {}).get(topic, [])):
             self.cluster_client.run(self._prefetch.settle())
-            self.cluster_client.run(exchange_bindings.check_drained())
+            self.cluster_client.run(exchange_bindings.check_drained(expression_of(declared)))
         self.cluster_client.run(exchange_bindings.remove([binding.rule]))
         with contextlib.suppress(KeyError, ValueError):  # another process has declared it
             self.connection.bindings[queue][topic].remove(binding)

@@ -228,6 +228,7 @@ def test_an_unstored_binding_stays_until_its_messages_are_consumed(tmp_path, dra
                 mail.unbind_from(news, "k")
             drain(mail)
             assert mail.get() is None
+            sending.Producer().publish("x", "other", exchange=news)
             mail.unbind_from(news, "k")
             sending.Producer().publish("y", "k", exchange=news)
             assert mail.get() is None
