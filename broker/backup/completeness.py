@@ -7,6 +7,7 @@ kept, the restore is refused. Others have expired since, and are removed from th
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -16,8 +17,11 @@ from broker.backup.replay import replaying
 from broker.config import BrokerConfig
 from broker.messages.retention_policy import policy_of
 from broker.replicated import id_ranges, transaction_table
-from broker.replicated.commands import encode_trim_log, encode_trim_queues
+from broker.replicated.commands import encode_entry, encode_trim_log, encode_trim_queues
+from broker.replicated.dedup_table import MoveIds
+from broker.replicated.group_clock import clock_ms
 from broker.replicated.timer_commands import encode_cancel
+from broker.replicated.transaction_table import EndTransactions, Outcome
 from broker.topics.consumption import Consumption
 from store.log.commit_log import CommitLog
 from store.state.index_buffer import Queue
@@ -47,25 +51,36 @@ def complete(directory: Path, config: BrokerConfig) -> None:
 
 
 def drop_lost(directory: Path, config: BrokerConfig, taken_ms: int) -> None:
-    """Replay a survivor's log, and remove the messages that it lacks from timers and queues.
+    """Replay a survivor's log, and remove the state's references to all that it lacks.
 
     After a snapshot installation, it may not have received the leader's copies of old messages.
-    Their timers could be neither delivered nor moved, so no segment would ever be deleted.
+    References to them would block consumers and retention, and fail the check of a later backup.
     """
     with replaying(directory, config) as replay:
+        log, store = replay.log, replay.store
         for entries in replay.unapplied():
             replay.apply(entries)
+        if store.retained_offset >= log.offset_min:
+            return
         start = count = 0
-        while lost := replay.store.timers.located(start, replay.log.offset_min, count_max=_STEP):
+        while lost := store.timers.located(start, log.offset_min, count_max=_STEP):
             replay.append(encode_cancel([timer.key for _, timer in lost]))
             start, count = lost[-1][0] + 1, count + len(lost)
+        now_ms = clock_ms(store.rows) or 0
+        ends = [(half, int(Outcome.GIVEN_UP)) for half in _lost_halves(log, store)]
+        for at in range(0, len(ends), _STEP):
+            replay.append(encode_entry(EndTransactions(now_ms, ends[at : at + _STEP])))
+        for ids in id_ranges.ranges(store.rows):
+            if ids.first_index < log.first_index:
+                replay.append(encode_entry(MoveIds(now_ms, [], ids.first_index, log.first_index)))
         close_gaps(replay, taken_ms)
-        if replay.store.retained_offset < replay.log.offset_min:
-            logger.warning(
-                "the survivor was still catching up, so old kept and delayed messages may be "
-                "missing too; an earlier backup may have them: lost_delayed_count=%d",
-                count,
-            )
+        logger.warning(
+            "the survivor was still catching up, so old messages and deduplication ids may be "
+            "missing too; an earlier backup may have them: lost_delayed_count=%d "
+            "lost_transaction_count=%d",
+            count,
+            len(ends),
+        )
 
 
 def _check_waiting(log: CommitLog, store: StateStore) -> None:
@@ -75,12 +90,19 @@ def _check_waiting(log: CommitLog, store: StateStore) -> None:
         raise _lacks("delayed messages")
     if (id_ranges.first_index(store.rows) or log.first_index) < log.first_index:
         raise _lacks("deduplication ids")
+    if next(_lost_halves(log, store), None) is not None:
+        raise _lacks("messages of open transactions")
+
+
+def _lost_halves(log: CommitLog, store: StateStore) -> Iterator[int]:
+    """Yield the open transactions whose messages are in neither the log nor the state."""
     start = 0
     while found := transaction_table.transactions_before(
         store.rows, log.offset_min, start=start, limit=_STEP
     ):
-        if any(transaction_table.kept_message(store.rows, half) is None for half, _ in found):
-            raise _lacks("messages of open transactions")
+        for half, _ in found:
+            if transaction_table.kept_message(store.rows, half) is None:
+                yield half
         start = found[-1][0] + 1
 
 

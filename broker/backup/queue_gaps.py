@@ -40,8 +40,10 @@ def close_gaps(replay: Replay, stored_ms: int) -> None:
             queue[1],
             high - low - count,
         )
-        if spans and spans[0].start + count < high:  # retention skips a gap at the start
+        if spans and spans[0].start + count < high:
             _renumber(replay, topic, queue, spans, stored_ms)
+        else:
+            replay.append(encode_trim_queues([(*queue, high - count)]))
 
 
 def _renumber(

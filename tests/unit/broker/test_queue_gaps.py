@@ -3,10 +3,12 @@
 from contextlib import closing
 
 from broker.backup import queue_gaps
+from broker.backup.completeness import complete
 from broker.backup.create import amend_manifest
 from broker.backup.manifest import Cut
 from broker.backup.replay import replaying
 from broker.backup.restore import restore_replica
+from broker.replicated import id_ranges
 from broker.replicated.commands import encode_commit_offsets, encode_put_topic
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
 from broker.replicated.move_command import MoveBuilder, MovedMessage
@@ -47,24 +49,36 @@ def survivor_with(directory, offsets):
         moved.add(MovedMessage(1, 0, offset, 0, stored(offset)))
     replica.append(1)
     with closing(CommitLog.open(replica.log, LOG_CONFIG)) as log:
-        log.append(2, 1, encode_put_topic(TopicConfig(name="t")))
+        log.append(
+            2,
+            1,
+            encode_put_topic(TopicConfig(name="t", attributes={"keep.until.consumed": "true"})),
+        )
         log.append(3, 1, sent.encode(log.offset_end + log.record_header_bytes, 1, lambda *_: 0))
         log.append(4, 1, encode_commit_offsets((name, "t", 0, at) for name, at in OFFSETS.items()))
         log.roll()
         log.append(5, 1, moved.encode(log.offset_end + log.record_header_bytes))
         with closing(StateStore.open(replica.directory / "state")) as store:
             BrokerStateMachine(store).apply(log.read_entries(2, 3, 1 << 20))
+            with store.write() as batch:
+                id_ranges.add(batch.rows, 3, 1, id_ranges.Ids(1, 1 << 50, 6, 100))
+                batch.set_applied(5, 1)
     segments(replica.log)[0].unlink()
     replica.snapshot(5, is_trimmed=False)
     return replica
 
 
-def test_consumer_groups_continue_across_a_gap(tmp_path, monkeypatch):
-    monkeypatch.setattr(queue_gaps, "COMMAND_BYTES", 3 * len(stored(0)))
+def restored(tmp_path, offsets):
     backup, new = tmp_path / "backup", Replica(tmp_path / "new")
-    manifest = survivor_with(tmp_path / "old", [0, 1, 4, 5]).back_up(backup)
+    manifest = survivor_with(tmp_path / "old", offsets).back_up(backup)
     amend_manifest(backup, manifest, cut=Cut(0, manifest.last_index, []))
     restore_replica(backup, new.config)
+    return new
+
+
+def test_consumer_groups_continue_across_a_gap(tmp_path, monkeypatch):
+    monkeypatch.setattr(queue_gaps, "COMMAND_BYTES", 3 * len(stored(0)))
+    new = restored(tmp_path, [0, 1, 4, 5])
     left = {}
     with replaying(new.directory, new.config) as replay:
         for entries in replay.unapplied():
@@ -74,3 +88,8 @@ def test_consumer_groups_continue_across_a_gap(tmp_path, monkeypatch):
             left[name] = [int(decode_stored(bytes(replay.log.read(*it[:2]))).body) for it in units]
         assert replay.store.queue_bounds(1, 0) == (6, 10)
     assert left == {"before": [1, 4, 5], "within": [4, 5], "after": [5], "done": []}
+
+
+def test_a_later_restore_misses_nothing_that_the_survivor_had_lost(tmp_path):
+    new = restored(tmp_path, [4, 5])
+    complete(new.directory, new.config)
