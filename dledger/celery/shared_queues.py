@@ -23,7 +23,7 @@ from dledger.client.leasing.receiver import Receiver
 from dledger.client.retry import backoff_s
 from dledger.codes import ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError
-from dledger.message import ReceivedMessage
+from dledger.message import Property, ReceivedMessage
 from dledger.message.binding_rules import BindingRule, address_to_queue
 from dledger.runtime.lifecycle import start_task
 
@@ -187,7 +187,7 @@ class SharedQueue:
             logger.error(text, message.topic, message.message_id, error)
             self._prefetch.leases.end(lease, Disposition.DEAD_LETTER)
             return None
-        if not self._wants(message.topic, payload) or is_dropped(payload, message):
+        if not self._wants(message, payload) or is_dropped(payload, message):
             self._prefetch.leases.end(lease, Disposition.ACK)
             return None
         if is_early(payload):
@@ -209,9 +209,11 @@ class SharedQueue:
         else:
             self._prefetch.leases.end(lease, Disposition.ACK)
 
-    def _wants(self, topic: str, payload: dict[str, Any]) -> bool:
+    def _wants(self, message: ReceivedMessage, payload: dict[str, Any]) -> bool:
         """Apply the bindings to a message from an exchange that its broker does not route."""
-        bindings = self._bindings.get(topic)
+        if Property.RETRY_TOPIC in message.properties:
+            return True  # a replayed dead letter belongs to the queue, even if its binding is gone
+        bindings = self._bindings.get(message.topic)
         return bindings is None or any(each.matches(*published(payload)) for each in bindings)
 
     def deliver(self, payload: dict[str, Any], lease: Lease) -> None:

@@ -5,6 +5,7 @@ import pytest
 
 import dledger.celery  # noqa: F401 - a bare kombu.Connection does not load entry points
 from dledger import Admin, AsyncAdmin, GroupConfig, MessageQueue
+from tests.support.commands import run_command
 from tests.support.users import cluster_with_users
 from tests.support.waiting import wait_until
 
@@ -246,3 +247,19 @@ def test_a_refused_deletion_keeps_an_unstored_binding(tmp_path):
                 mail.delete()
             mail.bind_to(news, "other")
             assert mail.get(no_ack=True).payload == "x"
+
+
+def test_a_dead_letter_is_replayed_after_its_unstored_binding_was_removed(tmp_path, monkeypatch):
+    news = kombu.Exchange("news", "topic")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        reader = unbound_reader(rights, admin, "news%exchange", "broker-a")
+        with connection(reader) as reading, connection(rights.own) as sending:
+            mail = kombu.Queue("mail", news, "k")(reading)
+            mail.declare()
+            sending.Producer().publish("x", "k", exchange=news)
+            mail.get().reject()
+            mail.unbind_from(news, "k")
+            monkeypatch.setenv("DLEDGER_ACCESS_KEY", rights.own["access_key"])
+            monkeypatch.setenv("DLEDGER_SECRET_KEY", rights.own["secret_key"])
+            run_command("dlq", "replay", "mail", nameserver=rights.nameserver)
+            wait_until(lambda: mail.get(no_ack=True))
