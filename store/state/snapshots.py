@@ -237,6 +237,8 @@ class Snapshots:
                 shutil.rmtree(target, ignore_errors=True)
                 self.incoming.rename(target)
                 sync_directory(self.directory)
+            elif _load(target) != info:
+                raise DiskFailureError(f"cannot read the received snapshot in {self.directory}")
         self._unreadable.discard(target.name)
         self._newest = info
         self._read_format(info)

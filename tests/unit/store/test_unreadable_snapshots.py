@@ -87,3 +87,12 @@ def test_an_unreadable_snapshot_makes_room_for_its_replacement(snapshots):
     with pytest.raises(DiskFullError):
         snapshots.prepare(copy_to_full_disk)
     assert not any(snapshots.directory.iterdir())
+
+
+def test_a_read_error_does_not_lose_a_received_snapshot(tmp_path, snapshots):
+    info = snapshots.newest
+    snapshots.data_file(info).parent.rename(snapshots.incoming)
+    with unreadable("incoming/manifest"), pytest.raises(DiskFailureError):
+        snapshots.use(info)
+    snapshots.use(info)
+    assert restored(tmp_path) == info
