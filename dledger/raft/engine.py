@@ -112,6 +112,7 @@ APPLY_COUNT_MIN: Final = 512
 # A leader with this many unapplied entries is assumed not to be serving yet.
 APPLY_BACKLOG_HIGH: Final = 10_000
 _YIELD_FACTOR: Final = 3  # a yielding follower pauses for this multiple of its last batch
+REPAIR_WAIT_S: Final = 3.0  # how long a replica leads while it cannot apply a damaged entry
 
 
 class Engine(SyncObjAdapter):
@@ -166,6 +167,7 @@ class Engine(SyncObjAdapter):
         self._apply_batch_sizer = ApplyBatchSizer(config.apply_count_max)
         self._apply_at = 0.0  # earliest next batch while yielding to the leader
         self._apply_by = float("inf")  # deadline of the leader's deferred entries
+        self._repair_by = float("inf")  # deadline of a repair without which nothing is applied
         self._is_applying = False
         self._leader_unapplied = 0  # the apply backlog that the leader last reported
         self._apply_barrier_index = 0  # followers apply up to here now, and report it
@@ -200,6 +202,7 @@ class Engine(SyncObjAdapter):
         if self.role == LEADER:
             self._commit()
             self._check_quorum()
+            self._check_repair()
         else:
             self._campaign_if_due()
         self._apply()
@@ -609,7 +612,16 @@ class Engine(SyncObjAdapter):
             self._set_role(FOLLOWER)
             self.leader = None
 
+    def _check_repair(self) -> None:
+        """Step down if a damaged entry keeps this leader from applying, so that a peer can lead."""
+        if self.role == LEADER and self._time.now >= self._repair_by:
+            logger.warning("stepping down as leader, a committed entry awaits repair")
+            self._set_role(FOLLOWER)
+            self.leader = None
+            self.election_deadline = self._time.now + REPAIR_WAIT_S + self._election_timeout()
+
     def _on_role_changed(self, _old: int, _new: int) -> None:
+        self._repair_by = float("inf")
         self._pre_votes = None
         self._host.state_changed()
 
@@ -1168,7 +1180,9 @@ class Engine(SyncObjAdapter):
         try:
             entries = self._log.read_entries(applied + 1, count, self._config.apply_bytes_max)
         except RepairPendingError:
+            self._repair_by = min(self._repair_by, self._time.now + REPAIR_WAIT_S)
             return
+        self._repair_by = float("inf")
         invariant(entries, "a committed entry is not in the log", index=applied + 1)
         if not self._host.apply(entries):
             return

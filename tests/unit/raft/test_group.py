@@ -14,6 +14,7 @@ from dledger.errors import (
     InvariantError,
     LeadershipLostError,
     NotLeaderError,
+    RepairPendingError,
 )
 from dledger.model import Role
 from dledger.raft.config import RaftConfig
@@ -596,5 +597,30 @@ def test_stopping_a_replica_fails_pending_read_barriers() -> None:
         await leader.stop()
         with pytest.raises(LeadershipLostError):
             await asyncio.wait_for(waiting, 1)
+
+    run_virtual(main())
+
+
+def test_a_leader_that_cannot_apply_a_damaged_entry_steps_down(monkeypatch) -> None:
+    def damaged(*_: int) -> None:
+        raise RepairPendingError("the log awaits repair")
+
+    async def main() -> None:
+        group = RaftGroup(3)
+        await group.start()
+        await group.put(b"agreed")
+        old = await group.serving_leader()
+        engine, apply_batch = old._engine, old._engine._apply_batch
+
+        def apply_damaged(applied: int, ready: int) -> None:
+            with monkeypatch.context() as patch:
+                patch.setattr(engine._log, "read_entries", damaged)
+                apply_batch(applied, ready)
+
+        monkeypatch.setattr(engine, "_apply_batch", apply_damaged)
+        old.propose(b"\x10damaged", lambda _r, _e: None)
+        await group.wait(lambda: not old.is_serving, 5.0)
+        await group.put(b"by the new leader")
+        await group.stop()
 
     run_virtual(main())
