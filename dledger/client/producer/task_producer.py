@@ -35,6 +35,7 @@ class TaskProducer(AsyncProducer):
         super().__init__(group, **options)
         self._sender.left_to_caller = _SELECTIVE
         self.outputs: AsyncProducer = _OutputProducer(self)
+        self._task_sends: set[asyncio.Future[None]] = set()  # each resolves when its call ends
 
     def select(self, *, is_output: bool) -> AsyncProducer:
         """Return the producer for a send."""
@@ -42,6 +43,20 @@ class TaskProducer(AsyncProducer):
 
     async def send_task(self, message: Message, *, is_output: bool, **options: Any) -> None:
         """Send a message with the options of `send`. Others pass it while it `lacks_room`."""
+        ended = asyncio.get_running_loop().create_future()
+        self._task_sends.add(ended)
+        try:
+            await self._send_when_room(message, is_output=is_output, **options)
+        finally:
+            self._task_sends.remove(ended)
+            ended.set_result(None)
+
+    async def wait_task_sends(self) -> None:
+        """Wait for the current calls of `send_task`. `close` fails those that wait for room."""
+        if self._task_sends:
+            await asyncio.wait(self._task_sends)
+
+    async def _send_when_room(self, message: Message, *, is_output: bool, **options: Any) -> None:
         deadline_s, failures = self._now() + self.config.send_timeout_s, 0
         while True:
             try:

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from functools import partial
 from importlib import import_module
 from unittest import mock
 
@@ -9,6 +10,7 @@ import pytest
 from kombu import Connection, Exchange, Queue
 
 from dledger import Admin, Message
+from dledger.client.workqueue import WorkQueueClient
 from dledger.errors import DiskFullError
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
@@ -25,6 +27,7 @@ class Site:
 
     def __init__(self, cluster, admin, connection):
         self.admin, self.connection = admin, connection
+        self.nameserver = cluster.nameserver
         self.context = cluster._hosts["broker-a-0"]._broker._services.context
         for name in ("full", "empty"):
             Queue(name, JOBS, name)(connection).declare()
@@ -187,3 +190,16 @@ def test_a_control_command_takes_no_task_of_its_batch_past_a_limit(site):
     site.fill(70)
     with pytest.raises(Exception, match="topic full refuses sends"):
         publish()
+
+
+def test_closing_waits_for_a_task_that_waits_for_room(site):
+    site.admin.teams().set("full", delayed_messages=1)
+
+    async def send_and_close():
+        client = WorkQueueClient({"nameserver": site.nameserver}, "closing")
+        await client.start()
+        send = partial(client.producer.send_task, Message("full", b""), is_output=False, delay=1)
+        await send()
+        await asyncio.gather(send(), client.close())
+
+    asyncio.run(send_and_close())
