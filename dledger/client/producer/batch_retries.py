@@ -172,8 +172,15 @@ class BatchRetries:
         is_final = self._is_final and self._is_final(error.refusal, total_messages(batch))
         is_left = error.refusal in self._left_to_caller and not self.is_bound
         if is_final or is_left or kind.step is Step.GIVE_UP:
-            return Decision(Action.SPLIT if self._may_split else Action.FAIL)
+            return self._give_up(is_disk_full=kind.step is Step.FIND_LEADER)
         return self._retry(kind.step, address, leader)
+
+    def _give_up(self, *, is_disk_full: bool) -> Decision:
+        """Fail the refused messages. After a full disk, another broker group gets one attempt."""
+        action = Action.SPLIT if self._may_split else Action.FAIL
+        if self.is_bound or not (is_disk_full and self.may_leave):
+            return Decision(action)
+        return Decision(Action.MOVE if self._batch[0].attempts == 1 else action, Remedy.AVOID_GROUP)
 
     @property
     def _may_split(self) -> bool:
