@@ -23,9 +23,10 @@ from dataclasses import replace
 from typing import Final
 
 from broker.append.disk_space import UNLIMITED, DiskReport, Limits
-from broker.append.kept_share import TRANSACTIONS, Baseline, KeptShare, grown
+from broker.append.kept_share import DELAYED, TRANSACTIONS, Baseline, KeptShare, grown
 from broker.interfaces import RaftView
 from broker.messages.fair_share import Holdings
+from dledger.codes import Refusal
 from dledger.errors import DiskFullError, FlowControlError, NotLeaderError
 from dledger.resources import Resource
 
@@ -180,7 +181,7 @@ class WriteGate:
             raise DiskFullError(
                 f"further {holder} are refused: the disk is nearly full of messages that must stay"
                 f"{self.largest_kept_clause(topic)}"
-            )
+            ).because(Refusal.TIMERS_FULL if holder == DELAYED else None)
 
     def accepts_kept_topic(self, topic: str, *, is_output: bool) -> bool:
         """Return whether a topic that is kept until consumed may grow."""

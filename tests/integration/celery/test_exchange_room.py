@@ -203,3 +203,17 @@ def test_closing_waits_for_a_task_that_waits_for_room(site):
         await asyncio.gather(send(), client.close())
 
     asyncio.run(send_and_close())
+
+
+def test_a_plain_output_passes_a_delayed_one_that_the_disk_refuses(site):
+    client = site.connection.default_channel.cluster_client
+    site.admin.create_topic("later", queue_count=1)
+    site.context.gate.kept = KeptShare(10**9, 9 * 10**8, {"delayed messages": 9 * 10**8})
+    send = partial(client.send, Message("later", b"task"), is_output=True)
+
+    async def send_together():
+        return await asyncio.gather(send(time.time() + 3600), send(), return_exceptions=True)
+
+    refused, passed = client.run(send_together())
+    assert "further delayed messages are refused" in str(refused)
+    assert passed is None
