@@ -12,6 +12,7 @@ from broker.messages.retention_policy import policy_of
 from broker.monitoring.disk_usage import find_pin
 from broker.monitoring.finding_texts import amount_of, describe_pin
 from broker.monitoring.viewer import Viewer
+from broker.replicated import bindings
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.team_usage import HELD
 from broker.send.trace_share import trace_refusal
@@ -46,11 +47,14 @@ class TeamFindings:
         topics = await self._examples(context.store.topics, viewer.sees_topic)
         groups = await self._examples(context.store.groups, viewer.sees_group)
         targets = await self._examples(context.store.topics, viewer.may_send)
+        bound = await self._bound_teams(viewer)
         consumption, found = await Consumption.load(context), []
         async for team, quota, usage in paced(sorted(pressed, key=lambda it: not it[2].is_reached)):
             # The errors of those whom a quota refuses name it anyway.
             affected = groups if quota is Quota.GROUPS or quota in DELIVERY_RATES else targets
-            if not (viewer.sees_team(team) or (usage.is_reached and team.name in affected)):
+            is_routed_to = quota is Quota.STORED_BYTES and team.name in bound
+            is_refused = usage.is_reached and (team.name in affected or is_routed_to)
+            if not (viewer.sees_team(team) or is_refused):
                 continue
             if quota is Quota.GROUPS or quota in DELIVERY_RATES:
                 group = usage.largest or groups.get(team.name, "")
@@ -75,6 +79,18 @@ class TeamFindings:
         owner = self._context.teams.owner
         return {
             team.name: name async for name in paced(names) if (team := owner(name)) and sees(name)
+        }
+
+    async def _bound_teams(self, viewer: Viewer) -> set[str]:
+        """Return the teams with a queue that is bound to an exchange to which a viewer may send."""
+        store, owner = self._context.store, self._context.teams.owner
+        return {
+            team.name
+            async for topic_id, queue in paced(bindings.routes(store.rows))
+            if (team := owner(queue))
+            and (exchange := store.topic_by_id(topic_id))
+            and viewer.may_send(exchange.name)
+            and bindings.rules_of(store.rows, topic_id, queue)
         }
 
     def _with_pending(self, finding: Finding) -> Finding:
