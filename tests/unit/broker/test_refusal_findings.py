@@ -94,6 +94,7 @@ FUNCTIONS = {
     "send/lite_admission.py:check_retry": [REQUEST],
     "send/message_ttl.py:mark": [Kind.VERSIONS],
     "send/remoting_fast_path.py:_respond": [RACE],
+    "send/team_admission.py:_check": [Kind.TEAM_QUOTA],
     "send/trace_share.py:trace_refusal": [Kind.TEAM_QUOTA],
     "topics/automatic_attributes.py:check_unchanged": [RACE],
     "topics/catalog.py:await_created": [RACE],
