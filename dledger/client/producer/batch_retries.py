@@ -155,9 +155,12 @@ class BatchRetries:
                 item.reason = str(error)
         if error.advised_count and len(batch) > 1 and not self.is_bound:
             return Decision(Action.SHRINK)
-        if error.refusal in _OF_THE_BATCH and len(batch) > 1 and batch[0].is_delayed:
-            return Decision(Action.SPLIT if self.is_bound else Action.UNBATCH)
         kind = classify_error(error)
+        # A disk that is full of delayed messages refuses single ones too.
+        refuses_all = error.refusal is Refusal.TIMERS_FULL and kind.step is Step.FIND_LEADER
+        is_of_batch = error.refusal in _OF_THE_BATCH and not refuses_all
+        if is_of_batch and len(batch) > 1 and batch[0].is_delayed:
+            return Decision(Action.SPLIT if self.is_bound else Action.UNBATCH)
         self.error = error
         self.failures += 1
         for item in batch:

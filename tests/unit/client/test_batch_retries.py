@@ -169,3 +169,8 @@ def test_a_batch_leaves_a_full_disk_once_before_it_is_left_to_its_caller():
             batch, ProducerConfig(), TIMEOUT, may_leave=True, left_to_caller=frozenset({refusal})
         )
         assert fail(retries, full) == Decision(action, Remedy.AVOID_GROUP)
+
+
+def test_a_delayed_batch_leaves_a_full_disk_whole():
+    full = BrokerResponseError(ResponseCode.SERVICE_NOT_AVAILABLE, "").because(Refusal.TIMERS_FULL)
+    assert fail(retries_of(items(is_delayed=True)), full).action is Action.MOVE
