@@ -199,9 +199,8 @@ class DLedgerBroker(AsyncBroker):
         # The task id becomes a key, so `dledger message` can find the task. Keys cannot contain
         # spaces.
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
-        await client.producer.send_task(
+        await client.producer.select(is_output=is_output).send(
             Message(queue, message.message, keys=keys, properties={TASK_PROPERTY: "1"}),
-            is_output=is_output,
             delay=delay_s or None,
             priority=min(int(level), PRIORITY_MAX) if has_priority else None,
         )

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dledger.celery import worker
 from dledger.celery.options import Cluster
-from dledger.client.producer.task_producer import lacks_room
 from dledger.client.sync.background_loop import BackgroundLoop
 from dledger.client.sync.primitives import Semaphore
 from dledger.client.tasks import TaskSet
@@ -150,12 +149,7 @@ class ClusterClient:
                 self._loop.run(self.queues.ensure_topic(message.topic, is_ordered=True))
             producer = self.queues.producer.select(is_output=is_output)
             send = functools.partial(producer.send, self._ranked(message), deliver_at=deliver_at)
-            try:
-                self._loop.run_future(send, producer.flush)
-            except SendFailedError as error:
-                if not lacks_room(error):
-                    raise
-                self._loop.run(self.send(message, deliver_at, is_output=is_output))
+            self._loop.run_future(send, producer.flush)
 
     @contextlib.contextmanager
     def failing_fast(self, topic: str) -> Iterator[None]:
@@ -235,9 +229,8 @@ class ClusterClient:
         """Send a message and wait until a majority of replicas has it."""
         if is_exchange:
             await self.queues.ensure_topic(message.topic, is_ordered=True)
-        await self.queues.producer.send_task(
-            self._ranked(message), is_output=is_output, deliver_at=deliver_at
-        )
+        producer = self.queues.producer.select(is_output=is_output)
+        await producer.send(self._ranked(message), deliver_at=deliver_at)
 
 
 class ClusterClientPool:

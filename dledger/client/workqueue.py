@@ -118,7 +118,6 @@ class WorkQueueClient:
 
     async def close(self) -> None:
         """Wait for the messages in flight, then disconnect."""
-        await self.producer.wait_task_sends()
         await self.producer.close()
         await self.admin.close()
 

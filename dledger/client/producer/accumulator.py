@@ -43,7 +43,7 @@ from dledger.errors import (
     MessageRejectedError,
     RouteNotFoundError,
 )
-from dledger.message import java_hash
+from dledger.message import get_property, java_hash
 from dledger.model import MessageQueue
 
 _HEAD = struct.Struct(">iiiii")
@@ -69,6 +69,9 @@ _ALONE_PROPERTIES = frozenset(
 def needs_own_request(properties: dict[str, str]) -> bool:
     """Return whether a message with these properties cannot be in an ordinary batch."""
     return bool(properties) and not _ALONE_PROPERTIES.isdisjoint(properties)
+
+
+Flow = tuple[bool, bytes | None]
 
 
 class Pending(msgspec.Struct):
@@ -113,6 +116,11 @@ class Pending(msgspec.Struct):
     is_delayed: bool = False
     error: DLedgerError | None = None
     reason: str = ""
+
+    @property
+    def flow(self) -> Flow:
+        """Whether the message is delayed, and its tag, which is the routing key in an exchange."""
+        return self.is_delayed, get_property(self.properties, b"TAGS")
 
     @property
     def may_change_group(self) -> bool:
@@ -553,6 +561,17 @@ class TopicAccumulator:
         buffer.waiting.clear()
         self._unplaced.clear()
         for item in items:
+            self.assign(item, item.target, item.shard_key)
+
+    def prepend(self, items: list[Pending]) -> None:
+        """Buffer messages before all waiting ones, and select their queues again."""
+        self.return_batch([item for item in items if not item.pinned])
+        pinned = [item for item in items if item.pinned]
+        for waiting in (*(buffer.waiting for buffer in self._buffers.values()), self._unplaced):
+            pinned += waiting
+            waiting.clear()
+        self._ready.clear()
+        for item in pinned:
             self.assign(item, item.target, item.shard_key)
 
     def assign_unplaced(self) -> list[tuple[Pending, DLedgerError]]:

@@ -51,6 +51,7 @@ class Action(Enum):
     SHRINK = "form batches of the size that the broker advises"
     SPLIT = "send it in halves, so that only the refused ones fail"
     UNBATCH = "send each of its messages in a request of its own"
+    DEFER = "send it again later, and let other flows pass it"
     FAIL = "fail its messages"
 
 
@@ -76,7 +77,7 @@ class BatchRetries:
     Args:
         error: The error to report if no attempt is made.
         may_leave: Whether another broker group is available.
-        left_to_caller: The refusals that are retried here only if the batch is bound.
+        deferred_refusals: The refusals that defer the batch, unless it is bound.
         is_bound: Whether the batch is a part of a bound batch.
 
     Attributes:
@@ -94,7 +95,7 @@ class BatchRetries:
         *,
         may_leave: bool,
         is_final: IsFinal | None = None,
-        left_to_caller: frozenset[Refusal] = frozenset(),
+        deferred_refusals: frozenset[Refusal] = frozenset(),
         is_bound: bool = False,
     ) -> None:
         self.error = error
@@ -104,7 +105,7 @@ class BatchRetries:
         self._config = config
         self.may_leave = may_leave and batch[0].may_change_group
         self._is_final = is_final
-        self._left_to_caller = left_to_caller
+        self._deferred_refusals = deferred_refusals
         self._hints = 0
         # An attempt without enough time would turn a definite failure into an unknown outcome.
         self._attempt_min_s = min(_ATTEMPT_MIN_S, config.send_timeout_s / 4)
@@ -173,14 +174,17 @@ class BatchRetries:
         if kind.definite and self._has_stale_route(error):
             return Decision(Action.MOVE, Remedy.REFRESH_ROUTE, pauses=True)
         is_final = self._is_final and self._is_final(error.refusal, total_messages(batch))
-        is_left = error.refusal in self._left_to_caller and not self.is_bound
-        if is_final or is_left or kind.step is Step.GIVE_UP:
-            return self._give_up(is_disk_full=kind.step is Step.FIND_LEADER)
+        is_disk_full = kind.step is Step.FIND_LEADER
+        if is_final or kind.step is Step.GIVE_UP:
+            action = Action.SPLIT if self._may_split else Action.FAIL
+            return self._unless_movable(action, is_disk_full=is_disk_full)
+        if error.refusal in self._deferred_refusals and not self.is_bound:
+            action = Action.SPLIT if len({item.flow for item in batch}) > 1 else Action.DEFER
+            return self._unless_movable(action, is_disk_full=is_disk_full)
         return self._retry(kind.step, address, leader)
 
-    def _give_up(self, *, is_disk_full: bool) -> Decision:
-        """Fail the refused messages. After a full disk, another broker group gets one attempt."""
-        action = Action.SPLIT if self._may_split else Action.FAIL
+    def _unless_movable(self, action: Action, *, is_disk_full: bool) -> Decision:
+        """Decide on an action. After a full disk, another broker group gets one attempt first."""
         if self.is_bound or not (is_disk_full and self.may_leave):
             return Decision(action)
         return Decision(Action.MOVE if self._batch[0].attempts == 1 else action, Remedy.AVOID_GROUP)

@@ -257,7 +257,7 @@ class AsyncProducer(AsyncLifetime):
             await asyncio.shield(self._end)
 
     async def _close(self) -> None:
-        await self._idle.wait()
+        await self.wait_idle()
         if self._tracer is not None:
             await self._tracer.close()
         await self._close_session()

@@ -257,6 +257,7 @@ class Outcome:
         sent: Number of messages stored.
         done: The items that have a result or an error, in order.
         again: The items to return to the front of their buffer for a retry.
+        deferred: The refused items that other flows may pass. See `deferring_producer`.
         moves: Whether the queue of the items in `again` must be selected again.
         count_max: The batch size that the broker advises because of the topic's quota, or 0.
     """
@@ -264,6 +265,7 @@ class Outcome:
     sent: int = 0
     done: list[Pending] = field(default_factory=list)
     again: list[Pending] = field(default_factory=list)
+    deferred: list[Pending] = field(default_factory=list)
     moves: bool = False
     count_max: int = 0
 
@@ -364,7 +366,7 @@ class BatchSender:
         self.hindrance = ""  # the last attempt's error, cleared on success
         self._last_failures: dict[str, tuple[float, str]] = {}  # by topic, with the time
         self.is_final: IsFinal | None = None
-        self.left_to_caller: frozenset[Refusal] = frozenset()  # see `BatchRetries`
+        self.deferred_refusals: frozenset[Refusal] = frozenset()  # see `BatchRetries`
         self.sends_outputs = False  # see `dledger.client.producer.task_producer`
 
     def begin(self, queue: MessageQueue, batch: list[Pending], ended: Ended) -> bool:
@@ -469,7 +471,7 @@ class BatchSender:
             unattempted,
             may_leave=may_leave,
             is_final=self.is_final,
-            left_to_caller=self.left_to_caller,
+            deferred_refusals=self.deferred_refusals,
             is_bound=is_bound,
         )
         while attempt is not None or now() < retries.last_start:
@@ -560,6 +562,8 @@ class BatchSender:
             return await self._in_halves(queue, batch, bound_at, may_leave=retries.may_leave)
         if action is Action.FAIL:
             return self._fail(batch, error)
+        if action is Action.DEFER:
+            return Outcome(deferred=batch)
         return Outcome(again=batch, moves=True) if action is Action.MOVE else None
 
     def last_failure(self, topic: str, since_s: float) -> str:
@@ -682,17 +686,21 @@ class BatchSender:
         self, queue: MessageQueue, batch: list[Pending], bound_at: int | None, *, may_leave: bool
     ) -> Outcome:
         """Send a refused batch in halves, repeatedly, so that only the invalid messages fail."""
-        total, middle = Outcome(), len(batch) // 2
-        for half, rest in ((batch[:middle], batch[middle:]), (batch[middle:], [])):
-            part = await self.deliver(queue, half, may_leave=may_leave, bound_at=bound_at)
-            if bound_at is not None:
-                bound_at += total_messages(half)
-            total.sent += part.sent
-            total.done += part.done
-            if part.again:
-                total.again, total.count_max = part.again + rest, part.count_max
-                break
-        return total
+        middle = len(batch) // 2
+        first, rest = batch[:middle], batch[middle:]
+        total = await self.deliver(queue, first, may_leave=may_leave, bound_at=bound_at)
+        if flows := {item.flow for item in total.deferred}:
+            total.deferred += [item for item in rest if item.flow in flows]
+            rest = [item for item in rest if item.flow not in flows]
+        if total.again or not rest:
+            total.again = total.again + rest
+            return total
+        if bound_at is not None:
+            bound_at += total_messages(first)
+        part = await self.deliver(queue, rest, may_leave=may_leave, bound_at=bound_at)
+        part.sent += total.sent
+        part.done, part.deferred = total.done + part.done, total.deferred + part.deferred
+        return part
 
     def _succeed(self, queue: MessageQueue, batch: list[Pending], response: Command) -> Outcome:
         if batch[0].dedup_ids and response.body:

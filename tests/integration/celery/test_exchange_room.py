@@ -1,6 +1,8 @@
 """Tests of sends through an exchange while kept messages fill the disk."""
 
 import asyncio
+import json
+import random
 import time
 from functools import partial
 from importlib import import_module
@@ -9,7 +11,7 @@ from unittest import mock
 import pytest
 from kombu import Connection, Exchange, Queue
 
-from dledger import Admin, Message
+from dledger import Admin, Message, PullConsumer
 from dledger.client.workqueue import WorkQueueClient
 from dledger.errors import DiskFullError
 from dledger.testing import LocalCluster
@@ -198,7 +200,7 @@ def test_closing_waits_for_a_task_that_waits_for_room(site):
     async def send_and_close():
         client = WorkQueueClient({"nameserver": site.nameserver}, "closing")
         await client.start()
-        send = partial(client.producer.send_task, Message("full", b""), is_output=False, delay=1)
+        send = partial(client.producer.send, Message("full", b""), delay=1)
         await send()
         await asyncio.gather(send(), client.close())
 
@@ -217,3 +219,52 @@ def test_a_plain_output_passes_a_delayed_one_that_the_disk_refuses(site):
     refused, passed = client.run(send_together())
     assert "further delayed messages are refused" in str(refused)
     assert passed is None
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_each_routing_key_stays_in_order_while_room_comes_and_goes(site, seed):
+    rng = random.Random(seed)
+    refusals = [rng.random() < 0.6 for _ in range(12)] + [True]
+    keys = rng.choices(["full", "empty"], k=200)
+
+    def accepts(topic, *, is_output):
+        return not (topic == "full" and refusals and refusals.pop())
+
+    site.fill(70)
+    with (
+        mock.patch.object(site.context.gate, "accepts_kept_topic", accepts),
+        mock.patch("dledger.client.producer.deferring_producer.backoff_s", return_value=0.002),
+        Connection(
+            f"dledger://{site.nameserver}", transport_options={"confirm_publish": False}
+        ) as connection,
+    ):
+        producer = connection.Producer()
+        for number, key in enumerate(keys):
+            producer.publish([number], key, exchange=JOBS, declare=[JOBS])
+        wait_until(lambda: site.stored(TOPIC) == len(keys))
+    with PullConsumer("reader", nameserver=site.nameserver) as consumer:
+        [queue], stored = site.admin.queues(TOPIC), []
+        while len(stored) < len(keys):
+            stored += consumer.pull(queue, offset=len(stored)).messages
+    numbers = [json.loads(message.body.partition(b"\n")[2])[0] for message in stored]
+    assert sorted(numbers, key=keys.__getitem__) == sorted(range(200), key=keys.__getitem__)
+
+
+@pytest.mark.parametrize("priority", [None, 1])
+def test_refused_tasks_share_their_retries(site, priority):
+    client = site.connection.default_channel.cluster_client
+    site.admin.create_topic("later", queue_count=2)
+    site.admin.teams().set("later", delayed_messages=1)
+    producer = client.queues.producer
+    send = partial(producer.send, Message("later", b"task"), delay=3600, priority=priority)
+
+    async def send_many():
+        await send()
+        return await asyncio.gather(*(send() for _ in range(300)), return_exceptions=True)
+
+    for error in client.run(send_many()):
+        assert error.definite
+        assert "quota of delayed messages" in str(error)
+    wait_until(lambda: producer.statistics().failed == 300)
+    assert producer.statistics().requests < 50
+    assert producer.statistics().in_flight == 0

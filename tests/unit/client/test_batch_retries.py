@@ -161,12 +161,12 @@ def test_a_later_failure_decides_the_outcome_but_keeps_the_reason_of_the_leader(
     assert raised.definite == (last is not TIMEOUT)
 
 
-def test_a_batch_leaves_a_full_disk_once_before_it_is_left_to_its_caller():
+def test_a_batch_leaves_a_full_disk_once_before_it_is_deferred():
     refusal, batch = Refusal.BOUND_QUEUE_FULL, items()
     full = BrokerResponseError(ResponseCode.SERVICE_NOT_AVAILABLE, "").because(refusal)
-    for action in (Action.MOVE, Action.SPLIT):
+    for action in (Action.MOVE, Action.DEFER):
         retries = BatchRetries(
-            batch, ProducerConfig(), TIMEOUT, may_leave=True, left_to_caller=frozenset({refusal})
+            batch, ProducerConfig(), TIMEOUT, may_leave=True, deferred_refusals=frozenset({refusal})
         )
         assert fail(retries, full) == Decision(action, Remedy.AVOID_GROUP)
 
