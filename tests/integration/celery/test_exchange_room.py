@@ -244,8 +244,9 @@ def test_each_routing_key_stays_in_order_while_room_comes_and_goes(site, seed):
         wait_until(lambda: site.stored(TOPIC) == len(keys))
     with PullConsumer("reader", nameserver=site.nameserver) as consumer:
         [queue], stored = site.admin.queues(TOPIC), []
+        consumer.seek(queue, 0)
         while len(stored) < len(keys):
-            stored += consumer.pull(queue, offset=len(stored)).messages
+            stored += consumer.pull(queue)
     numbers = [json.loads(message.body.partition(b"\n")[2])[0] for message in stored]
     assert sorted(numbers, key=keys.__getitem__) == sorted(range(200), key=keys.__getitem__)
 
