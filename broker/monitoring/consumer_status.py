@@ -270,7 +270,7 @@ class ConsumerStatusHandlers:
             found.topic and not self._context.may(command, of_topic(found.topic, USE))
         ):
             return None
-        return RefusalInfo(at_ms=found.at_ms, text=found.text)
+        return RefusalInfo(at_ms=found.at_ms, text=found.text, topic=found.topic)
 
     def _usable(self, command: Command, topics: Iterable[str]) -> list[TopicConfig]:
         context = self._context

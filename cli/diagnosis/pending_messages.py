@@ -277,6 +277,8 @@ class PendingMessages:
         refusal = backlog.refusal
         if refusal and any(hold.text == refusal.text for hold in backlog.holds):
             refusal = None  # a quota's hold, repeated for released tools; it may be another queue's
+        if refusal and refusal.topic not in ("", queue.topic):
+            refusal = None
         for hold in queue.holds:
             if (
                 hold.is_stuck

@@ -19,6 +19,7 @@ class RefusalInfo(Struct, frozen=True, kw_only=True, rename="camel", omit_defaul
 
     at_ms: int
     text: str
+    topic: str = ""  # empty if the refusal may concern any topic
 
 
 class Hold(Struct, frozen=True, rename="camel", omit_defaults=True):

@@ -103,6 +103,11 @@ QUEUES = {
         "pull of c failed: no",
     ),
     "quota": (status(held=foreign_member(0), refusal=QUOTA), State.STUCK, "at <9999995>: quota"),
+    "refusal in another topic": (
+        status(held=foreign_member(0), refusal=replace(QUOTA, topic="other")),
+        State.STUCK,
+        "has not fetched",
+    ),
     "old refusal": (
         status(held=foreign_member(0), refusal=replace(QUOTA, at_ms=LONG_AGO)),
         State.STUCK,
