@@ -6,6 +6,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from dledger.celery import worker
@@ -18,11 +19,9 @@ from dledger.client.consumer.filters import subscribe
 from dledger.client.failed_tasks import FailedTasks, Report
 from dledger.client.leasing.fetcher import DELIVERY_LIMIT, Fetcher
 from dledger.client.leasing.leases import Disposition, Lease
-from dledger.client.leasing.pop_requests import PopSource
 from dledger.client.leasing.receiver import Receiver
-from dledger.client.retry import backoff_s
-from dledger.codes import ResponseCode
-from dledger.errors import BrokerResponseError, DLedgerError
+from dledger.client.quota_wait import read_within_quota
+from dledger.errors import DLedgerError
 from dledger.message import Property, ReceivedMessage
 from dledger.message.binding_rules import BindingRule, address_to_queue
 from dledger.runtime.lifecycle import start_task
@@ -131,24 +130,13 @@ class SharedQueue:
         sources = await receiver.sources()
         random.shuffle(sources)  # a backlog in one broker group must not starve the others
         for source in sources:
-            while found := await self._pop_one(receiver, source):
+            pop = partial(receiver.pop, source, 1, self._prefetch.leases.lease_s)
+            while found := await read_within_quota(pop, _QUOTA_WAIT_S):
                 lease = leases.add(receiver.popper, found[0])
                 payload = None if lease is None else self._open(lease)
                 if lease is not None and payload is not None:
                     return payload, lease
         return None
-
-    async def _pop_one(self, receiver: Receiver, source: PopSource) -> list[ReceivedMessage]:
-        """Lease the next message, if any. Wait a limited time for a delivery quota."""
-        now_s = asyncio.get_running_loop().time
-        deadline_s, failures = now_s() + _QUOTA_WAIT_S, 0
-        while True:
-            try:
-                return await receiver.pop(source, 1, self._prefetch.leases.lease_s)
-            except BrokerResponseError as error:
-                if error.code != ResponseCode.FLOW_CONTROL or now_s() >= deadline_s:
-                    raise
-            await asyncio.sleep(backoff_s(failures := failures + 1))
 
     async def _open_receiver(self) -> Receiver:
         if self._receiver is None:

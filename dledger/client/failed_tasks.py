@@ -23,9 +23,10 @@ from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.pull_requests import Puller
 from dledger.client.leasing.pop_requests import Popper, PopSource, is_permanent
 from dledger.client.leasing.receiver import Receiver
+from dledger.client.quota_wait import read_within_quota
 from dledger.client.results import PullResult
-from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP, ResponseCode
-from dledger.errors import BrokerResponseError, ClientClosedError, DeadLetteredError, DLedgerError
+from dledger.codes import DEAD_LETTER_PREFIX, REPLAY_GROUP
+from dledger.errors import ClientClosedError, DeadLetteredError, DLedgerError
 from dledger.group_names import failures_group
 from dledger.message import ReceivedMessage
 from dledger.model import MessageQueue
@@ -39,7 +40,6 @@ REPORT_S: Final = 20.0
 CRASHES_MAX: Final = 3
 _POLLS_MAX: Final = 6  # of all queues of a worker, per `POLL_S`
 _POP_MAX: Final = 16
-_QUOTA_PAUSE_S: Final = 0.1
 
 T = TypeVar("T")
 Report = Callable[[DeadLetter], Awaitable[None]]
@@ -192,12 +192,8 @@ class FailedTasks:
     async def _pull_one(self, queue: MessageQueue, offset: int) -> PullResult:
         """Pull one message. Wait for a delivery quota, which a new pop would use up again."""
         subscription = self._receiver.subscriptions[queue.topic]
-        while True:
-            try:
-                return await self._puller.pull(
-                    queue, offset, subscription, count_max=1, bytes_max=1, suspend_s=0
-                )
-            except BrokerResponseError as error:
-                if error.code != ResponseCode.FLOW_CONTROL:
-                    raise
-            await asyncio.sleep(_QUOTA_PAUSE_S)
+        return await read_within_quota(
+            lambda: self._puller.pull(
+                queue, offset, subscription, count_max=1, bytes_max=1, suspend_s=0
+            )
+        )

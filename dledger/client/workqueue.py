@@ -28,6 +28,7 @@ from dledger.client.leasing.fetcher import DELIVERY_LIMIT, POP_MAX
 from dledger.client.leasing.pop_requests import Popper, consumer_data
 from dledger.client.leasing.receiver import HookFilter, Receiver
 from dledger.client.producer.task_producer import TaskProducer
+from dledger.client.quota_wait import read_within_quota
 from dledger.client.results import QueueProgress
 from dledger.codes import (
     BINDINGS_UNKNOWN,
@@ -435,7 +436,8 @@ class WorkQueueClient:
             left = sum(
                 each.lag for each in progress if each.queue.broker_name == source.broker_name
             )
-            while left > 0 and (found := await receiver.pop(source, POP_MAX, _PURGE_LEASE_S)):
+            pop = partial(receiver.pop, source, POP_MAX, _PURGE_LEASE_S)
+            while left > 0 and (found := await read_within_quota(pop)):
                 for error in await receiver.popper.ack_all(found):
                     if error is not None:
                         raise error

@@ -325,6 +325,17 @@ def test_a_get_waits_for_a_delivery_quota(replicated, name):
         assert {queue.get(no_ack=True).payload for _ in range(2)} == {0, 1}
 
 
+def test_a_purge_waits_for_a_delivery_quota(replicated, name):
+    with replicated.admin() as admin, replicated.connection() as connection:
+        queue = declare(connection, Queue(name))
+        admin.create_group(GroupConfig(name=name))
+        admin.teams().set(name, delivery_messages_per_second=1)
+        for number in range(3):
+            connection.Producer().publish(number, routing_key=name)
+        queue.get(no_ack=True)
+        assert queue.purge() == 2
+
+
 def test_a_full_team_can_revoke_a_delayed_task(replicated, name):
     with replicated.app(control_exchange=name) as app, replicated.admin() as admin:
         result = app.send_task("later", queue=name, countdown=3600)
