@@ -10,6 +10,7 @@ from typing import Literal
 
 from dledger.access.credentials import read_credentials
 from dledger.clock import Clock, SystemClock
+from dledger.codes import RequestCode
 from dledger.errors import ConfigError
 from dledger.remoting.server import Connection, RemotingServer, ServerConfig
 from dledger.runtime.private_files import make_folder
@@ -41,7 +42,7 @@ class NameserverConfig:
             `reads`: also reads of routes, topics and key-value entries, filtered by the user's
             permissions. `report`: like `changes`, but audit-logs requests that `reads` would deny.
         balancers: Addresses and networks whose connections begin with a PROXY header.
-        connections_max: Connections of clients and brokers. Further ones are refused.
+        connections_max: Connections of clients and brokers. Further clients are refused.
     """
 
     host: str = "127.0.0.1"
@@ -119,6 +120,7 @@ class NameserverServer:
         )
         limits = ServerConfig(connections_max=config.connections_max)
         self._server = RemotingServer(self.handlers, limits, acceptor)
+        self._server.reserved_codes = frozenset({RequestCode.REGISTER_BROKER})
         self._expiry: asyncio.Task[None] | None = None
 
     @property

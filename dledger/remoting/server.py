@@ -166,6 +166,7 @@ class FirstFrame(asyncio.Protocol):
 # How long a refused connection stays open to receive error responses, and how many may.
 REFUSAL_LINGER_S = 2.0
 _REFUSED_MAX = 64
+RESERVED_CONNECTIONS = 256  # beyond `connections_max`; see `RemotingServer.reserved_codes`
 _HTTP2 = int.from_bytes(b"PRI ")  # start of the HTTP/2 preface, read as a frame length
 TLS_ONLY = "this server requires TLS: pass tls=True, or set DLEDGER_TLS=1"
 _IDLE_CHECKS = 3  # checks per idle timeout, so a connection closes at most a third late
@@ -277,7 +278,11 @@ class Connection(Link):
         """
         self._refusal_remark = why
         self._has_fast_path = False
-        self._loop.call_later(REFUSAL_LINGER_S, self.close)
+        self._loop.call_later(REFUSAL_LINGER_S, self._close_if_refused)
+
+    def _close_if_refused(self) -> None:
+        if self._refusal_remark:
+            self.close()
 
     def capacity(self) -> tuple[int, int]:
         """Return how many more requests, and how many more body bytes, can be accepted."""
@@ -314,6 +319,8 @@ class Connection(Link):
         size = len(command.body)
         self.add_inflight(1, size)
         server = self._server
+        if self._refusal_remark and server._admit_reserved(self, command.code):
+            self._refusal_remark = ""
         if self._refusal_remark:
             refused = {EXT_OUTCOME: OUTCOME_REFUSED}
             self.reply(command, self.refusal_code, refused, self._refusal_remark)
@@ -405,6 +412,7 @@ class RemotingServer:
         self._acceptor = acceptor
         self._make: MakeProtocol | None = None  # protocol factory shared by all listeners
         self.fast_path: FastPath | None = None
+        self.reserved_codes: frozenset[int] = frozenset()  # requests that a full server admits
         self.inflight = 0  # requests without a response, across all connections
         self.inflight_bytes = 0  # total size of their bodies
         self._connections: dict[int, Connection] = {}
@@ -563,6 +571,22 @@ class RemotingServer:
             self._refuse_quietly(connection, TLS_ONLY)
         else:
             self._connections[connection.id] = connection
+
+    def _admit_reserved(self, connection: Connection, code: int) -> bool:
+        """Admit a connection that only `connections_max` refuses, if its request has a reserve."""
+        if (
+            code not in self.reserved_codes
+            or connection not in self._refused
+            or len(self._connections) >= self.config.connections_max + RESERVED_CONNECTIONS
+            or self._stopping
+            or connection.takes_reserved_descriptor
+            or isinstance(connection, _PlainConnection)
+        ):
+            return False
+        logger.warning("refused connection admitted from the reserve: peer=%s", connection.peer)
+        self._refused.remove(connection)
+        self._connections[connection.id] = connection
+        return True
 
     def _refuse(self, connection: Connection, why: str) -> None:
         """Log and refuse a connection for lack of capacity. Its requests have no effect."""
