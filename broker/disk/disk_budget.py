@@ -196,7 +196,8 @@ class DiskBudget:
         context, raft, space = self._context, self._context.raft, self.measure()
         progress = raft.peer_progress()
         for name in space.successors():
-            if name in progress and progress[name]["match_index"] >= committed:
+            theirs = progress.get(name)
+            if theirs and theirs["match_index"] >= committed and not theirs.get("awaits_repair"):
                 logger.warning("this leader's disk is short, transferring leadership: to=%s", name)
                 await raft.transfer_leadership(name, timeout_s=TRANSFER_TIMEOUT_S)
                 return

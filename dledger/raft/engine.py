@@ -381,6 +381,7 @@ class Engine(SyncObjAdapter):
                 "in_flight_bytes": self._progress[peer_id].in_flight_bytes,
                 **self._snapshot_progress(peer_id),
                 "connected": int(peer in self.connected_peers),
+                "awaits_repair": int(self._progress[peer_id].awaits_repair),
             }
             for peer_id, peer in self._targets.items()
         }
@@ -782,6 +783,7 @@ class Engine(SyncObjAdapter):
             return
         now = self._time.now
         progress.is_full = message.get("full", False)
+        progress.awaits_repair = message.get("awaits_repair", False)
         progress.applied = message.get("applied", progress.applied)
         self._record_response(node, message["round"], now)
         if message["success"]:
@@ -1030,6 +1032,8 @@ class Engine(SyncObjAdapter):
         }
         if self._refused is not None or self._log.is_nearly_full:
             response["full"] = True
+        if self._repair_by < float("inf") and self.unapplied() > 0:
+            response["awaits_repair"] = True
         if self._apply_barrier_index:
             response["applied"] = self.last_applied
         self._host.send(node.id, response)

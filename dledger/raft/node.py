@@ -694,7 +694,8 @@ class RaftNode(SnapshotHost):
         Raises:
             NotLeaderError: This replica is not a leader that accepts requests.
             InvalidParameterError: `target` is not a voter.
-            TransferFailedError: No follower caught up, or another transfer is in progress.
+            TransferFailedError: No follower caught up, the follower awaits a repair, or another
+                transfer is in progress.
             CommitTimeoutError: The follower did not take over in time, but still may.
         """
         if self._stopped or (not self.is_serving and self._transfer is None):
@@ -706,7 +707,13 @@ class RaftNode(SnapshotHost):
         peers = self._engine.voter_ids()
         if target is not None and target not in peers:
             raise InvalidParameterError(f"{target} is not a voting replica of this broker group")
-        candidates = peers if target is None else [target]
+        asked, progress = peers if target is None else [target], self.peer_progress()
+        candidates = [name for name in asked if not progress[name]["awaits_repair"]]
+        if asked and not candidates:
+            raise TransferFailedError(
+                f"leadership transfer refused: {', '.join(asked)} cannot apply a damaged record; "
+                "the leader is unchanged"
+            )
         deadline = self._clock.monotonic() + timeout_s
         transfer = self._transfer = LeadershipTransfer(candidates, self.term, deadline)
         logger.info("transferring leadership: term=%d target=%s", self.term, target or "any")

@@ -15,6 +15,7 @@ from dledger.errors import (
     LeadershipLostError,
     NotLeaderError,
     RepairPendingError,
+    TransferFailedError,
 )
 from dledger.model import Role
 from dledger.raft.config import RaftConfig
@@ -621,6 +622,14 @@ def test_a_leader_that_cannot_apply_a_damaged_entry_steps_down(monkeypatch) -> N
         old.propose(b"\x10damaged", lambda _r, _e: None)
         await group.wait(lambda: not old.is_serving, 5.0)
         await group.put(b"by the new leader")
+        new = await group.serving_leader()
+        await asyncio.sleep(2 * TICK_MAX_S)  # virtual time
+        with pytest.raises(TransferFailedError, match="damaged record"):
+            await new.transfer_leadership(old.replica_id)
+        assert new.is_serving
+        monkeypatch.undo()
+        await group.wait(lambda: not new.peer_progress()[old.replica_id]["awaits_repair"], 1.0)
+        assert await new.transfer_leadership(old.replica_id) == old.replica_id
         await group.stop()
 
     run_virtual(main())
