@@ -166,8 +166,18 @@ class Repairer:
             pending.declined_since = None
         elif pending.declined_since is None:
             pending.declined_since = now
-        elif pending.is_needed and now - pending.declined_since >= GIVE_UP_AFTER_S:
+        elif (
+            pending.is_needed
+            and now - pending.declined_since >= GIVE_UP_AFTER_S
+            and not self._is_needed_for_majority()
+        ):
             self._on_fatal(pending.error)
+
+    def _is_needed_for_majority(self) -> bool:
+        """Return whether there are other voters, but too few to serve without this replica."""
+        configuration = self._raft.configuration
+        others = set(configuration.voters) - {self._raft.replica_id}
+        return 0 < len(others) < configuration.majority
 
     async def _skip(self, pending: _Pending) -> None:
         """Delete a released record that the peers have deleted too, if its segment must stay."""

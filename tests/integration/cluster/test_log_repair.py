@@ -612,3 +612,23 @@ def test_a_lite_pop_waits_for_the_rebuild_of_an_index_file(
             monkeypatch.setattr(state_store.StateStore, "read_units", fail_after_the_selection)
             assert [message.body for message in consumer.receive(wait_s=3)] == [b"hello"]
         assert len(calls) >= failing
+
+
+def test_one_of_two_voters_keeps_running_without_a_needed_record(group: Group) -> None:
+    victim, lost = group.followers()
+    group.cluster.kill(lost)
+    with Admin(nameserver=group.cluster.nameserver) as admin:
+        admin.remove_replica("broker-a", lost)
+    for name in (victim, group.cluster.leader()):
+        group.flip(name, 0)
+    host = group.cluster._host(victim)
+
+    async def read() -> None:
+        log = host._broker.log
+        with pytest.raises(RepairPendingError):
+            log.read_entries(log.first_index, 100, 1 << 20)
+
+    failures = host._broker._tasks.health.failure_counts
+    host._loop.run(read())
+    wait_until(lambda: host.failure or failures["log-repair"] >= 6)
+    assert host.failure is None
