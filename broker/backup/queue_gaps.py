@@ -10,12 +10,16 @@ The result depends only on the backup, so all replicas get the same log.
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import chain
 
 from broker.backup.replay import Replay
 from broker.disk.compaction import COMMAND_BYTES
 from broker.replicated.commands import encode_entry, encode_trim_queues
+from broker.replicated.feature_levels import Level
+from broker.replicated.lite_commands import DELETIONS_PER_COMMAND_MAX, SweepLite, lite_name
+from broker.replicated.lite_table import LiteTable
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
 from broker.replicated.offset_resets import ResetOffsets
 from broker.replicated.topic_groups import waits_for
@@ -61,6 +65,8 @@ def _renumber(
             moved = high + sum(len(range(span.start, min(span.stop, offset))) for span in spans)
             replay.append(encode_entry(ResetOffsets(group, topic.name, [(queue[1], moved)])))
     replay.append(encode_trim_queues([(*queue, high)]))
+    if topic.is_lite and store.level >= Level.DATA_IN_LOG:
+        _purge_again(replay, queue, spans, high)
     logger.warning(
         "a queue with a gap has new offsets, and may deliver messages again: "
         "topic=%s queue_id=%d offset_min=%d",
@@ -68,6 +74,23 @@ def _renumber(
         queue[1],
         high,
     )
+
+
+def _purge_again(replay: Replay, queue: Queue, spans: Sequence[range], first: int) -> None:
+    """Purge the copies, which start at `first`, of messages that had left their lite topics."""
+    table, counts = LiteTable(replay.store.rows, queue[0]), Counter[str]()
+    stops: dict[str, int] = {}
+    for copy, offset in enumerate(chain.from_iterable(spans), first):
+        [(at, size, _)] = replay.store.read_units(*queue, offset, 1)
+        name = lite_name(bytes(replay.log.read(at, size)))
+        if name and all(offset < oldest for oldest in table.offsets(name, 0, 1)):
+            counts[name] += 1
+            stops[name] = copy + 1
+    for name, count in counts.items():
+        row = table.topic(name)
+        originals = 0 if row is None else table.count_from(name, row, 0)
+        for _ in range((count + originals) // DELETIONS_PER_COMMAND_MAX + 1):
+            replay.append(encode_entry(SweepLite(queue[0], [(name, stops[name])], is_purge=True)))
 
 
 def _batches(

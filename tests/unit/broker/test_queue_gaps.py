@@ -8,12 +8,19 @@ from broker.backup.create import amend_manifest
 from broker.backup.manifest import Cut
 from broker.backup.replay import replaying
 from broker.backup.restore import restore_replica
-from broker.replicated import id_ranges
-from broker.replicated.commands import encode_commit_offsets, encode_put_topic
+from broker.replicated import id_ranges, lite_commands
+from broker.replicated.commands import (
+    encode_commit_offsets,
+    encode_entry,
+    encode_put_topic,
+    encode_raise_level,
+)
+from broker.replicated.feature_levels import Level
+from broker.replicated.lite_table import LiteTable
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
 from broker.replicated.move_command import MoveBuilder, MovedMessage
 from broker.replicated.state_machine import BrokerStateMachine
-from dledger.message import decode_stored, encode_stored
+from dledger.message import Property, decode_stored, encode_properties, encode_stored
 from dledger.model import TopicConfig
 from store.log.commit_log import CommitLog
 from store.state.state_store import StateStore
@@ -37,7 +44,7 @@ def stored(offset):
         reconsume_times=0,
         prepared_transaction_offset=0,
         body=b"%d" % offset,
-        properties=b"",
+        properties=encode_properties({Property.LITE_TOPIC: "ab"[offset % 2]}),
     )
 
 
@@ -93,3 +100,23 @@ def test_consumer_groups_continue_across_a_gap(tmp_path, monkeypatch):
 def test_a_later_restore_misses_nothing_that_the_survivor_had_lost(tmp_path):
     new = restored(tmp_path, [4, 5])
     complete(new.directory, new.config)
+
+
+def test_purged_messages_stay_out_of_their_lite_topic(tmp_path, monkeypatch):
+    replica = Replica(tmp_path)
+    replica.append(1)
+    topic = TopicConfig(
+        name="t", read_queue_count=1, write_queue_count=1, attributes={"message.type": "LITE"}
+    )
+    with replaying(replica.directory, replica.config) as replay:
+        replay.append(encode_raise_level(Level.DATA_IN_LOG))
+        replay.append(encode_put_topic(topic))
+        queue_gaps._append(replay, (1, 0), 0, [EncodedMessage(stored(n)) for n in range(6)], 1)
+        replay.append(encode_entry(lite_commands.SweepLite(1, [("a", 1)], is_purge=True)))
+        replay.apply(*replay.unapplied())
+        for module in (queue_gaps, lite_commands):
+            monkeypatch.setattr(module, "DELETIONS_PER_COMMAND_MAX", 2, raising=False)
+        queue_gaps._renumber(replay, topic, (1, 0), [range(2), range(4, 6)], 2)
+        replay.apply(*replay.unapplied())
+        table = LiteTable(replay.store.rows, 1)
+        assert [table.offsets(name, 6, 9) for name in "ab"] == [[8], [7, 9]]
