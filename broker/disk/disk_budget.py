@@ -197,7 +197,7 @@ class DiskBudget:
         progress = raft.peer_progress()
         for name in space.successors():
             theirs = progress.get(name)
-            if theirs and theirs["match_index"] >= committed and not theirs.get("awaits_repair"):
+            if theirs and theirs["match_index"] >= committed and not theirs.get("blocked"):
                 logger.warning("this leader's disk is short, transferring leadership: to=%s", name)
                 await raft.transfer_leadership(name, timeout_s=TRANSFER_TIMEOUT_S)
                 return

@@ -112,7 +112,7 @@ APPLY_COUNT_MIN: Final = 512
 # A leader with this many unapplied entries is assumed not to be serving yet.
 APPLY_BACKLOG_HIGH: Final = 10_000
 _YIELD_FACTOR: Final = 3  # a yielding follower pauses for this multiple of its last batch
-REPAIR_WAIT_S: Final = 3.0  # how long a replica leads while it cannot apply a damaged entry
+BLOCKED_WAIT_S: Final = 3.0  # how long a replica leads while it cannot apply
 
 
 class Engine(SyncObjAdapter):
@@ -167,7 +167,8 @@ class Engine(SyncObjAdapter):
         self._apply_batch_sizer = ApplyBatchSizer(config.apply_count_max)
         self._apply_at = 0.0  # earliest next batch while yielding to the leader
         self._apply_by = float("inf")  # deadline of the leader's deferred entries
-        self._repair_by = float("inf")  # deadline of a repair without which nothing is applied
+        self._unblock_by = float("inf")  # finite while committed entries cannot be applied
+        self._is_state_full = False  # whether that is for lack of space, and not for damage
         self._is_applying = False
         self._leader_unapplied = 0  # the apply backlog that the leader last reported
         self._apply_barrier_index = 0  # followers apply up to here now, and report it
@@ -202,7 +203,7 @@ class Engine(SyncObjAdapter):
         if self.role == LEADER:
             self._commit()
             self._check_quorum()
-            self._check_repair()
+            self._check_blocked()
         else:
             self._campaign_if_due()
         self._apply()
@@ -381,7 +382,7 @@ class Engine(SyncObjAdapter):
                 "in_flight_bytes": self._progress[peer_id].in_flight_bytes,
                 **self._snapshot_progress(peer_id),
                 "connected": int(peer in self.connected_peers),
-                "awaits_repair": int(self._progress[peer_id].awaits_repair),
+                "blocked": int(self._progress[peer_id].is_blocked),
             }
             for peer_id, peer in self._targets.items()
         }
@@ -613,16 +614,32 @@ class Engine(SyncObjAdapter):
             self._set_role(FOLLOWER)
             self.leader = None
 
-    def _check_repair(self) -> None:
-        """Step down if a damaged entry keeps this leader from applying, so that a peer can lead."""
-        if self.role == LEADER and self._time.now >= self._repair_by:
-            logger.warning("stepping down as leader, a committed entry awaits repair")
-            self._set_role(FOLLOWER)
-            self.leader = None
-            self.election_deadline = self._time.now + REPAIR_WAIT_S + self._election_timeout()
+    def _check_blocked(self) -> None:
+        """Step down if this leader cannot apply, so that a peer can lead.
+
+        With a full disk, it stays if it serves reads, or if no other voter could do better.
+        """
+        if self.role != LEADER or self._time.now < self._unblock_by:
+            return
+        if self._is_state_full and (self.no_op_applied() or not self._has_able_voter()):
+            return
+        awaited = "disk space" if self._is_state_full else "repair"
+        logger.warning("stepping down as leader, a committed entry awaits %s", awaited)
+        self._set_role(FOLLOWER)
+        self.leader = None
+        self.election_deadline = self._time.now + BLOCKED_WAIT_S + self._election_timeout()
+
+    def _has_able_voter(self) -> bool:
+        """Return whether another voter is connected, and can apply. Leader only."""
+        voters = (peer for peer in self.other_voters if peer in self.connected_peers)
+        return any(not self._progress[peer.id].is_blocked for peer in voters)
+
+    def _block(self, *, is_state_full: bool) -> None:
+        self._unblock_by = min(self._unblock_by, self._time.now + BLOCKED_WAIT_S)
+        self._is_state_full = is_state_full
 
     def _on_role_changed(self, _old: int, _new: int) -> None:
-        self._repair_by = float("inf")
+        self._unblock_by = float("inf")
         self._pre_votes = None
         self._host.state_changed()
 
@@ -783,7 +800,7 @@ class Engine(SyncObjAdapter):
             return
         now = self._time.now
         progress.is_full = message.get("full", False)
-        progress.awaits_repair = message.get("awaits_repair", False)
+        progress.is_blocked = message.get("blocked", False)
         progress.applied = message.get("applied", progress.applied)
         self._record_response(node, message["round"], now)
         if message["success"]:
@@ -1032,8 +1049,8 @@ class Engine(SyncObjAdapter):
         }
         if self._refused is not None or self._log.is_nearly_full:
             response["full"] = True
-        if self._repair_by < float("inf") and self.unapplied() > 0:
-            response["awaits_repair"] = True
+        if self._unblock_by < float("inf") and self.unapplied() > 0:
+            response["blocked"] = True
         if self._apply_barrier_index:
             response["applied"] = self.last_applied
         self._host.send(node.id, response)
@@ -1184,12 +1201,13 @@ class Engine(SyncObjAdapter):
         try:
             entries = self._log.read_entries(applied + 1, count, self._config.apply_bytes_max)
         except RepairPendingError:
-            self._repair_by = min(self._repair_by, self._time.now + REPAIR_WAIT_S)
+            self._block(is_state_full=False)
             return
-        self._repair_by = float("inf")
         invariant(entries, "a committed entry is not in the log", index=applied + 1)
         if not self._host.apply(entries):
+            self._block(is_state_full=True)
             return
+        self._unblock_by = float("inf")
         self.last_applied = entries[-1].index
         ended = self._clock.monotonic()
         self._apply_batch_sizer.took(len(entries), ended - began)

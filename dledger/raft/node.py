@@ -694,7 +694,7 @@ class RaftNode(SnapshotHost):
         Raises:
             NotLeaderError: This replica is not a leader that accepts requests.
             InvalidParameterError: `target` is not a voter.
-            TransferFailedError: No follower caught up, the follower awaits a repair, or another
+            TransferFailedError: No follower caught up, the follower cannot apply, or another
                 transfer is in progress.
             CommitTimeoutError: The follower did not take over in time, but still may.
         """
@@ -708,11 +708,11 @@ class RaftNode(SnapshotHost):
         if target is not None and target not in peers:
             raise InvalidParameterError(f"{target} is not a voting replica of this broker group")
         asked, progress = peers if target is None else [target], self.peer_progress()
-        candidates = [name for name in asked if not progress[name]["awaits_repair"]]
+        candidates = [name for name in asked if not progress[name]["blocked"]]
         if asked and not candidates:
             raise TransferFailedError(
-                f"leadership transfer refused: {', '.join(asked)} cannot apply a damaged record; "
-                "the leader is unchanged"
+                f"leadership transfer refused: {', '.join(asked)} cannot apply entries, because of "
+                "a damaged record or a full disk; the leader is unchanged"
             )
         deadline = self._clock.monotonic() + timeout_s
         transfer = self._transfer = LeadershipTransfer(candidates, self.term, deadline)

@@ -100,9 +100,9 @@ class Progress:
     __slots__ = (
         "acked",
         "applied",
-        "awaits_repair",
         "in_flight",
         "in_flight_bytes",
+        "is_blocked",
         "is_full",
         "last_progress",
         "missed",
@@ -122,7 +122,7 @@ class Progress:
         self.in_flight_bytes = 0
         self.last_progress = 0.0
         self.is_full = False  # the follower reports a full or nearly full disk
-        self.awaits_repair = False  # the follower reports that it cannot apply a damaged entry
+        self.is_blocked = False  # damage or a full disk keeps the follower from applying
 
     def sent(self, last_index: int, size_bytes: int) -> None:
         """Record an append as in flight."""

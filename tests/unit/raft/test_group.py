@@ -628,8 +628,30 @@ def test_a_leader_that_cannot_apply_a_damaged_entry_steps_down(monkeypatch) -> N
             await new.transfer_leadership(old.replica_id)
         assert new.is_serving
         monkeypatch.undo()
-        await group.wait(lambda: not new.peer_progress()[old.replica_id]["awaits_repair"], 1.0)
+        await group.wait(lambda: not new.peer_progress()[old.replica_id]["blocked"], 1.0)
         assert await new.transfer_leadership(old.replica_id) == old.replica_id
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_a_new_leader_with_a_full_disk_steps_down_once_a_peer_has_space() -> None:
+    async def main() -> None:
+        group = RaftGroup(3)
+        await group.start()
+        old = await group.serving_leader()
+        await group.converged()
+        for machine in group.machines.values():
+            machine.full = True
+        full, term = await old.transfer_leadership(), old.term
+        await asyncio.sleep(10)
+        assert (old.leader_id, old.term) == (full, term)
+        for name, machine in group.machines.items():
+            machine.full = name == full
+        await group.put(b"by a replica with space")
+        await asyncio.sleep(1)
+        with pytest.raises(TransferFailedError, match="full disk"):
+            await (await group.serving_leader()).transfer_leadership(full)
         await group.stop()
 
     run_virtual(main())
