@@ -19,7 +19,7 @@ from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.pull_requests import Puller
 from dledger.client.results import QueueProgress
 from dledger.client.workqueue import WorkQueueClient
-from dledger.codes import EXCHANGE_SUFFIX, ONLY_FIRST, Refusal
+from dledger.codes import EXCHANGE_SUFFIX, ONLY_FIRST, REPLAY_GROUP, Refusal
 from dledger.errors import (
     ConnectFailedError,
     DLedgerError,
@@ -118,7 +118,8 @@ class ExchangeBindings:
 
     async def _may_match(self, progress: QueueProgress, expression: str) -> bool:
         """Return False if a filter rejects the whole lag, which a waiting pop skips only later."""
-        result = await Puller(self._client.session, self._queue).pull(
+        # The queue's own group would skip or dead-letter a held message past its time to live.
+        result = await Puller(self._client.session, REPLAY_GROUP).pull(
             progress.queue,
             progress.consumer_offset,
             subscribe(self._topic, expression, 0),

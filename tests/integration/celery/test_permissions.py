@@ -263,3 +263,18 @@ def test_a_dead_letter_is_replayed_after_its_unstored_binding_was_removed(tmp_pa
             monkeypatch.setenv("DLEDGER_SECRET_KEY", rights.own["secret_key"])
             run_command("dlq", "replay", "mail", nameserver=rights.nameserver)
             wait_until(lambda: mail.get(no_ack=True))
+
+
+def test_an_unstored_binding_stays_for_a_held_message_past_its_time_to_live(tmp_path):
+    news = kombu.Exchange("news", "topic")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        reader = unbound_reader(rights, admin, "news%exchange", "broker-a")
+        admin.retention().set("news%exchange", ttl_s=5)
+        with connection(reader) as reading, connection(rights.own) as sending:
+            mail = kombu.Queue("mail", news, "k")(reading)
+            mail.declare()
+            sending.Producer().publish("x", "k", exchange=news)
+            assert mail.get().payload == "x"
+            rights.cluster.advance(seconds=10)
+            with pytest.raises(Exception, match="mail stays bound"):
+                mail.unbind_from(news, "k")
