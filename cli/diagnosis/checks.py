@@ -319,7 +319,10 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         fullest = max(fullest, used)
         if table.get("diskFull") == "true":
             names = table.get("diskFullAt", "").replace(";", " and ") or each.name
-            level, text = Level.PROBLEM, f"{group}: the disk of {names} is full; writes fail"
+            leaders = (member.table or {} for member in members if member.serves)
+            is_writable = any(leader.get("diskFull") != "true" for leader in leaders)
+            effect = "the other replicas still accept writes" if is_writable else "writes fail"
+            level, text = Level.PROBLEM, f"{group}: the disk of {names} is full; {effect}"
             break
         if used > DISK_USED_MAX:
             level = Level.WARNING

@@ -118,10 +118,12 @@ def test_early_deletions_are_reported_even_after_a_failover():
 
 def test_full_and_nearly_full_disks_are_reported():
     found = bad([replica(0, leader=True), replica(1, diskFull="true"), replica(2)])
-    assert "the disk of broker-a-1 is full" in found["disk", Level.PROBLEM]
+    assert "the disk of broker-a-1 is full; the other replicas" in found["disk", Level.PROBLEM]
     leader = replica(0, leader=True, diskFull="true", diskFullAt="broker-a-1;broker-a-2")
     found = bad([leader, replica(1), replica(2)])
-    assert "the disk of broker-a-1 and broker-a-2 is full" in found["disk", Level.PROBLEM]
+    assert (
+        "the disk of broker-a-1 and broker-a-2 is full; writes fail" in found["disk", Level.PROBLEM]
+    )
     found = bad([replica(0, leader=True, commitLogDiskRatio=0.9), replica(1), replica(2)])
     assert "the disk of broker-a-0 is 90% full" in found["disk", Level.WARNING]
 
