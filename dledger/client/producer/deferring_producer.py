@@ -68,7 +68,8 @@ class DeferringProducer(AsyncProducer):
             (followers if error else others).append(item)
         count_attempt(followers, definite=True)
         deferred.items += followers
-        self._release(followers)
+        # A release admits waiting messages, which would mark a starting queue as ready again.
+        self._running_loop.call_soon(self._release, followers)
         return others
 
     def _complete_batch(

@@ -12,6 +12,8 @@ import pytest
 from kombu import Connection, Exchange, Queue
 
 from dledger import Admin, Message, PullConsumer
+from dledger.client.config import ProducerConfig
+from dledger.client.producer.deferring_producer import DeferringProducer
 from dledger.client.workqueue import WorkQueueClient
 from dledger.errors import DiskFullError
 from dledger.testing import LocalCluster
@@ -269,3 +271,24 @@ def test_refused_tasks_share_their_retries(site, priority):
     wait_until(lambda: producer.statistics().failed == 300)
     assert producer.statistics().requests < 50
     assert producer.statistics().in_flight == 0
+
+
+def test_a_queue_has_one_request_in_flight_while_deferrals_admit_waiting_tasks(site):
+    site.admin.teams().set("full", delayed_messages=1)
+    were_busy = []
+
+    class Observed(DeferringProducer):
+        def _start(self, topic, buffer, batch):
+            were_busy.append(buffer.busy)
+            super()._start(topic, buffer, batch)
+
+    async def send_many():
+        config = ProducerConfig(in_flight_max=4, send_timeout_s=1)
+        async with Observed("observed", nameserver=site.nameserver, config=config) as producer:
+            send = partial(producer.send, Message("full", b"task"), queue=0)
+            await send(delay=3600)
+            sends = [send(delay=delay) for delay in [3600, 3600, None] * 10]
+            await asyncio.gather(*sends, return_exceptions=True)
+
+    asyncio.run(send_many())
+    assert not any(were_busy)
