@@ -174,18 +174,18 @@ class BatchRetries:
         if kind.definite and self._has_stale_route(error):
             return Decision(Action.MOVE, Remedy.REFRESH_ROUTE, pauses=True)
         is_final = self._is_final and self._is_final(error.refusal, total_messages(batch))
-        is_disk_full = kind.step is Step.FIND_LEADER
         if is_final or kind.step is Step.GIVE_UP:
             action = Action.SPLIT if self._may_split else Action.FAIL
-            return self._unless_movable(action, is_disk_full=is_disk_full)
+            is_disk_full = kind.step is Step.FIND_LEADER
+            return self._unless_movable(action) if is_disk_full else Decision(action)
         if error.refusal in self._deferred_refusals and not self.is_bound:
             action = Action.SPLIT if len({item.flow for item in batch}) > 1 else Action.DEFER
-            return self._unless_movable(action, is_disk_full=is_disk_full)
+            return self._unless_movable(action)
         return self._retry(kind.step, address, leader)
 
-    def _unless_movable(self, action: Action, *, is_disk_full: bool) -> Decision:
-        """Decide on an action. After a full disk, another broker group gets one attempt first."""
-        if self.is_bound or not (is_disk_full and self.may_leave):
+    def _unless_movable(self, action: Action) -> Decision:
+        """Decide on an action. Another broker group, which may have room, gets an attempt first."""
+        if self.is_bound or not self.may_leave:
             return Decision(action)
         return Decision(Action.MOVE if self._batch[0].attempts == 1 else action, Remedy.AVOID_GROUP)
 

@@ -161,9 +161,10 @@ def test_a_later_failure_decides_the_outcome_but_keeps_the_reason_of_the_leader(
     assert raised.definite == (last is not TIMEOUT)
 
 
-def test_a_batch_leaves_a_full_disk_once_before_it_is_deferred():
+@pytest.mark.parametrize("code", [ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.SYSTEM_BUSY])
+def test_a_batch_leaves_a_full_broker_group_once_before_it_is_deferred(code):
     refusal, batch = Refusal.BOUND_QUEUE_FULL, items()
-    full = BrokerResponseError(ResponseCode.SERVICE_NOT_AVAILABLE, "").because(refusal)
+    full = BrokerResponseError(code, "").because(refusal)
     for action in (Action.MOVE, Action.DEFER):
         retries = BatchRetries(
             batch, ProducerConfig(), TIMEOUT, may_leave=True, deferred_refusals=frozenset({refusal})
