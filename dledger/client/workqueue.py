@@ -105,6 +105,7 @@ class WorkQueueClient:
         self.session = self.producer.session
         self._is_worker = is_worker
         self._declaring = asyncio.Lock()
+        self._ensuring: dict[str, asyncio.Semaphore] = {}  # where `ensure_topic` waits, by topic
         self._topics: set[str] = set()  # known to exist
         self._priorities: dict[str, int] = {}  # the highest priority, by topic
         self._delivery_limits: dict[str, int] = {}
@@ -153,9 +154,21 @@ class WorkQueueClient:
         return topic in self._topics
 
     async def ensure_topic(self, topic: str, *, is_ordered: bool = False) -> None:
-        """Create a topic if it does not exist; if `is_ordered`, with one queue in the cluster."""
-        if topic in self._topics:
+        """Create a topic if it does not exist; if `is_ordered`, with one queue in the cluster.
+
+        The calls for a topic return in their order, so that the sends after them keep theirs.
+        """
+        if topic in self._topics and topic not in self._ensuring:
             return
+        turns = self._ensuring.setdefault(topic, asyncio.Semaphore())
+        async with turns:
+            if topic not in self._topics:
+                await self._create_if_missing(topic, is_ordered=is_ordered)
+        turns.release()  # one more turn, so that the calls leave faster than a sender adds them
+        if not turns.locked():
+            self._ensuring.pop(topic, None)
+
+    async def _create_if_missing(self, topic: str, *, is_ordered: bool) -> None:
         async with self._declaring:
             if topic not in self._topics and not await self.has_topic(topic):
                 # Workers start at the earliest offset, so they skip nothing after an outage.

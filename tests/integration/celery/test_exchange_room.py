@@ -292,3 +292,18 @@ def test_a_queue_has_one_request_in_flight_while_deferrals_admit_waiting_tasks(s
 
     asyncio.run(send_many())
     assert not any(were_busy)
+
+
+def test_a_task_does_not_pass_those_that_waited_for_the_lookup_of_their_exchange(site):
+    client, returned = site.connection.default_channel.cluster_client, []
+
+    async def ensure(*numbers):
+        for number in numbers:
+            await client.queues.ensure_topic("new%exchange")
+            returned.append(number)
+
+    async def ensure_together():
+        await asyncio.gather(ensure(0, 3), ensure(1), ensure(2))
+
+    client.run(ensure_together())
+    assert returned == [0, 1, 2, 3]
