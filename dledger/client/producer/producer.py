@@ -673,7 +673,8 @@ class AsyncProducer(AsyncLifetime):
         topic = self._topics.get(name)
         if topic is None:
             validate_topic(name)
-            conditions = (self._sender.is_healthy, self._session.has_leader)
+            has_room = functools.partial(self._sender.has_room, name)
+            conditions = (has_room, self._sender.is_healthy, self._session.has_leader)
             topic = TopicAccumulator(name, self._start_index, conditions, self._ignored)
             self._topics[name] = topic
         return topic

@@ -196,6 +196,7 @@ class ResponsePacer:
 
 # Pairs of minimum response latency and isolation period, in seconds.
 _WAITS_S = ((15.0, 30.0), (3.0, 10.0), (2.0, 6.0), (1.0, 5.0), (0.55, 2.0))
+_NO_ROOM_S = 10.0  # how long a topic avoids a broker group after a deferred refusal
 NO_RESPONSE_S = 3.0  # the latency assumed for a missing response
 
 
@@ -365,6 +366,7 @@ class BatchSender:
         self.retries = 0
         self.hindrance = ""  # the last attempt's error, cleared on success
         self._last_failures: dict[str, tuple[float, str]] = {}  # by topic, with the time
+        self._full_until: dict[tuple[str, str], float] = {}  # by topic and broker group
         self.is_final: IsFinal | None = None
         self.deferred_refusals: frozenset[Refusal] = frozenset()  # see `BatchRetries`
         self.sends_outputs = False  # see `dledger.client.producer.task_producer`
@@ -544,6 +546,8 @@ class BatchSender:
         now = asyncio.get_running_loop().time()
         if error.refusal is Refusal.DELAY_IN_BATCH:
             self._unbatched_until[name] = now + UNBATCHED_S
+        if error.refusal in self.deferred_refusals:
+            self._full_until[queue.topic, name] = now + _NO_ROOM_S
         if action is Action.UNBATCH:
             return _unbatched(batch)
         self.hindrance = str(error)
@@ -645,6 +649,11 @@ class BatchSender:
         now_s = asyncio.get_running_loop().time()
         return not self._config.isolate_slow_groups or self._isolation.is_free(broker_name, now_s)
 
+    def has_room(self, topic: str, broker_name: str) -> bool:
+        """Return whether a broker group is healthy and has not refused a topic's flow lately."""
+        until = self._full_until.get((topic, broker_name), 0.0)
+        return asyncio.get_running_loop().time() >= until and self.is_healthy(broker_name)
+
     def _takes_timers(self, queue: MessageQueue, batch: list[Pending]) -> bool:
         """Return whether a broker group is known to observe the delays of these messages."""
         software = self._versions.known(queue.broker_name)
@@ -676,6 +685,8 @@ class BatchSender:
             self._first_sequence = max(self._first_sequence, self._sequences.pop(queue))
         for topic in [topic for topic in self._last_failures if topic in topics]:
             del self._last_failures[topic]
+        for key in [key for key in self._full_until if key[0] in topics]:
+            del self._full_until[key]
 
     def _take_sequence(self, queue: MessageQueue, count: int) -> int:
         first = self._sequences.get(queue, self._first_sequence)

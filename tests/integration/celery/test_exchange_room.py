@@ -307,3 +307,21 @@ def test_a_task_does_not_pass_those_that_waited_for_the_lookup_of_their_exchange
 
     client.run(ensure_together())
     assert returned == [0, 1, 2, 3]
+
+
+def test_a_topic_avoids_a_full_broker_group_that_accepts_other_sends():
+    async def send_all(nameserver, full):
+        async with DeferringProducer("spread", nameserver=nameserver) as producer:
+            send = partial(producer.send, Message("later", b"task"))
+            await asyncio.gather(*(send(queue=full, delay=3600) for _ in range(20)))
+            for _ in range(10):
+                await send(queue=full)
+                yield await send(delay=3600)
+
+    async def count_retries(*arguments):
+        return sum([result.attempts - 1 async for result in send_all(*arguments)])
+
+    with LocalCluster(1, 2) as cluster, Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("later", queue_count=1)
+        admin.teams().set("later", delayed_messages=20)
+        assert asyncio.run(count_retries(cluster.nameserver, admin.queues("later")[0])) == 1
