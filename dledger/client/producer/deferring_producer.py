@@ -23,6 +23,10 @@ from dledger.errors import DLedgerError
 _OF_A_FLOW: Final = frozenset({Refusal.BOUND_QUEUE_FULL, Refusal.TIMERS_FULL})
 
 
+def _was_refused(item: Pending) -> bool:
+    return item.error is not None and item.error.refusal in _OF_A_FLOW
+
+
 @dataclass(slots=True)
 class _Deferred:
     """The deferred messages of one topic, and the refusal of each of their flows."""
@@ -40,6 +44,8 @@ class DeferringProducer(AsyncProducer):
         super().__init__(group, **options)
         self._sender.deferred_refusals = _OF_A_FLOW
         self._deferred: dict[str, _Deferred] = {}  # by topic
+        # By topic, when a message that had been refused was last stored, since the last pause.
+        self._recovered_at: dict[str, float] = {}
         self._pauses = TaskSet()
 
     async def wait_idle(self) -> None:
@@ -51,6 +57,9 @@ class DeferringProducer(AsyncProducer):
     def _start(self, topic: TopicAccumulator, buffer: QueueBuffer, batch: list[Pending]) -> None:
         if deferred := self._deferred.get(topic.name):
             batch = self._defer_followers(deferred, batch)
+        elif recovered_at := self._recovered_at.get(topic.name):
+            for item in filter(_was_refused, batch):  # see `extend_deadlines`
+                item.deadline = max(item.deadline, recovered_at + self.config.send_timeout_s)
         if batch:
             super()._start(topic, buffer, batch)
             return
@@ -65,7 +74,10 @@ class DeferringProducer(AsyncProducer):
         for item in batch:
             if error := deferred.errors.get(item.flow):
                 item.error = error
-            (followers if error else others).append(item)
+            if error and item.attempts and item.deadline <= self._now():
+                self._running_loop.call_soon(self._fail_unsent, [item], error)
+            else:
+                (followers if error else others).append(item)
         count_attempt(followers, definite=True)
         deferred.items += followers
         # A release admits waiting messages, which would mark a starting queue as ready again.
@@ -84,6 +96,8 @@ class DeferringProducer(AsyncProducer):
             deferred.errors.update((item.flow, item.error) for item in outcome.deferred)
             deferred.refused_at = self._now()
             self._release(outcome.deferred)
+        elif outcome.sent and _was_refused(outcome.done[0]):
+            self._recovered_at[topic.name] = self._now()
         super()._complete_batch(topic, buffer, outcome)
 
     async def _pause(self, name: str) -> None:
@@ -98,6 +112,7 @@ class DeferringProducer(AsyncProducer):
             self._resume(self._topic(name), self._deferred.pop(name).items)
 
     def _resume(self, topic: TopicAccumulator, items: list[Pending]) -> None:
+        self._recovered_at.pop(topic.name, None)
         self._in_flight += len(items)
         self._in_flight_bytes += sum(len(item.body) for item in items)
         self._idle.clear()

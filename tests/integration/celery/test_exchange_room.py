@@ -325,3 +325,20 @@ def test_a_topic_avoids_a_full_broker_group_that_accepts_other_sends():
         admin.create_topic("later", queue_count=1)
         admin.teams().set("later", delayed_messages=20)
         assert asyncio.run(count_retries(cluster.nameserver, admin.queues("later")[0])) == 1
+
+
+def test_deferred_tasks_do_not_time_out_while_earlier_ones_are_stored(site):
+    client, answers = site.connection.default_channel.cluster_client, [False]
+
+    def accepts_slowly(topic, *, is_output):
+        time.sleep(0.05 if topic == "full" else 0)
+        return answers.pop() if topic == "full" and answers else True
+
+    async def send_many():
+        compressed = Message(TOPIC, b"x" * 5000)  # it needs a request of its own
+        await asyncio.gather(*(client.send(compressed) for _ in range(25)))
+
+    site.fill(70)
+    with mock.patch.object(site.context.gate, "accepts_kept_topic", accepts_slowly):
+        client.run(send_many())
+    assert not answers
