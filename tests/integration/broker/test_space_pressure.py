@@ -82,6 +82,10 @@ class Group:
             log = self.brokers[name].log
             self.volumes[name] = log.size_bytes + log.preallocated_bytes + free_bytes
 
+    def assume_kept(self, kept):
+        """Set the kept share, which no retention pass in the background then replaces."""
+        self.context.gate.kept, self.context.gate.observe_kept = kept, lambda _: None
+
     def reserves(self):
         return self.leader._retention._retention._budget.measure().reserves
 
@@ -587,7 +591,7 @@ async def test_an_accepted_output_passes_the_limits_on_delayed_messages(running,
         if limit == "count":
             object.__setattr__(group.context.config.timers, "pending_max", 1)
         else:
-            group.context.gate.kept = KeptShare(100 * MIB, 90 * MIB, {DELAYED: 90 * MIB})
+            group.assume_kept(KeptShare(100 * MIB, 90 * MIB, {DELAYED: 90 * MIB}))
         assert not await is_taken(Action.CHECK)
         assert await is_taken(Action.STORE)
 
@@ -687,7 +691,7 @@ async def test_failed_messages_that_have_filled_their_share_stop_no_progress(
         await group.commit(topic, 0)
         await group.send(topic, 2)
         oldest, later = messages(await group.client.pull(topic))
-        group.context.gate.kept = KeptShare(100 * MIB, 95 * MIB, {holder: 95 * MIB})
+        group.assume_kept(KeptShare(100 * MIB, 95 * MIB, {holder: 95 * MIB}))
         assert "delete dead letters" in (await send_back(group.client, "g", later)).remark
         assert (await send_back(group.client, "g", oldest)).code == 0
         assert await is_stored(group, "jobs")  # as a replay, or the send of a handler
@@ -766,7 +770,7 @@ async def test_only_the_slowest_group_dead_letters_expired_messages_beyond_the_s
         place = {"consumerGroup": "ahead", "topic": "jobs", "queueId": 0, "commitOffset": 1}
         assert (await group.client.call(RequestCode.UPDATE_CONSUMER_OFFSET, place)).code == 0
         await group.skip(HOUR)
-        group.context.gate.kept = KeptShare(100 * MIB, 95 * MIB, {FAILED: 50 * MIB})
+        group.assume_kept(KeptShare(100 * MIB, 95 * MIB, {FAILED: 50 * MIB}))
         assert "delete dead letters" in (await group.client.pull("jobs", 1, group="ahead")).remark
         await group.client.pull("jobs")
         assert group.bounds("%DLQ%g") == (0, 3)
@@ -845,7 +849,7 @@ async def test_a_short_disk_does_not_copy_many_open_transactions_into_the_state(
 async def test_open_transactions_count_toward_the_kept_share_between_two_passes(running):
     async with running() as group:
         await group.client.create_topic("t", queues=2)
-        group.context.gate.kept = KeptShare(usable_bytes=60 * BODY)  # 6 take 24, and leave 36
+        group.assume_kept(KeptShare(usable_bytes=60 * BODY))  # 6 take 24, and leave 36
         for _ in range(20):
             assert (await end(group.client, await half(group.client, bytes(BODY)), 12)).code == 0
         properties = {"TRAN_MSG": "true", "PGROUP": "p"}

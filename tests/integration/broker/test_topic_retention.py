@@ -188,6 +188,7 @@ async def test_a_short_disk_refuses_only_the_topics_that_are_kept(tmp_path):
         await configure(client, "", "%RETRY%g")
         gate, plain = broker._services.context.gate, {"UNIQ_KEY": "K"}
         assert (await client.send("t", b"x", properties=plain)).code == 0
+        gate.observe_kept = lambda _: None  # a retention pass may still be running
         gate.kept = KeptShare(100, 90, {"t": 45, "%RETRY%g": 45})
         refused = await client.send("t", b"x", properties=plain)
         assert "the disk is nearly full" in refused.remark
