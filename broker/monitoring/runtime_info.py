@@ -6,6 +6,7 @@ without an equivalent in dledger, such as thread pool queue sizes, are 0.
 
 from __future__ import annotations
 
+import os
 import shutil
 from bisect import bisect_left
 from collections.abc import Mapping
@@ -206,6 +207,7 @@ class InfoHandlers:
             "logBytes": log.size_bytes,
             "retainedOffset": store.retained_offset,
             "diskFull": context.gate.is_disk_full or raft.is_apply_blocked,
+            "diskFreeInodes": _free_inodes(context),
             "diskFullAt": ";".join(context.gate.full_replicas),
             "deletedEarlyLastHour": (
                 context.clock.monotonic() - context.counters.early_deletion_s < 3600
@@ -273,3 +275,12 @@ def _membership(member: Member | None) -> str:
 
 def _text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _free_inodes(context: BrokerContext) -> str:
+    """Return how many more files the disk can have, or "" if that is unknown or unlimited."""
+    try:
+        facts = os.statvfs(context.config.data_directory)
+    except OSError:
+        return ""
+    return str(facts.f_favail) if facts.f_files else ""

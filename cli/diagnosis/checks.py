@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 ENTRIES_BEHIND_MAX = 10_000
 CLOCK_APART_MAX_MS = 500
+FREE_INODES_MIN = 100
 DISK_USED_MAX = 0.85
 
 
@@ -323,6 +324,12 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
             is_writable = any(leader.get("diskFull") != "true" for leader in leaders)
             effect = "the other replicas still accept writes" if is_writable else "writes fail"
             level, text = Level.PROBLEM, f"{group}: the disk of {names} is full; {effect}"
+            break
+        inodes = table.get("diskFreeInodes", "")
+        if inodes.isdecimal() and int(inodes) < FREE_INODES_MIN:
+            level = Level.PROBLEM
+            text = f"{group}: the disk of {each.name} has {inodes} free inodes, and the log cannot "
+            text += "grow without them; delete other programs' files"
             break
         if used > DISK_USED_MAX:
             level = Level.WARNING

@@ -240,3 +240,10 @@ def test_the_verdict_is_not_healthy_while_a_replica_could_not_be_checked(monkeyp
     monkeypatch.setattr(doctor, "_run_checks", look)
     doctor.doctor(nameserver=NS)
     assert capsys.readouterr().out.splitlines()[-1].startswith("unknown: ")
+
+
+def test_a_lack_of_inodes_is_reported():
+    others = [replica(1, diskFreeInodes=""), replica(2, diskFreeInodes="100")]
+    assert not bad([replica(0, leader=True), *others])
+    found = bad([replica(0, leader=True, diskFreeInodes="0"), *others])
+    assert "the disk of broker-a-0 has 0 free inodes" in found["disk", Level.PROBLEM]
