@@ -707,8 +707,9 @@ class RaftNode(SnapshotHost):
         peers = self._engine.voter_ids()
         if target is not None and target not in peers:
             raise InvalidParameterError(f"{target} is not a voting replica of this broker group")
-        asked, progress = peers if target is None else [target], self.peer_progress()
-        candidates = [name for name in asked if not progress[name]["blocked"]]
+        asked = peers if target is None else [target]
+        blocked = {name for name, each in self.peer_progress().items() if each["blocked"]}
+        candidates = [name for name in asked if name not in blocked]
         if asked and not candidates:
             raise TransferFailedError(
                 f"leadership transfer refused: {', '.join(asked)} cannot apply entries, because of "

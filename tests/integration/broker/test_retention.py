@@ -117,7 +117,7 @@ def test_a_stuck_follower_delays_retention_for_a_limited_time(tmp_path, monkeypa
         timing = {**SMALL["timing"], "retention_wait_s": 1.0}
         async with broker_group(tmp_path, **{**SMALL, "timing": timing}) as brokers:
             leader = await serving_leader(brokers)
-            stuck = {"match_index": 1, "connected": 1, "snapshot_bytes": 0}
+            stuck = {"match_index": 1, "connected": 1, "snapshot_bytes": 0, "blocked": 0}
             monkeypatch.setattr(leader.raft, "peer_progress", lambda: {"stuck": stuck})
             client = TestClient(leader.address)
             begin = asyncio.get_running_loop().time()
