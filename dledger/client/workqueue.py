@@ -25,7 +25,7 @@ from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
 from dledger.client.consumer.filters import subscribe
 from dledger.client.leasing.fetcher import DELIVERY_LIMIT, POP_MAX
-from dledger.client.leasing.pop_requests import Popper, consumer_data
+from dledger.client.leasing.pop_requests import Popper, PopSource, consumer_data
 from dledger.client.leasing.receiver import HookFilter, Receiver
 from dledger.client.producer.task_producer import TaskProducer
 from dledger.client.quota_wait import read_within_quota
@@ -442,21 +442,33 @@ class WorkQueueClient:
         They are popped and acknowledged. Moving the offsets instead would also discard the messages
         that workers hold, which must return if a worker dies.
         """
-        count = 0
-        for source in await receiver.sources():
-            progress = await self.admin.consumer_progress(receiver.popper.group, source.topic)
-            # Stop at the present end, even if messages keep arriving.
-            left = sum(
-                each.lag for each in progress if each.queue.broker_name == source.broker_name
-            )
-            pop = partial(receiver.pop, source, POP_MAX, _PURGE_LEASE_S)
-            while left > 0 and (found := await read_within_quota(pop)):
-                for error in await receiver.popper.ack_all(found):
-                    if error is not None:
-                        raise error
-                left -= len(found)
-                count += len(found)
-        return count
+        group, sources = receiver.popper.group, await receiver.sources()
+        backlogs = [
+            each
+            for topic in dict.fromkeys(source.topic for source in sources)
+            for each in await self.admin.consumer_progress(group, topic)
+            if PopSource(topic, each.queue.broker_name) in sources
+        ]
+        return sum([await _discard(receiver, each) for each in backlogs])
+
+
+async def _discard(receiver: Receiver, backlog: QueueProgress) -> int:
+    """Acknowledge the available messages of a backlog, but no later ones. Return their number."""
+    queue, end, count = backlog.queue, backlog.broker_offset, 0
+    source = PopSource(queue.topic, queue.broker_name, queue.queue_id)
+    while count < backlog.lag:
+        pop = partial(receiver.pop, source, min(backlog.lag - count, POP_MAX), _PURGE_LEASE_S)
+        found = await read_within_quota(pop)
+        later = [each for each in found if each.queue_offset >= end]
+        earlier = [each for each in found if each.queue_offset < end]
+        await receiver.popper.release_unused(later)
+        for error in await receiver.popper.ack_all(earlier):
+            if error is not None:
+                raise error
+        count += len(earlier)
+        if later or not found:
+            break
+    return count
 
 
 def _ends(progress: Iterable[QueueProgress], queue: str) -> dict[MessageQueue, int]:

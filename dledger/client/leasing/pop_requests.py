@@ -86,6 +86,7 @@ class PopSource:
 
     topic: str
     broker_name: str
+    queue_id: int = ANY_QUEUE  # for pops that do not wait
 
 
 class Wait(NamedTuple):
@@ -165,7 +166,7 @@ class Popper:
         header = PopMessageHeader(
             consumer_group=self.group,
             topic=source.topic,
-            queue_id=ANY_QUEUE,
+            queue_id=source.queue_id,
             message_count_max=count_max,
             invisible_ms=max(1, round(lease_s * 1000)),
             poll_ms=math.ceil(wait_s * 1000),

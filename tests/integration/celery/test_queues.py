@@ -1,5 +1,6 @@
 """Tests for what a queue must do that a log does not: bindings, length, purging and fairness."""
 
+import asyncio
 import functools
 import json
 import os
@@ -16,6 +17,7 @@ from kombu import Exchange, Queue, binding
 from broker.replicated.feature_levels import Level
 from dledger import Admin, DLedgerError, GroupConfig, Message, Producer
 from dledger.celery import cluster_client
+from dledger.client import workqueue
 from dledger.client.workqueue import WorkQueueClient
 from dledger.errors import ConnectFailedError, SendFailedError
 from dledger.model import MessageQueue
@@ -334,6 +336,26 @@ def test_a_purge_waits_for_a_delivery_quota(replicated, name):
             connection.Producer().publish(number, routing_key=name)
         queue.get(no_ack=True)
         assert queue.purge() == 2
+
+
+def test_a_purge_spares_tasks_that_arrive_meanwhile(replicated, name, monkeypatch):
+    with replicated.connection() as connection:
+        queue = declare(connection, Queue(name, max_priority=1))
+        publish = functools.partial(connection.Producer().publish, routing_key=name)
+        for _ in range(3):
+            publish("old", priority=0)
+        held, priorities = queue.get(), [0, 0, 1]
+
+        async def read_after_sends(read):
+            while priorities:
+                await asyncio.to_thread(publish, "new", priority=priorities.pop())
+            return await read()
+
+        monkeypatch.setattr(workqueue, "read_within_quota", read_after_sends)
+        assert queue.purge() == 2
+        held.ack()
+        for _ in range(3):
+            assert wait_until(lambda: queue.get(no_ack=True)).payload == "new"
 
 
 def test_a_full_team_can_revoke_a_delayed_task(replicated, name):
