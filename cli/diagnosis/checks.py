@@ -325,15 +325,17 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
             effect = "the other replicas still accept writes" if is_writable else "writes fail"
             level, text = Level.PROBLEM, f"{group}: the disk of {names} is full; {effect}"
             break
-        inodes = table.get("diskFreeInodes", "")
-        if inodes.isdecimal() and int(inodes) < FREE_INODES_MIN:
-            level = Level.PROBLEM
-            text = f"{group}: the disk of {each.name} has {inodes} free inodes, and the log cannot "
-            text += "grow without them; delete other programs' files"
-            break
         if used > DISK_USED_MAX:
             level = Level.WARNING
             text = f"{group}: the disk of {each.name} is {used:.0%} full"
+    for each in members:
+        inodes = (each.table or {}).get("diskFreeInodes", "")
+        if inodes.isdecimal() and int(inodes) < FREE_INODES_MIN:
+            level = Level.PROBLEM
+            text = f"{text}; " if text else f"{group}: "
+            text += f"the disk of {each.name} has {inodes} free inodes, and the log cannot "
+            text += "grow without them; delete other programs' files"
+            break
     if any((each.table or {}).get("deletedEarlyLastHour") == "true" for each in members):
         level = Level.WARNING if level is Level.GOOD else level
         text = f"{text}; " if text else f"{group}: "

@@ -247,3 +247,6 @@ def test_a_lack_of_inodes_is_reported():
     assert not bad([replica(0, leader=True), *others])
     found = bad([replica(0, leader=True, diskFreeInodes="0"), *others])
     assert "the disk of broker-a-0 has 0 free inodes" in found["disk", Level.PROBLEM]
+    leader = replica(0, leader=True, diskFull="true", diskFullAt="broker-a-1")
+    found = bad([leader, replica(1, diskFreeInodes="0")])
+    assert "writes fail; the disk of broker-a-1 has 0 free inodes" in found["disk", Level.PROBLEM]
