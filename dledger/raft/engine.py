@@ -112,7 +112,7 @@ APPLY_COUNT_MIN: Final = 512
 # A leader with this many unapplied entries is assumed not to be serving yet.
 APPLY_BACKLOG_HIGH: Final = 10_000
 _YIELD_FACTOR: Final = 3  # a yielding follower pauses for this multiple of its last batch
-BLOCKED_WAIT_S: Final = 3.0  # how long a replica leads while it cannot apply
+BLOCKED_WAIT_S: Final = 3.0  # how long a replica leads while it cannot apply or sync
 
 
 class Engine(SyncObjAdapter):
@@ -169,6 +169,8 @@ class Engine(SyncObjAdapter):
         self._apply_by = float("inf")  # deadline of the leader's deferred entries
         self._unblock_by = float("inf")  # finite while committed entries cannot be applied
         self._is_state_full = False  # whether that is for lack of space, and not for damage
+        self._sync_due_index = 0  # a leader steps down unless this is durable by `_sync_due_at`
+        self._sync_due_at = 0.0
         self._is_applying = False
         self._leader_unapplied = 0  # the apply backlog that the leader last reported
         self._apply_barrier_index = 0  # followers apply up to here now, and report it
@@ -204,6 +206,7 @@ class Engine(SyncObjAdapter):
             self._commit()
             self._check_quorum()
             self._check_blocked()
+            self._check_sync()
         else:
             self._campaign_if_due()
         self._apply()
@@ -313,6 +316,7 @@ class Engine(SyncObjAdapter):
         self._freeze_time()
         self._last_leader_contact = min(self._last_leader_contact + seconds, self._time.now)
         self.election_deadline += seconds
+        self._sync_due_at += seconds
         response_times = self.last_response_time
         for peer in response_times:
             response_times[peer] = min(response_times[peer] + seconds, self._time.now)
@@ -625,6 +629,24 @@ class Engine(SyncObjAdapter):
             return
         awaited = "disk space" if self._is_state_full else "repair"
         logger.warning("stepping down as leader, a committed entry awaits %s", awaited)
+        self._make_way()
+
+    def _check_sync(self) -> None:
+        """Step down if this leader's disk hangs, and the other voters could commit without it."""
+        if self.role != LEADER or self._time.now < self._sync_due_at:
+            return
+        responsive, majority = self.responsive_followers(), self.configuration().majority
+        voters = (self._progress[name] for name in self.voter_ids())
+        acked = sorted(each.acked for each in voters if each in responsive)
+        theirs = acked[-majority] if len(acked) >= majority else 0
+        is_late = self._log.durable_index < min(theirs, self._sync_due_index)
+        self._sync_due_index, self._sync_due_at = theirs, self._time.now + BLOCKED_WAIT_S
+        if is_late:
+            logger.warning("stepping down as leader, a sync of the log hangs; check this disk")
+            self._make_way()
+
+    def _make_way(self) -> None:
+        """Become a follower, and let the other voters campaign first."""
         self._set_role(FOLLOWER)
         self.leader = None
         self.election_deadline = self._time.now + BLOCKED_WAIT_S + self._election_timeout()
@@ -640,6 +662,7 @@ class Engine(SyncObjAdapter):
 
     def _on_role_changed(self, _old: int, _new: int) -> None:
         self._unblock_by = float("inf")
+        self._sync_due_index, self._sync_due_at = 0, 0.0
         self._pre_votes = None
         self._host.state_changed()
 

@@ -655,3 +655,23 @@ def test_a_new_leader_with_a_full_disk_steps_down_once_a_peer_has_space() -> Non
         await group.stop()
 
     run_virtual(main())
+
+
+def test_a_leader_whose_sync_hangs_steps_down_once_the_others_can_commit() -> None:
+    async def main() -> None:
+        group = RaftGroup(3)
+        await group.start()
+        old = await group.serving_leader()
+        await group.converged()
+        term, slow = old.term, group.logs[next(iter(old.peer_progress()))]
+        group.logs[old.replica_id].sync_delay_s = slow.sync_delay_s = None
+        old.propose(b"\x10unsynced", lambda _r, _e: None)
+        await asyncio.sleep(20)  # virtual time
+        assert (old.is_serving, old.term) == (True, term)
+        slow.sync_delay_s = 0.001
+        slow.request_sync()
+        await group.wait(lambda: not old.is_serving, 7.0)
+        await group.put(b"by the new leader")
+        await group.stop()
+
+    run_virtual(main())
