@@ -276,7 +276,7 @@ class PullHandlers(Service):
         Raises:
             NotLeaderError: The leader must serve the pull, because this replica is replaying its
                 log or has installed a snapshot that is ahead of its log, or because the pull
-                must dead-letter expired messages.
+                meets expired messages or an offset reset.
             DLedgerError: The request was refused.
         """
         header = command.header(PullMessageHeader)
@@ -302,10 +302,12 @@ class PullHandlers(Service):
     def _may_need_leader(self, pull: Pull) -> bool:
         """Return whether a pull may have to be forwarded, which a deferred one cannot be."""
         expiry = self._expired.filter_for(pull.group, pull.topic)
-        return expiry is not None and expiry.dead_letters and not self._context.raft.is_serving
+        return expiry is not None and not self._context.raft.is_serving
 
     def _start(self, pull: Pull) -> None:
-        outcome = self._evaluate(pull, pull.offset)
+        outcome, raft = self._evaluate(pull, pull.offset), self._context.raft
+        if outcome.expiry is not None and not raft.is_serving:
+            raise NotLeaderError(raft.leader_id, raft.term)  # the time to live may have changed
         if outcome.expiry is not None and outcome.expiry.dead_letters:
             self._context.gate.check()
         if outcome.must_confirm:
@@ -324,13 +326,14 @@ class PullHandlers(Service):
         """Mark an offset reset as completed if this pull reads from the reset's target offset.
 
         Raises:
-            NotLeaderError: The pull completes a reset, which only the leader can record.
+            NotLeaderError: A reset is pending. Only the leader knows that it was not replaced.
         """
-        if self._resets.target(pull.queue_key) != pull.offset or pull.has_unfinished:
+        if (target := self._resets.target(pull.queue_key)) is None:
             return
         if not self._context.raft.is_serving:
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
-        self._resets.record_reached(pull.queue_key, pull.offset)
+        if target == pull.offset and not pull.has_unfinished:
+            self._resets.record_reached(pull.queue_key, pull.offset)
 
     def _is_fenced(self, pull: Pull) -> bool:
         return is_fenced(self._context.store.rows, pull.queue_key, pull.offset_epoch)

@@ -314,6 +314,27 @@ async def test_a_pull_at_a_follower_dead_letters_through_the_leader(tmp_path):
             assert leader.store.queue_bounds(letters.topic_id, 0) == (0, 1)
 
 
+@pytest.mark.parametrize("outdated", ["ttl", "reset"])
+async def test_a_lagging_follower_skips_nothing(tmp_path, monkeypatch, outdated):
+    async with grpc_group(tmp_path) as (brokers, leader), contextlib.AsyncExitStack() as stack:
+        follower = followers(brokers, leader)[0]
+        client = Client(follower.address)
+        stack.push_async_callback(client.close)
+        await configure(client, "+message.ttl.ms=60000")
+        await client.send("t", b"old")
+        await commit(client, "g", 0)
+        if outdated == "ttl":
+            await skip_a_minute(leader)
+        last = leader.raft.applied_index
+        await until(lambda: follower.raft.applied_index >= last, "it is applied")
+        monkeypatch.setattr(follower.raft, "apply", lambda entries: False)
+        if outdated == "ttl":
+            await configure(client, "-message.ttl.ms")
+        else:
+            monkeypatch.setattr(follower._services.pulls._resets, "target", lambda key: 1)
+        assert (await client.pull("t")).body
+
+
 # --- size limits and quotas ---------------------------------------------------------------------
 
 
