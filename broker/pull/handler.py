@@ -302,12 +302,17 @@ class PullHandlers(Service):
     def _may_need_leader(self, pull: Pull) -> bool:
         """Return whether a pull may have to be forwarded, which a deferred one cannot be."""
         expiry = self._expired.filter_for(pull.group, pull.topic)
-        return expiry is not None and not self._context.raft.is_serving
+        return not self._context.raft.is_serving and (expiry is not None or self._is_fenced(pull))
+
+    def _needs_leader(self, outcome: Outcome) -> bool:
+        """Return whether a follower would act on a reset or time to live that may be outdated."""
+        skips = outcome.expiry is not None or outcome.status in (_RESET_REMARK, SKIP_REMARK)
+        return skips and not self._context.raft.is_serving
 
     def _start(self, pull: Pull) -> None:
         outcome, raft = self._evaluate(pull, pull.offset), self._context.raft
-        if outcome.expiry is not None and not raft.is_serving:
-            raise NotLeaderError(raft.leader_id, raft.term)  # the time to live may have changed
+        if self._needs_leader(outcome):
+            raise NotLeaderError(raft.leader_id, raft.term)
         if outcome.expiry is not None and outcome.expiry.dead_letters:
             self._context.gate.check()
         if outcome.must_confirm:
@@ -536,7 +541,9 @@ class PullHandlers(Service):
                 raise
 
     def _respond(self, pull: Pull, outcome: Outcome) -> None:
-        if outcome.expiry is not None and outcome.expiry.dead_letters:
+        if self._needs_leader(outcome):
+            self._respond_empty(pull)  # the next pull is forwarded
+        elif outcome.expiry is not None and outcome.expiry.dead_letters:
             storing = self._dead_letter_expired(pull, outcome, outcome.expiry)
             self._context.tasks.spawn(storing, "dead-letter-expired")
         else:

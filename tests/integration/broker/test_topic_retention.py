@@ -335,6 +335,22 @@ async def test_a_lagging_follower_skips_nothing(tmp_path, monkeypatch, outdated)
         assert (await client.pull("t")).body
 
 
+async def test_a_follower_orders_no_reset_to_a_waiting_pull(tmp_path, monkeypatch):
+    async with grpc_group(tmp_path) as (brokers, leader), contextlib.AsyncExitStack() as stack:
+        follower = followers(brokers, leader)[0]
+        client, pulls = Client(follower.address), follower._services.pulls
+        stack.push_async_callback(client.close)
+        await configure(client, "")
+        await commit(client, "g", 0)
+        await leader.raft.apply_barrier()
+        waiting = asyncio.ensure_future(client.pull("t", wait_ms=20_000))
+        await until(lambda: pulls.polls.table, "the pull waits")
+        monkeypatch.setattr(pulls._resets, "target", lambda key: 1)
+        await client.send("t", b"kept")
+        assert (await waiting).ext["nextBeginOffset"] == "0"
+        assert (await client.pull("t")).body
+
+
 # --- size limits and quotas ---------------------------------------------------------------------
 
 
