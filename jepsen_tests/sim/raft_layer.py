@@ -13,7 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dledger.errors import DLedgerError
+from dledger.errors import DiskFailureError, DLedgerError
 from dledger.raft.member_configuration import Configuration, Member, bootstrap
 from dledger.raft.node import RaftNode
 from dledger.raft.transport import TcpTransport, TransportConfig
@@ -93,6 +93,9 @@ class RaftServer:
         try:
             count = self.snapshots.compact(keep)
         except PowerLossError:  # a crash point was reached
+            return 0
+        except OSError as error:  # stops the replica, as in the broker's `SegmentDeleter`
+            self._fatal(DiskFailureError(f"cannot remove old log segments: {error}"))
             return 0
         if count and self.log is not None and self.machine is not None:
             first, needed = self.log.first_index, self.machine.applied_index - keep
