@@ -24,6 +24,7 @@ from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
+from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
 from broker.messages.read_budget import ReadBudget
@@ -47,7 +48,7 @@ from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import is_skip
 from broker.topics.subscribers import Subscribers
-from dledger.codes import EXT_UNFINISHED, PullFlag, ResponseCode
+from dledger.codes import EXT_FORWARDED, EXT_UNFINISHED, PullFlag, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -582,7 +583,7 @@ class PullHandlers(Service):
         pull.count_max = min(max(1, header.message_count_max), limits.pull_count_max)
         wanted = header.bytes_max if header.bytes_max and header.bytes_max > 0 else BYTES_DEFAULT
         pull.bytes_max = min(wanted, limits.pull_bytes_max)
-        pull.codes, pull.sql = self._filter(header, command.language, connection.id)
+        pull.codes, pull.sql = self._filter(header, command, connection.id)
         self._subscribers.pulled(connection.id, header.consumer_group, topic.name)
         waits = header.sys_flag & _SUSPEND and header.suspend_timeout_ms > 0
         self.polls.admit(pull, header.suspend_timeout_ms if waits else None)
@@ -597,7 +598,7 @@ class PullHandlers(Service):
         return pull
 
     def _filter(
-        self, header: PullMessageHeader, language: str, connection_id: int
+        self, header: PullMessageHeader, command: Command, connection_id: int
     ) -> tuple[TagCodes, SqlFilter | None]:
         if header.sys_flag & _SUBSCRIPTION:
             own = header.expression_type, header.subscription
@@ -626,11 +627,17 @@ class PullHandlers(Service):
             self._context, connection_id, header.consumer_group, header.topic, own, is_pull=True
         )
         by_sql = is_sql(wanted.expression_type)
+        filters_itself = language_of(command) == _FILTERS_TAGS_ITSELF
+        if EXT_FORWARDED in command.ext and group.has_several_filters(header.topic):
+            # Its member is unknown. A refusal lasts until the client finds the leader.
+            if filters_itself and not is_sql(header.expression_type):
+                return None, None
+            raise SubscriptionNotFoundError("the group's filters differ: pull from the leader")
         if wanted.version < header.sub_version:
             # Java 5.x bumps the version whenever its queues change and sometimes omits the
             # heartbeat that reports it. A refusal would stall it for up to 30 s, until the
             # next heartbeat. It filters by tag itself, so send it all messages meanwhile.
-            if language == _FILTERS_TAGS_ITSELF and not by_sql:
+            if filters_itself and not by_sql:
                 return None, None
             raise SubscriptionNotLatestError("the consumer's subscription not latest")
         if by_sql:

@@ -139,6 +139,11 @@ class ConsumerGroup:
         own = None if member is None else member.subscriptions.get(topic)
         return own or self.subscriptions.get(topic)
 
+    def has_several_filters(self, topic: str) -> bool:
+        """Return whether the members' filters for a topic differ."""
+        own = (member.subscriptions.get(topic) for member in self.members.values())
+        return len({normalize_subscriptions([each]) for each in own if each}) > 1
+
 
 @dataclass(frozen=True, slots=True)
 class RegistryStatistics:

@@ -1,11 +1,13 @@
 """Tests of a single broker's offset, topic, consumer group, query and heartbeat requests."""
 
 import asyncio
+import contextlib
 
 import msgspec
 import pytest
 
-from dledger.codes import RequestCode, ResponseCode
+from broker.forwarding import EXT_LANGUAGE
+from dledger.codes import EXT_FORWARDED, RequestCode, ResponseCode
 from dledger.message import iter_stored, parse_offset_message_id
 from dledger.model import GroupConfig, MessageQueue
 from dledger.remoting.bodies.clients import decode_connection_list
@@ -399,6 +401,26 @@ async def test_pulls_use_the_subscription_of_the_heartbeat(tmp_path):
         header = msgspec.structs.replace(header, sub_version=8)
         java = await call_as(client.address, code, header, language="JAVA")
         assert java.code == ResponseCode.SUBSCRIPTION_NOT_LATEST
+
+
+async def test_a_forwarded_pull_does_not_get_another_members_filter(tmp_path):
+    async with single_broker(tmp_path) as (broker, client), contextlib.AsyncExitStack() as stack:
+
+        async def join(tag):
+            member = TestClient(broker.address)
+            stack.push_async_callback(member.close)
+            await member.heartbeat(tag, "g", {"t": tag}, message_model="BROADCASTING")
+
+        def pull(language):
+            return client.pull("t", sys_flag=0, ext={EXT_FORWARDED: "1", EXT_LANGUAGE: language})
+
+        for tag in "ab":
+            await client.send("t", tag.encode(), properties={"TAGS": tag})
+        await join("a")
+        assert [m.body for m in iter_stored((await pull("GO")).body)] == [b"a"]
+        await join("b")
+        assert [m.body for m in iter_stored((await pull("JAVA")).body)] == [b"a", b"b"]
+        assert (await pull("GO")).code == ResponseCode.SUBSCRIPTION_NOT_EXIST
 
 
 @pytest.mark.parametrize(
