@@ -75,11 +75,13 @@ REFUSALS = {
     ],
     "pull/handler.py": [
         ("pull: NotLeaderError", REPEATED),
+        ("_start: NotLeaderError", REPEATED),
         ("_start: check", Kind.COPIES),
         ("_complete_reset: NotLeaderError", REPEATED),
         ("_filter: SubscriptionNotFoundError", Kind.NO_CONSUMER),
         ("_filter: PermissionDeniedError", Kind.DISABLED),
         ("_filter: SubscriptionNotFoundError", Kind.NO_CONSUMER),
+        ("_filter: SubscriptionNotFoundError", BAD_REQUEST),  # forwarded; the leader serves it
         ("_filter: SubscriptionNotLatestError", REPEATED),
     ],
     "pull/long_polls.py": [("_check_readable: TopicNotFoundError", NOTHING)],
