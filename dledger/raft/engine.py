@@ -629,7 +629,7 @@ class Engine(SyncObjAdapter):
             return
         awaited = "disk space" if self._is_state_full else "repair"
         logger.warning("stepping down as leader, a committed entry awaits %s", awaited)
-        self._make_way()
+        self._yield_leadership()
 
     def _check_sync(self) -> None:
         """Step down if this leader's disk hangs, and the other voters could commit without it."""
@@ -643,9 +643,9 @@ class Engine(SyncObjAdapter):
         self._sync_due_index, self._sync_due_at = theirs, self._time.now + BLOCKED_WAIT_S
         if is_late:
             logger.warning("stepping down as leader, a sync of the log hangs; check this disk")
-            self._make_way()
+            self._yield_leadership()
 
-    def _make_way(self) -> None:
+    def _yield_leadership(self) -> None:
         """Become a follower, and let the other voters campaign first."""
         self._set_role(FOLLOWER)
         self.leader = None

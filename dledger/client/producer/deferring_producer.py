@@ -1,4 +1,4 @@
-"""A producer in which a refused message does not hold up those that the broker would accept.
+"""A producer in which a refused message does not hold up the messages of other flows.
 
 Some refusals concern only one *flow* of a topic (see `Pending.flow`). The refused messages, and the
 later ones of their flow, then wait outside the send buffer. After a pause they return to its front,
@@ -54,9 +54,14 @@ class DeferringProducer(AsyncProducer):
             await self._pauses.drain(self.config.send_timeout_s)
             await super().wait_idle()
 
+    def _forget_topics(self) -> None:
+        super()._forget_topics()
+        for name in self._recovered_at.keys() - self._topics.keys():
+            del self._recovered_at[name]
+
     def _start(self, topic: TopicAccumulator, buffer: QueueBuffer, batch: list[Pending]) -> None:
         if deferred := self._deferred.get(topic.name):
-            batch = self._defer_followers(deferred, batch)
+            batch = self._defer_refused_flows(deferred, batch)
         elif recovered_at := self._recovered_at.get(topic.name):
             for item in filter(_was_refused, batch):  # see `extend_deadlines`
                 item.deadline = max(item.deadline, recovered_at + self.config.send_timeout_s)
@@ -67,9 +72,9 @@ class DeferringProducer(AsyncProducer):
         topic.streams.discard(buffer)
         self._running_loop.call_soon(self._complete_batch, topic, buffer, Outcome())
 
-    def _defer_followers(self, deferred: _Deferred, batch: list[Pending]) -> list[Pending]:
+    def _defer_refused_flows(self, deferred: _Deferred, batch: list[Pending]) -> list[Pending]:
         """Defer the messages of refused flows without a request, and return the others."""
-        followers: list[Pending] = []
+        refused: list[Pending] = []
         others: list[Pending] = []
         for item in batch:
             if error := deferred.errors.get(item.flow):
@@ -77,11 +82,11 @@ class DeferringProducer(AsyncProducer):
             if error and item.attempts and item.deadline <= self._now():
                 self._running_loop.call_soon(self._fail_unsent, [item], error)
             else:
-                (followers if error else others).append(item)
-        count_attempt(followers, definite=True)
-        deferred.items += followers
+                (refused if error else others).append(item)
+        count_attempt(refused, definite=True)
+        deferred.items += refused
         # A release admits waiting messages, which would mark a starting queue as ready again.
-        self._running_loop.call_soon(self._release, followers)
+        self._running_loop.call_soon(self._release, refused)
         return others
 
     def _complete_batch(
