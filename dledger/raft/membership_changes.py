@@ -6,11 +6,13 @@ only if:
 * It has committed an entry in its own term. Otherwise two leaders could build on configurations
   whose majorities do not overlap.
 * The previous change is committed.
-* A majority of the resulting configuration is connected.
+* A majority of the resulting configuration is connected. For a removal, it must also have stored
+  the committed entries.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Protocol
@@ -25,6 +27,9 @@ logger = logging.getLogger(__name__)
 
 # Delay before an automatic change is retried.
 _PAUSE_S = 0.5
+# How long a removal waits for the remaining voters to store the committed entries.
+_CATCH_UP_S = 2.0
+_POLL_S = 0.02
 
 
 class ChangingEngine(Protocol):
@@ -46,6 +51,10 @@ class ChangingEngine(Protocol):
         """Return the number of connected voters in a configuration, including this replica."""
         ...
 
+    def unreachable_voters(self, configuration: Configuration) -> list[str]:
+        """Return the IDs of the disconnected voters in a configuration."""
+        ...
+
     def confirmed_index(self, peer_id: str) -> int:
         """Return the highest index that a peer has acknowledged."""
         ...
@@ -64,6 +73,8 @@ class ChangingNode(Protocol):
     def is_serving(self) -> bool: ...  # noqa: D102 - as RaftNode
     @property
     def term(self) -> int: ...  # noqa: D102
+    @property
+    def commit_index(self) -> int: ...  # noqa: D102
     @property
     def leader_id(self) -> str | None: ...  # noqa: D102
     @property
@@ -156,13 +167,34 @@ class MembershipChanges:
         A leader that is asked to remove itself transfers leadership and raises NotLeaderError, so
         that the caller retries on the new leader. Otherwise return and raise as `add` does.
         """
-        self._check_possible()
-        changed = self._engine.configuration().without(replica_id)
-        self._check_reachable(changed, f"without {replica_id}")
+        changed = await self._viable_without(replica_id)
         if replica_id == self._node.replica_id:
             leader = await self._node.transfer_leadership()
             raise NotLeaderError(leader, self._node.term)
         return await self._propose(changed, f"removing {replica_id}")
+
+    async def _viable_without(self, replica_id: str) -> Configuration:
+        """Return the configuration without a replica, once a majority of it has caught up.
+
+        A voter whose disk is full or hangs stays connected. A configuration that needs it could
+        commit nothing, not even the next change.
+        """
+        index, deadline = self._node.commit_index, self._clock.monotonic() + _CATCH_UP_S
+        while True:
+            self._check_possible()
+            changed = self._engine.configuration().without(replica_id)
+            self._check_reachable(changed, f"without {replica_id}")
+            down = self._engine.unreachable_voters(changed)
+            others = (name for name in changed.voters if name not in (self._node.replica_id, *down))
+            behind = [name for name in others if self._engine.confirmed_index(name) < index]
+            if len(changed.voters) - len(down) - len(behind) >= changed.majority:
+                return changed
+            if self._clock.monotonic() >= deadline:
+                raise ChangeRefusedError(
+                    f"the broker group would lose its majority: without {replica_id} it needs "
+                    f"{', '.join(behind)} to catch up first; check for a full or hung disk"
+                )
+            await asyncio.sleep(_POLL_S)
 
     async def outcome(self) -> tuple[Configuration, bool]:
         """Return the committed configuration, and whether no change is pending.

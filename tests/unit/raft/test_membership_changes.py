@@ -671,3 +671,21 @@ def test_two_of_four_are_not_enough(engine_class: type[Engine]) -> None:
         await group.stop()
 
     run_virtual(main())
+
+
+def test_a_removal_does_not_rely_on_a_voter_that_stores_nothing() -> None:
+    async def main() -> None:
+        group = RaftGroup(3)
+        await group.start()
+        leader = await group.serving_leader()
+        hung, healthy = leader.peer_progress()
+        group.logs[hung].sync_delay_s = None
+        await group.put(b"on two of three")
+        for name in (healthy, leader.replica_id):
+            with pytest.raises(ChangeRefusedError, match=f"needs {hung} to catch up"):
+                await leader.changes.remove(name)
+        await leader.changes.remove(hung)
+        await group.put(b"on two of two")
+        await group.stop()
+
+    run_virtual(main())
