@@ -55,6 +55,7 @@ from broker.wiring import (
     make_context,
     make_services,
     sample_statistics,
+    watch_syncs,
 )
 from dledger.access.credentials import read_credentials
 from dledger.clock import Clock, SystemClock
@@ -677,6 +678,7 @@ class Broker:
         self, services: Services, budget: DiskBudget, snapshotter: Snapshotter
     ) -> None:
         self._tasks.spawn(budget.watch_disk(), "watch-disk")
+        self._tasks.spawn(watch_syncs(services.log, self._tasks.health), "log-sync")
         self._tasks.spawn(expire_clients(services.clients), "expire-clients")
         self._tasks.spawn(sample_statistics(services.context), "statistics")
         self._tasks.spawn(services.context.usage.run(self._tasks.health), "usage")

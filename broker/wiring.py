@@ -101,6 +101,7 @@ from broker.send.reply import ReplyHandlers
 from broker.send.resource_limits import limit_of
 from broker.send.send_back import SendBackHandlers
 from broker.service import Service
+from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.teams.handlers import TeamHandlers
 from broker.topics.catalog import Catalog
@@ -545,6 +546,7 @@ def make_services(
 
 
 EXPIRY_SWEEP_S = 10.0
+SYNC_CHECK_S = 5.0
 
 
 async def expire_clients(clients: ClientHandlers) -> None:
@@ -559,3 +561,14 @@ async def sample_statistics(context: BrokerContext) -> None:
     while True:
         await asyncio.sleep(SAMPLE_S)
         context.statistics.sample(context.clock.monotonic(), context.clock.wall_ms())
+
+
+async def watch_syncs(log: CommitLog, health: TaskHealth) -> None:
+    """Report a sync of the log that hangs. The replica still responds, so nothing else shows it."""
+    while True:
+        synced, written = log.synced_index, log.last_index
+        await asyncio.sleep(SYNC_CHECK_S)
+        if log.synced_index == synced < min(written, log.last_index):
+            health.record_failure("log-sync", f"no entry after {synced} is synced; check the disk")
+        else:
+            health.record_success("log-sync")

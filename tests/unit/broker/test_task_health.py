@@ -1,14 +1,18 @@
 """Background tasks: one that keeps failing is reported until it works again."""
 
+import asyncio
 import logging
+from types import SimpleNamespace
 
 import pytest
 
 from broker.task_health import FAILING_AFTER, INSTANCE_IDLE_S, TaskHealth
+from broker.wiring import watch_syncs
 from cli.diagnosis.checks import Observation, diagnose
 from dledger.errors import DiskFailureError, DiskFullError, NotLeaderError
 from dledger.findings import Level
 from tests.support.clocks import ManualClock
+from tests.support.virtual_loop import run_virtual
 
 
 def fail(health, times, error=None):
@@ -75,3 +79,16 @@ def test_doctor_names_the_replica_the_task_and_the_error():
     [found] = [each for each in findings if each.check == "tasks"]
     assert found.level is Level.PROBLEM
     assert found.text == "a: the task retention of a-0 keeps failing: no space"
+
+
+def test_a_sync_that_hangs_is_reported():
+    async def main():
+        log, health = SimpleNamespace(synced_index=7, last_index=7), TaskHealth()
+        watching = asyncio.create_task(watch_syncs(log, health))
+        for synced, last, failing in ((7, 7, []), (7, 8, ["log-sync"]), (8, 8, [])):
+            log.synced_index, log.last_index = synced, last
+            await asyncio.sleep(21)  # virtual time
+            assert [*health.failing()] == failing
+        watching.cancel()
+
+    run_virtual(main())
