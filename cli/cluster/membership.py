@@ -152,10 +152,11 @@ class GroupMembers:
         """Check that the broker group keeps a majority while replica `name` is rebuilt.
 
         Raises:
-            CommandError: The other responding voters are not a majority.
+            CommandError: The other voters that respond and catch up are not a majority.
         """
         voters = {member.id: member for member in self.configuration().members if member.is_voter}
-        others = [each for each in voters.values() if each.id != name and self._responds(each)]
+        tables = {each.id: table for each in voters.values() if (table := self._runtime(each))}
+        others = [voters[each] for each in tables if each != name]
         needed = len(voters) // 2 + 1
         if len(others) < needed:
             found = ", ".join(sorted(each.id for each in others)) or "nobody"
@@ -163,12 +164,24 @@ class GroupMembers:
                 f"{name} cannot be removed: {needed} of {self.group}'s {len(voters)} voters "
                 f"make a majority, and without it {found} would be left; nothing was done"
             )
+        index = max(int(table.get("commitIndex", 0)) for table in tables.values())
+        behind, deadline = others, time.monotonic() + SETTLE_S
+        while True:
+            behind = [it for it in behind if int(self._runtime(it).get("durableIndex", 0)) < index]
+            if len(others) - len(behind) >= needed:
+                return
+            if time.monotonic() >= deadline:
+                raise CommandError(
+                    f"{name} cannot be removed: {', '.join(each.id for each in behind)} must catch "
+                    "up first, so check for a full or hung disk; nothing was done"
+                )
+            time.sleep(_POLL_S)
 
-    def _responds(self, member: GroupMember) -> bool:
+    def _runtime(self, member: GroupMember) -> dict[str, str]:
         try:
-            return bool(self._admin.broker_runtime_info(member.address))
+            return self._admin.broker_runtime_info(member.address)
         except DLedgerError:
-            return False
+            return {}
 
     def wait_voter(
         self,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -91,3 +92,16 @@ def test_a_change_that_stays_pending_has_an_unknown_outcome(tmp_path: Path) -> N
             with pytest.raises(CommandError):
                 group.join("b", "h:1", "h:2", tmp_path)
     assert read_joining(tmp_path) is None
+
+
+def test_a_rebuild_does_not_rely_on_a_voter_that_stores_nothing() -> None:
+    three = group_of("a", "c").with_learner("b", "b:1", "b:2").with_promoted("b")
+    known, admin = describe(three), mock.Mock()
+    admin.replicas.return_value = known
+    admin.broker_runtime_info = {
+        each.address: dict.fromkeys(("commitIndex", "durableIndex"), "5" if each.id == "b" else "9")
+        for each in known.members
+    }.get
+    with pytest.raises(CommandError, match="b must catch up"):
+        GroupMembers(admin, "g").check_majority_without("c")
+    GroupMembers(admin, "g").check_majority_without("b")
