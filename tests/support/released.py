@@ -16,8 +16,9 @@ import pytest
 from cli.cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMIT, VERSION = "67fe892", "0.1.0"
-NEWEST = "46f6c5da"
+RELEASES = {"67fe892": "0.1.0", "46f6c5da": "0.2.0"}  # versions by commit, oldest first
+COMMIT, *_, NEWEST = RELEASES
+VERSION = RELEASES[COMMIT]
 COMMAND = "from cli.main import main; main()"
 CREATE = """
 import json, sys
@@ -47,9 +48,10 @@ class Released:
             pytest.skip(f"the history has no {commit}: {done.stderr.decode().strip()}")
         with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
             archive.extractall(directory, filter="data")
-        installed = directory / f"dledger_mq-{VERSION}.dist-info"  # for the version lookup
+        version = RELEASES[commit]
+        installed = directory / f"dledger_mq-{version}.dist-info"  # for the version lookup
         installed.mkdir()
-        about = f"Metadata-Version: 2.1\nName: dledger-mq\nVersion: {VERSION}\n"
+        about = f"Metadata-Version: 2.1\nName: dledger-mq\nVersion: {version}\n"
         (installed / "METADATA").write_text(about)
         self._environment = {**os.environ, "PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
 
