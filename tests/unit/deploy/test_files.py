@@ -129,4 +129,4 @@ def test_one_disruption_budget_limits_evictions_to_one_pod(name: str) -> None:
 def test_the_documented_rollout_covers_every_stateful_set() -> None:
     command = f"deploy/kubernetes/rollout.py {' '.join(stateful_sets())}\n"
     assert command in (DEPLOY / "kubernetes/dledger.yaml").read_text()
-    assert command in (DEPLOY.parent / "docs/operations/containers.md").read_text()
+    assert command in (DEPLOY.parent / "docs/operations/kubernetes.md").read_text()
