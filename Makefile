@@ -46,6 +46,7 @@ help:
 	@echo "make fmt    format and fix what can be fixed"
 	@echo "make docs   regenerate the reference pages and tables, then build the site"
 	@echo "make site   build the documentation into build/site; a broken link is an error"
+	@echo "make manifests   the plain Kubernetes manifests and the chart's copy of the alerts"
 	@echo "make screenshots   the pictures of the web console"
 	@echo "make definitions   the classes of the gRPC protocol, from dledger/grpc/definitions.proto"
 	@echo "make bench  the table of figures, measured in one run"
@@ -194,6 +195,11 @@ site: $(STAMP)
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --nitpicky --fresh-env --conf-dir docs/site \
 		--doctree-dir build/doctrees . build/site
 	@echo "open build/site/index.html"
+
+# Needs Helm, which tests/setup.sh installs.
+.PHONY: manifests
+manifests:
+	$(PYTHON) deploy/helm/generate.py
 
 # A cluster with stuck messages in a browser, into docs/console; needs Chromium.
 .PHONY: screenshots

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Install the programs that some tests need: Chromium, PostgreSQL, MariaDB, systemd-analyze and
-# promtool (as root on Debian or a derivative) and axe-core (with npm). A program that cannot be
-# installed is reported; its tests are then skipped, or fail with NO_SKIPS=1.
+# promtool (as root on Debian or a derivative), axe-core (with npm) and Helm (with micromamba).
+# A program that cannot be installed is reported; its tests are then skipped, or fail with NO_SKIPS=1.
 set -eu
 cd "$(dirname "$0")/.."
 AXE_VERSION=4.14.1
@@ -9,6 +9,13 @@ AXE_VERSION=4.14.1
 if ! [ -f build/axe-core/node_modules/axe-core/axe.min.js ]; then
     npm install --silent --no-save --prefix build/axe-core "axe-core@$AXE_VERSION" >&2 \
         || echo "tests: could not install axe-core with npm" >&2
+fi
+
+if ! [ -x build/tools/helm ]; then
+    mkdir -p build/tools
+    { micromamba create --yes --quiet -p "$PWD/build/helm" -c conda-forge kubernetes-helm \
+        && ln -sf ../helm/bin/helm build/tools/helm
+    } >&2 || echo "tests: could not install Helm with micromamba" >&2
 fi
 
 has() { command -v "$1" >/dev/null 2>&1; }

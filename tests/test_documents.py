@@ -105,7 +105,7 @@ def command_lines(text: str) -> list[str]:
     blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
     shell = "".join(block for language, block in blocks if language in ("", "sh"))
     shown = re.findall(
-        r"(?:^|[/|&] ?)dledger ([^#|&;)\n]+)", shell.replace("\\\n", ""), re.MULTILINE
+        r"(?:^|[/|&] ?|-- )(?<!helm/)dledger ([^#|&;)\n]+)", shell.replace("\\\n", ""), re.MULTILINE
     )
     return shown + re.findall(r"`dledger ([^`…\n]+)", text)
 

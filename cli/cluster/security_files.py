@@ -1,6 +1,6 @@
-"""The certificates and credentials that `dledger cert create` and `cluster init --secure` write.
+"""The certificates and credentials that `dledger cert create` and `dledger cluster` write.
 
-The latter writes them to a directory next to the cluster plan:
+`cluster init --secure` writes them to a directory next to the cluster plan:
 
     dledger-hosts/ca.key          the CA's private key: keep it off the servers
     dledger-hosts/cluster.toml    the credentials of the cluster's internal superuser
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 CA_FILE, CA_KEY_FILE = "ca.pem", "ca.key"
 DAYS = 825
 HOST_FOLDERS = Path("dledger-hosts")
+SHARED_FOLDER = "servers"
 CERTIFICATE = "host.pem"
 CREDENTIALS = "cluster.toml"
 METRICS_TOKEN = "metrics.token"  # noqa: S105 - a file name
@@ -59,19 +60,38 @@ def write_host_folders(folder: Path, hosts: Sequence[str], plan: str) -> None:
 
     An existing CA, credentials file and token are reused, so hosts can be added later.
     """
-    issue_certificates(folder, hosts)
+    for host, certificate in zip(hosts, issue_certificates(folder, hosts), strict=True):
+        _fill_server_folder(folder, host, certificate.read_bytes())
+        certificate.unlink()
+        write_atomic(folder / host / PLAN_NAME, plan.encode(), PUBLIC)
+
+
+def write_shared_folder(folder: Path, hosts: Sequence[str], days: int) -> Path:
+    """Write one directory for all servers, with a certificate for all hosts, and return it.
+
+    An existing CA, credentials file and token are reused.
+    """
+    from dledger.tls.certificates import make_certificate
+
+    authority, is_new = _load_or_create_ca(folder)
+    issued = make_certificate(authority, SHARED_FOLDER, _names(",".join(hosts)), days=days)
+    if is_new:
+        _save_ca(folder, authority)
+    _fill_server_folder(folder, SHARED_FOLDER, issued.pem)
+    return folder / SHARED_FOLDER
+
+
+def _fill_server_folder(folder: Path, name: str, certificate: bytes) -> None:
+    """Write a subdirectory with a certificate and the files that all servers share."""
     if not (folder / CREDENTIALS).exists():
         write_credentials(folder / CREDENTIALS, make_credentials())
     if not (folder / METRICS_TOKEN).exists():
         write_atomic(folder / METRICS_TOKEN, make_secret().encode() + b"\n")
-    for host in hosts:
-        host_folder = folder / host
-        make_folder(host_folder)
-        (folder / f"{host}.pem").replace(host_folder / CERTIFICATE)
-        write_atomic(host_folder / CA_FILE, (folder / CA_FILE).read_bytes(), PUBLIC)
-        for name in (CREDENTIALS, METRICS_TOKEN):
-            write_atomic(host_folder / name, (folder / name).read_bytes())
-        write_atomic(host_folder / PLAN_NAME, plan.encode(), PUBLIC)
+    make_folder(folder / name)
+    write_atomic(folder / name / CERTIFICATE, certificate)
+    write_atomic(folder / name / CA_FILE, (folder / CA_FILE).read_bytes(), PUBLIC)
+    for shared in (CREDENTIALS, METRICS_TOKEN):
+        write_atomic(folder / name / shared, (folder / shared).read_bytes())
 
 
 def issue_certificates(

@@ -66,6 +66,13 @@ def backup(
     data: DataDirectory = None,
     config: ConfigFile = None,
     cluster: PlanFile = None,
+    replica: Annotated[
+        str | None,
+        typer.Option(
+            "--replica",
+            help="With --cluster: the replica to copy. Default: one per broker group on this host.",
+        ),
+    ] = None,
     survivor: Survivor = None,
     json_output: JsonOption = False,
 ) -> None:
@@ -79,13 +86,15 @@ def backup(
     data of one remaining replica, from which you can restore a new broker group. The command
     reports which data may be missing.
     """
+    if replica is not None and (cluster is None or survivor is not None):
+        raise UsageError("--replica requires --cluster, and cannot be combined with --survivor")
     if survivor is not None:
         _back_up_survivor(survivor, target, list(_configs(data, config, cluster, survivor)))
         return
     from broker.backup.files import moment_text
     from cli.operations.backup_run import back_up_groups
 
-    groups = _by_group(_configs(data, config, cluster, None))
+    groups = _by_group(_configs(data, config, cluster, replica))
     manifests = back_up_groups(
         target,
         [*groups],

@@ -1,4 +1,4 @@
-"""`dledger cluster init|show|start|stop`: a multi-host cluster described by a cluster plan."""
+"""`dledger cluster init|secrets|show|start|stop`: a cluster on several hosts, with a plan."""
 
 from __future__ import annotations
 
@@ -11,7 +11,14 @@ import typer
 
 from cli.cluster import STOP_GRACE_S, LocalCluster
 from cli.cluster.layout import PLAN_NAME, PLAN_PATHS, ClusterSpec
-from cli.cluster.security_files import HOST_FOLDERS, secure_settings, write_host_folders
+from cli.cluster.security_files import (
+    DAYS,
+    HOST_FOLDERS,
+    secure_settings,
+    write_host_folders,
+    write_shared_folder,
+)
+from cli.commands.cert import Days, Directory
 from cli.commands.up import (
     Detach,
     Grace,
@@ -183,6 +190,29 @@ def init(
         )
     print_line("  dledger service install   as systemd's services, or")
     print_line("  dledger cluster start     in the foreground")
+
+
+@app.command("secrets")
+def secrets(
+    hosts: Annotated[
+        list[str],
+        typer.Argument(metavar="HOST", help="The servers' names, which may begin with `*.`."),
+    ],
+    directory: Directory = Path("dledger-secrets"),
+    days: Days = DAYS,
+    json_output: JsonOption = False,
+) -> None:
+    """Create one certificate, credentials file and metrics token for all servers.
+
+    The files for the servers, as for a Kubernetes Secret, are in DIR/servers. Run the command again
+    with the same DIR to renew the certificate or to change its names: all else is reused.
+    """
+    folder = write_shared_folder(directory, hosts, days)
+    if json_output:
+        print_json({"directory": str(folder)})
+    else:
+        print_line(str(folder))
+    print_notice(f"keep a copy of {directory}: a backup cannot be restored without its credentials")
 
 
 @app.command("show")

@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Replaces the outdated pods of StatefulSets, each only while all other pods are ready.
 
-Run it after `kubectl apply` or `kubectl rollout restart`: the manifests use the OnDelete strategy,
-so Kubernetes replaces no pod by itself. Pods are evicted, not deleted, so the PodDisruptionBudget
-also protects against a node drain at the same time. It can be interrupted and run again.
+Run it after `helm upgrade`, `kubectl apply` or `kubectl rollout restart`. The pods have the
+OnDelete strategy, so Kubernetes replaces none by itself. Pods are evicted, not deleted, so the
+PodDisruptionBudget also protects against a node drain at the same time. The script can be
+interrupted and run again.
 
 Needs kubectl and the standard library.
 """
@@ -33,6 +34,19 @@ def kubectl(*arguments: str, body: str = "") -> dict[str, Any]:
         raise RolloutError(done.stderr.strip())
     output: dict[str, Any] = json.loads(done.stdout)
     return output
+
+
+def stateful_sets(namespace: str) -> list[str]:
+    """Returns the names of dledger's StatefulSets, with the nameservers first."""
+    listed = kubectl("get", "--raw", f"/apis/apps/v1/namespaces/{namespace}/statefulsets")["items"]
+    names = [
+        each["metadata"]["name"]
+        for each in listed
+        if each["spec"]["template"]["metadata"]["labels"].get("app.kubernetes.io/name") == "dledger"
+    ]
+    if not names:
+        raise RolloutError(f"the namespace {namespace} has no dledger cluster; see --namespace")
+    return sorted(names, key=lambda name: (name != "nameserver", name))
 
 
 def is_ready(pod: dict[str, Any]) -> bool:
@@ -102,14 +116,14 @@ def roll_out(namespace: str, name: str, timeout_s: float) -> None:
 def main(arguments: list[str] | None = None) -> int:
     """Updates the named StatefulSets in order, and stops at the first failure."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("names", nargs="+", metavar="STATEFULSET")
+    parser.add_argument("names", nargs="*", metavar="STATEFULSET", help="default: all of dledger")
     parser.add_argument("-n", "--namespace", default="dledger", help="default: dledger")
     parser.add_argument(
         "--timeout", type=float, default=3600, help="seconds for each StatefulSet; default: 3600"
     )
     options = parser.parse_args(arguments)
     try:
-        for name in options.names:
+        for name in options.names or stateful_sets(options.namespace):
             roll_out(options.namespace, name, options.timeout)
     except (RolloutError, OSError) as error:
         sys.stderr.write(f"error: {error}\n")

@@ -52,6 +52,9 @@ def test_a_secure_plan_works_without_further_configuration(tmp_path):
         assert re.search("broker-a-0 +leader", dledger("status"))
         assert "certificates are valid for" in dledger("doctor")
         dledger("topic", "create", "t")
+        dledger("backup", "copy", "--cluster", str(plan), "--replica", "broker-a-0")
+        assert (tmp_path / "copy/broker-a/backup.json").exists()
+        dledger("backup", "copy", "--cluster", str(plan), "--replica", "broker-a-1", code=2)
         authority = ssl.create_default_context(cafile=str(folder / "ca.pem"))
         for port in (9876, 10911, 8081, 10913):
             with (

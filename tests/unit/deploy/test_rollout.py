@@ -128,3 +128,19 @@ def test_any_other_error_ends_the_rollout(cluster):
 def test_a_stale_status_is_not_treated_as_success(cluster):
     cluster.observed_generation = 1
     assert cluster.roll_out() == 1
+
+
+def test_the_default_is_every_stateful_set_of_dledger(cluster, capsys):
+    apps = {"broker-b": "dledger", "db": "other", "nameserver": "dledger", "broker-a": "dledger"}
+    items = [
+        {
+            "metadata": {"name": name},
+            "spec": {"template": {"metadata": {"labels": {"app.kubernetes.io/name": app}}}},
+        }
+        for name, app in apps.items()
+    ]
+    cluster.script.kubectl = lambda *_: {"items": items}
+    assert cluster.script.stateful_sets("mq") == ["nameserver", "broker-a", "broker-b"]
+    items.clear()
+    assert cluster.script.main([]) == 1
+    assert "has no dledger cluster" in capsys.readouterr().err

@@ -1,0 +1,84 @@
+{{/*
+The Service, the disruption budget and the StatefulSet of a broker group or of the nameservers. The
+caller appends the pod's containers and volumes. Arguments: root, values with `name`, role, ports.
+*/}}
+{{- define "dledger.servers" -}}
+{{- $root := index . 0 }}{{ $set := index . 1 }}{{ $role := index . 2 }}
+{{- $selector := include "dledger.selector" $set.name -}}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ quote $set.name }}
+  namespace: {{ quote $root.Release.Namespace }}
+spec:
+  clusterIP: None
+  # Servers find each other before they are ready.
+  publishNotReadyAddresses: true
+  selector:
+    {{- $selector | nindent 4 }}
+  ports:
+    {{- range $name, $port := index . 3 }}
+    - {name: {{ $name }}, port: {{ $port }}}
+    {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ quote $set.name }}
+  namespace: {{ quote $root.Release.Namespace }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- $selector | nindent 6 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ quote $set.name }}
+  namespace: {{ quote $root.Release.Namespace }}
+spec:
+  serviceName: {{ quote $set.name }}
+  replicas: {{ $set.replicas }}
+  # Start all pods at once: a replica is not ready without a majority.
+  podManagementPolicy: Parallel
+  # With Parallel, RollingUpdate deletes a pod even while another is not ready, and ignores the
+  # disruption budget: https://github.com/kubernetes/kubernetes/issues/96218
+  updateStrategy: {type: OnDelete}
+  selector:
+    matchLabels:
+      {{- $selector | nindent 6 }}
+  volumeClaimTemplates:
+    - metadata: {name: data}
+      spec:
+        {{- include "dledger.claim" $set.storage | nindent 8 }}
+  template:
+    metadata:
+      {{- include "dledger.podMetadata" (list $root $set.name $role) | nindent 6 | replace "\n      \n" "\n\n" }}
+        {{- with $set.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+    spec:
+      {{- include "dledger.podSpec" (list $root $set) | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          {{- if eq $set.spread.nodes "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ include "dledger.nodesOf" $set.name | indent 14 | trim }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                {{- include "dledger.nodesOf" $set.name | nindent 16 }}
+          {{- end }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          {{- if eq $set.spread.zones "required" }}
+          minDomains: 3
+          whenUnsatisfiable: DoNotSchedule
+          {{- else }}
+          whenUnsatisfiable: ScheduleAnyway
+          {{- end }}
+          labelSelector:
+            matchLabels:
+              {{- $selector | nindent 14 }}
+{{- end }}

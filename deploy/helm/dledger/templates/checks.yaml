@@ -1,0 +1,69 @@
+{{/* Refuses invalid values, and changes that would interrupt the running cluster. Creates nothing. */}}
+{{- $namespace := .Release.Namespace }}{{ $restore := .Values.restore }}
+{{- $replicas := dict "nameserver" .Values.nameservers.replicas }}
+{{- range include "dledger.groups" . | fromJsonArray }}
+  {{- if hasKey $replicas .name }}
+    {{- fail (printf "brokerGroups is invalid: the name %s is already in use" .name) }}
+  {{- end }}
+  {{- $_ := set $replicas .name .replicas }}
+  {{- $owned := `(?m)^(data_directory|metrics_port|grpc_port|metrics_token_file|tls\.(mode|ca|certificate|key)|access\.(credentials|report_only)) ` }}
+  {{- with include "dledger.settings" (list "" .settings) | regexFind $owned }}
+    {{- fail (printf "the chart sets %s itself: remove it from settings" (trim .)) }}
+  {{- end }}
+{{- end }}
+{{- range keys $restore.snapshots }}
+  {{- if not (hasKey $replicas .) }}
+    {{- fail (printf "restore.snapshots has %s: add it to brokerGroups" .) }}
+  {{- end }}
+{{- end }}
+{{- if and (gt (len $restore.snapshots) 1) (not $restore.until) }}
+  {{- fail "restore.until is required with several broker groups: use the earliest `until` tag of the snapshots" }}
+{{- end }}
+{{- if and $restore.until (not $restore.snapshots) }}
+  {{- fail "restore.until needs restore.snapshots" }}
+{{- end }}
+
+{{/* `lookup` finds nothing in `helm template`. */}}
+{{- $risks := list }}{{ $running := list }}
+{{- range (lookup "apps/v1" "StatefulSet" $namespace "").items }}
+  {{- if eq (dig "spec" "selector" "matchLabels" "app.kubernetes.io/name" "" .) "dledger" }}
+    {{- $name := .metadata.name }}{{ $count := int .spec.replicas }}
+    {{- $running = append $running $name }}
+    {{- $isRestoring := eq (get .spec.template.metadata.labels "dledger/role") "restore" }}
+    {{- if not (hasKey $replicas $name) }}
+      {{- $risks = append $risks (printf "brokerGroups lacks %s: retire it and delete its StatefulSet first" $name) }}
+    {{- else if ne $name "nameserver" }}
+      {{- if not (has (sub (get $replicas $name) $count | int) (list -1 0 1)) }}
+        {{- $risks = append $risks (printf "%s has %d replicas: add or remove one at a time" $name $count) }}
+      {{- end }}
+      {{- if and $restore.snapshots $.Release.IsUpgrade }}
+        {{- fail "a restore needs a new installation with empty volumes" }}
+      {{- end }}
+      {{- if and $isRestoring (ne (int .status.readyReplicas) $count) }}
+        {{- fail (printf "the restore of %s has not finished: wait until all its pods are ready" $name) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- $stages := dict "none" 0 "permissive" 1 "report" 2 "enforcing" 3 }}
+{{- range (lookup "v1" "Pod" $namespace "").items }}
+  {{- if has (dig "metadata" "labels" "app.kubernetes.io/component" "" .) $running }}
+    {{- $stage := dig "metadata" "annotations" "dledger/security-stage" "none" . }}
+    {{- if not (has (sub (get $stages $.Values.security.stage) (get $stages $stage) | int) (list -1 0 1)) }}
+      {{- $risks = append $risks (printf "%s runs with security.stage=%s: roll out one stage at a time (none, permissive, report, enforcing)" .metadata.name $stage) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{/* The manifests of 0.2 have a ConfigMap. Without its retention settings, messages would be deleted. */}}
+{{- if and .Release.IsInstall $running }}
+  {{- $old := lookup "v1" "ConfigMap" $namespace "plan" | dig "data" "dledger.toml" "" }}
+  {{- $new := include "dledger.plan" (list . "broker") }}
+  {{- range regexFindAll `retention_\w+` (regexReplaceAll `#.*` $old "") -1 }}
+    {{- if not (contains . $new) }}
+      {{- fail (printf "the running cluster sets %s: copy it to brokers.settings" .) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- if and $risks (not .Values.allowDowntime) }}
+  {{- fail (print (first $risks) ", or pass --set allowDowntime=true") }}
+{{- end }}

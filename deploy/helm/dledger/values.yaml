@@ -1,0 +1,87 @@
+# docs/operations/kubernetes.md has the procedures. Install one cluster per namespace.
+
+# Required: an image built from deploy/Dockerfile. Give each build a tag of its own.
+image: ""
+imagePullSecrets: []
+
+clusterName: DefaultCluster
+clusterDomain: cluster.local
+
+security:
+  # none, permissive, report or enforcing. A running cluster moves one stage at a time.
+  stage: enforcing
+  # The Secret with the files of `dledger cluster secrets`.
+  secret: dledger
+  # A Secret with tls.crt, tls.key and ca.crt, to use in place of that command's certificate.
+  tlsSecret: ""
+
+# Each entry can override any key of `brokers`.
+brokerGroups:
+  - name: broker-a
+
+brokers:
+  replicas: 3
+  # Keys of broker.toml, such as `store: {retention_hours: 7d}`.
+  settings: {}
+  storage: {size: 100Gi, className: ""}
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+    limits: {memory: 4Gi}
+  # How to spread a broker group's replicas: required or preferred.
+  spread: {nodes: required, zones: preferred}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+
+nameservers:
+  replicas: 2
+  # A new pod counts as ready after this time, in which the brokers find its address and register.
+  # It must exceed the time for which the Kubernetes cluster's DNS caches an address.
+  registrationSeconds: 45
+  storage: {size: 100Mi, className: ""}
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+    limits: {memory: 512Mi}
+  spread: {nodes: preferred, zones: preferred}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+  podAnnotations: {}
+
+monitoring:
+  # Create PodMonitors and a PrometheusRule. This needs the Prometheus Operator.
+  enabled: false
+  # The labels by which your Prometheus selects these objects.
+  labels: {}
+  interval: 15s
+
+backup:
+  # A cron schedule in UTC, such as "0 * * * *". Empty: no backups.
+  schedule: ""
+  # A restic location, such as s3:https://s3.example.com/bucket/mq. Each broker group has a
+  # repository below it.
+  repository: ""
+  # The Secret with restic's variables: RESTIC_PASSWORD, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY.
+  secret: dledger-backup
+  image: restic/restic:0.18.1
+  # Snapshots that are this much older than the newest are deleted.
+  keepWithin: 7d
+  # The ordinal of the replica that is copied.
+  replica: 0
+  # The volume for a broker group's local copy. A restore takes one for each replica.
+  storage: {size: 200Gi, className: ""}
+  timeoutHours: 12
+  alertAfterHours: 26
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 4Gi}
+
+restore:
+  # The id of a restic snapshot for each broker group. While this is set, no broker starts.
+  snapshots: {}
+  # The time to restore, such as 2026-01-31T12:00:00Z. Required with several broker groups.
+  until: ""
+
+# Allow a change that interrupts a running cluster. Pass it with --set, for one upgrade.
+allowDowntime: false
