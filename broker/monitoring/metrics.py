@@ -32,6 +32,7 @@ from broker.context import BrokerContext
 from broker.dedup.limit import id_limit
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import Backlog, Backlogs
+from broker.monitoring.memory import usable_memory
 from broker.monitoring.retention_risks import retention_ms
 from broker.replicated import dedup_table
 from broker.replicated.lite_table import LiteTable
@@ -52,7 +53,6 @@ from dledger.tls.config import TlsSection
 from dledger.tls.expiry import days_left
 
 _STATM: Final = Path("/proc/self/statm")
-_MEMINFO: Final = Path("/proc/meminfo")
 
 
 def host_metrics(tls: TlsSection, counters: Counters, own_id: str) -> Iterator[Family]:
@@ -63,18 +63,22 @@ def host_metrics(tls: TlsSection, counters: Counters, own_id: str) -> Iterator[F
         counters: Source of the clock skews and registration states.
         own_id: This replica's id.
     """
-    host = _host_memory()
+    memory = usable_memory()
     days = days_left(tls)
     yield _gauge(
         "dledger_memory_bytes",
         ("Resident memory of this process, excluding mapped files."),
         _process_memory(),
     )
-    yield _gauge("dledger_host_memory_bytes", "Total memory of this host.", host.get("MemTotal", 0))
+    yield _gauge(
+        "dledger_host_memory_bytes",
+        "Total memory of this host, or the limit of this container or service if that is lower.",
+        memory.total_bytes,
+    )
     yield _gauge(
         "dledger_host_memory_available_bytes",
-        "Memory of this host that is available to processes.",
-        host.get("MemAvailable", 0),
+        "Free or reclaimable memory of this host, within the limit of this container or service.",
+        memory.available_bytes,
     )
     yield _gauge(
         "dledger_certificate_days_left",
@@ -105,15 +109,6 @@ def _process_memory() -> int:
     except (OSError, ValueError):  # not Linux
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
     return (resident - shared) * resource.getpagesize()
-
-
-def _host_memory() -> Mapping[str, int]:
-    try:
-        lines = _MEMINFO.read_text(encoding="ascii").splitlines()
-    except OSError:
-        return {}
-    fields = (line.partition(":")[::2] for line in lines)
-    return {name: int(text.split()[0]) * 1024 for name, text in fields if text.endswith("kB")}
 
 
 _NODE: Final = ("cluster", "node_type", "node_id")
