@@ -78,6 +78,7 @@ from dledger.tls.exposure_warning import warn_if_open
 from store.filesystem import FileSystem, OsFileSystem
 from store.log.commit_log import CommitLog
 from store.log.group_commit import SyncWorker
+from store.log.level_marker import mark_level
 from store.state.state_store import StateStore
 
 logger = logging.getLogger(__name__)
@@ -688,7 +689,8 @@ class Broker:
         self._tasks.spawn(id_indexer.run(), "id-indexer")
         self._tasks.spawn(services.timer_upkeep.run(), "timer-upkeep")
         self._tasks.spawn(services.lite_sweeper.run(), "lite-sweeper")
-        self._tasks.spawn(raise_level(services.raft, services.store), "raise-level")
+        mark = partial(mark_level, self._fs, self.config.data_directory / "log")
+        self._tasks.spawn(raise_level(services.raft, services.store, mark), "raise-level")
         interval_s = self.config.store.snapshot_interval_s
         self._tasks.spawn(snapshotter.run(interval_s, self._tasks.health), "snapshots")
         self._tasks.spawn(services.peer_groups.run(), "exchange-topic-groups")

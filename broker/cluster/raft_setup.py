@@ -177,10 +177,11 @@ class _Elected(asyncio.Event):
         pass
 
 
-async def raise_level(raft: RaftNode, store: StateStore) -> None:
+async def raise_level(raft: RaftNode, store: StateStore, mark: Callable[[int], None]) -> None:
     """Raise the broker group's feature level (data format version) as replicas are upgraded.
 
-    Runs until the newest level is reached. See `broker.replicated.feature_levels`.
+    Runs until the newest level is reached. See `broker.replicated.feature_levels`. `mark` records
+    a reached level in the data directory.
     """
     reached, elected = 0, _Elected()
     raft.add_listener(elected)
@@ -198,8 +199,9 @@ async def raise_level(raft: RaftNode, store: StateStore) -> None:
             while raft.is_serving and is_seeding(store.rows):
                 await raft.submit(encode_raise_level(store.level))
         if store.level > reached:
-            with contextlib.suppress(StoreError):  # retried in the next round
+            with contextlib.suppress(StoreError, OSError):  # retried in the next round
                 raft.set_feature_level(store.level)
+                mark(store.level)
                 reached = store.level
         if reached == NEWEST and not is_seeding(store.rows):
             return

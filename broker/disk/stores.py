@@ -11,6 +11,7 @@ from broker.config import BrokerConfig
 from broker.disk.indexer import BYTES_PER_READ, ENTRIES_PER_READ, PROGRESS_S, recover_index
 from broker.disk.install_marker import Installation, finish_installation
 from broker.disk.join_marker import DATA_NAMES, STAGING
+from broker.replicated.feature_levels import check_level
 from dledger.clock import Clock
 from dledger.errors import ConfigError, Corruption, CorruptRecordError, StoreError
 from dledger.runtime.private_files import make_private
@@ -20,6 +21,7 @@ from store.filesystem import FileSystem
 from store.log.commit_log import LOCK_NAME, CommitLog
 from store.log.config import StoreConfig
 from store.log.group_commit import SyncWorker
+from store.log.level_marker import marked_level
 from store.log.segment import segment_name
 from store.log.verify import open_error
 from store.state.clean_shutdown import read_mark
@@ -94,7 +96,7 @@ def open_stores(
         DataDirectoryLockedError: Another process is using the directory.
         CorruptRecordError: The log is corrupt. Nothing was modified.
         StateAheadError, StateBehindError: The log and state do not match.
-        StoreError: The directory cannot be used.
+        StoreError: The directory cannot be used, or has a feature level that this version lacks.
     """
     directory, section = config.data_directory, config.store
     try:
@@ -117,6 +119,7 @@ def open_stores(
     log_directory = directory / "log"
     try:
         fs.make_directory(log_directory)
+        check_level(marked_level(fs, log_directory))
         lock = fs.lock(log_directory / LOCK_NAME)
     except OSError as error:
         raise open_error(log_directory, error) from error

@@ -11,7 +11,8 @@ their old meaning:
 
 `command_levels` lists the level of each command, and refuses a proposal that comes too early.
 
-The level never decreases. An older version stops at a state or entry that it does not support.
+The level never decreases. An older version stops at a state or entry that it does not support, and
+`store.log.level_marker` keeps it from opening the data at all.
 """
 
 from __future__ import annotations

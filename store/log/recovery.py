@@ -37,6 +37,7 @@ from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
 from store.log.head_removal import COPY_NAME
 from store.log.index_file import SUFFIX, TEMPORARY_SUFFIX, load_index
+from store.log.level_marker import parse_marker_name
 from store.log.preallocation import PAGE_BYTES, SMALL_SEGMENT_BYTES
 from store.log.record import HEADER, HEADER_BYTES, ScanStop, check_record, find_record
 from store.log.segment import Segment, parse_segment_name, segment_name
@@ -241,6 +242,8 @@ def remove_leftovers(fs: FileSystem, directory: Path) -> None:
     """Delete temporary files and index files without a segment."""
     names = set(fs.list_directory(directory))
     for name in sorted(names):
+        if parse_marker_name(name) is not None:
+            continue
         if name.endswith((TEMPORARY_SUFFIX, COPY_NAME)) or (
             name.endswith(SUFFIX)
             and parse_segment_name(name.removesuffix(SUFFIX)) is not None

@@ -134,7 +134,7 @@ async def test_the_table_is_filled_in_steps_and_offsets_count_meanwhile(tmp_path
         assert listed(broker) == ["a", "c"]
         assert (await Consumption.load(broker._services.context)).groups_of("t") == set(groups)
         assert (await release(client, "e")).code != 0, "a later step would undo it"
-        await asyncio.wait_for(raise_level(broker.raft, broker.store), 30)
+        await asyncio.wait_for(raise_level(broker.raft, broker.store, lambda _: None), 30)
         assert listed(broker) == groups
         assert (await release(client, "e")).code == 0
         await broker.raft.submit(encode_raise_level(feature_levels.Level.DATA_IN_LOG))
