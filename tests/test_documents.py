@@ -178,3 +178,9 @@ def described_names(page: str, heading: str) -> set[str]:
 @pytest.mark.parametrize("page", sorted(REFERENCE.glob("*.md")), ids=lambda path: path.name)
 def test_every_row_of_the_reference_has_a_description(page: Path) -> None:
     assert re.findall(r"^.*\|  \|$", page.read_text(), re.MULTILINE) == []
+
+
+def test_no_page_restarts_only_the_running_servers() -> None:
+    """A pattern matches stopped units only with `--all`."""
+    for document in set(DOCUMENTS) - {ROOT / "CHANGELOG.md"}:
+        assert not re.findall(r"systemctl (?:re)?start [^\s*]*\*", document.read_text()), document

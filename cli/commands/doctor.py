@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -17,7 +17,7 @@ from cli.options import (
     local_replica_groups,
     nameserver_list,
 )
-from cli.output import print_json, print_line, print_table
+from cli.output import print_json, print_line, print_notice, print_table
 from dledger.findings import Finding, Kind, Level, Verdict, verdict
 
 if TYPE_CHECKING:
@@ -26,11 +26,20 @@ if TYPE_CHECKING:
 _SHOWN = {Level.GOOD: "ok", Level.WARNING: "look", Level.PROBLEM: "BAD"}
 _UNKNOWN = "unknown: no problem was found, but not everything could be checked"
 
+BeforeRestart = Annotated[
+    bool,
+    typer.Option(
+        "--before-restart",
+        help="Exit with 4 only if it is unsafe to stop a host, whatever other problems there are.",
+    ),
+]
+
 
 def doctor(
     data: DataOption = DEFAULT_DATA,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
+    before_restart: BeforeRestart = False,
 ) -> None:
     """Check servers, disks, limits, quotas, clocks, versions, settings, users and consumers.
 
@@ -58,11 +67,22 @@ def doctor(
                 f", but {count} {'finding needs' if count == 1 else 'findings need'} attention"
             )
         print_line(summary)
-    if result is Verdict.NOT_HEALTHY:
+    if before_restart:
+        _check_restart(findings)
+    elif result is Verdict.NOT_HEALTHY:
         raise typer.Exit(ExitCode.VIOLATION)
 
 
 # --- private ------------------------------------------------------------------------------------
+
+
+def _check_restart(findings: Sequence[Finding]) -> None:
+    from cli.diagnosis.checks import prevents_restart
+
+    if obstacle := next(filter(prevents_restart, findings), None):
+        print_notice(f"do not restart a host: {obstacle.text}")
+        raise typer.Exit(ExitCode.VIOLATION)
+    print_notice("no finding prevents the restart of one host")
 
 
 def _as_json(finding: Finding) -> dict[str, object]:

@@ -21,6 +21,9 @@ ENTRIES_BEHIND_MAX = 10_000
 CLOCK_APART_MAX_MS = 500
 FREE_INODES_MIN = 100
 DISK_USED_MAX = 0.85
+_AVAILABILITY: Final = frozenset(
+    {Kind.NAMESERVER, Kind.BROKERS, Kind.QUORUM, Kind.LEADER, Kind.DISK, Kind.TASKS}
+)
 
 
 class Check(NamedTuple):
@@ -51,7 +54,8 @@ CHECKS: Final[Mapping[str, Check]] = {
         ("your user lacks permission to check a replica"),
     ),
     Kind.ROUTE: Check(
-        "a nameserver reports the wrong leader", "a nameserver does not know a follower"
+        "a nameserver reports the wrong leader",
+        "a nameserver does not know a follower, or is not yet in the leader's settings",
     ),
     Kind.LAG: Check("", f"a replica is more than {ENTRIES_BEHIND_MAX:,} entries behind"),
     Kind.DISK: Check(
@@ -127,6 +131,7 @@ class Observation:
         sampled_ms: The local wall clock time halfway between request and response.
         round_trip_ms: The request's duration, which limits the accuracy of clock comparisons.
         settings: The settings that must match across the broker group, as strings.
+        nameservers: The nameservers in the replica's settings.
         known_as: The replica's id according to its peers.
     """
 
@@ -138,6 +143,7 @@ class Observation:
     sampled_ms: float = 0.0
     round_trip_ms: float = 0.0
     settings: Mapping[str, str] = field(default_factory=dict)
+    nameservers: Collection[str] = ()
     known_as: str = ""
 
     @property
@@ -209,6 +215,16 @@ def diagnose(
         text = "no nameserver knows a broker"
         findings.append(Finding(kind=Kind.BROKERS, level=Level.PROBLEM, text=text))
     return findings
+
+
+def prevents_restart(finding: Finding) -> bool:
+    """Return whether a finding makes it unsafe to stop one more host.
+
+    Other problems must not prevent a rolling restart, which causes some and is the remedy of
+    others: settings differ until it ends, and it puts higher limits into effect.
+    """
+    is_open = finding.level is Level.PROBLEM or finding.is_unknown
+    return is_open and finding.kind in _AVAILABILITY
 
 
 def _nameservers(
@@ -388,12 +404,18 @@ def _routes(
     leader = max(serving, key=lambda each: each.number("raftTerm"), default=None)
     if leader is None:
         return
+    # Without a common address, the leader may only have other names for the same nameservers.
+    is_comparable = any(address in nameservers for address in leader.nameservers)
     for address, routes in nameservers.items():
         if routes is None:
             continue
         known = routes.get(group, {})
         missing = [e.name for e in members if e.table and e.address not in known.values()]
-        if known.get(0) != leader.address:
+        if 0 not in known and is_comparable and address not in leader.nameservers:
+            text = f"{group}: {address} is not in the settings of the leader {leader.name}; "
+            text += "restart the replicas with this nameserver before clients use it"
+            yield Finding(kind=Kind.ROUTE, level=Level.WARNING, text=text)
+        elif known.get(0) != leader.address:
             text = f"{group}: {address} names {known.get(0) or 'nobody'} as the leader, "
             text += f"it is {leader.address}"
             yield Finding(kind=Kind.ROUTE, level=Level.PROBLEM, text=text)

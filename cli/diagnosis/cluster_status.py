@@ -301,23 +301,25 @@ async def _observe(remoting: RemotingClient, group: str, address: str, clock: Cl
             group=group, address=address, table=None, denial=_denial(error), refusal=_refusal(error)
         )
     took_ms = (clock.monotonic() - began_s) * 1000
+    settings = await _settings(remoting, address)
     return Observation(
         group=group,
         address=address,
         table=table,
         sampled_ms=at_ms + took_ms / 2,
         round_trip_ms=took_ms,
-        settings=await _group_settings(remoting, address),
+        settings={name: text for name, text in settings.items() if name in GROUP_SETTINGS},
+        nameservers=settings.get("nameservers", "").split(";"),
     )
 
 
-async def _group_settings(remoting: RemotingClient, address: str) -> dict[str, str]:
-    """Return a replica's values for the settings that must match across its broker group."""
+async def _settings(remoting: RemotingClient, address: str) -> dict[str, str]:
+    """Return a replica's settings, or none if they cannot be read."""
     response = await _request(remoting, address, RequestCode.GET_BROKER_CONFIG)
     found = read_settings(response.body) if isinstance(response, Command) else {}
     if found.get("access.credentials", "None") != "None":
         found["access.credentials"] = "a file"  # the path may differ between hosts
-    return {name: text for name, text in found.items() if name in GROUP_SETTINGS}
+    return found
 
 
 def _members(observation: Observation) -> dict[str, str]:

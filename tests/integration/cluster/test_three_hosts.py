@@ -46,7 +46,10 @@ def move_to_tls(machine: Machine, address: str) -> None:
         plan.write("\n" + table.replace("/etc/dledger", str(own)))
     # The test has no systemd.
     install, restart, wait = again.strip().splitlines()
-    assert (install, restart) == ("dledger service install", "systemctl restart 'dledger-*'")
+    assert (install, restart) == (
+        "dledger service install",
+        "systemctl restart --all 'dledger-*@*'",
+    )
     machine.run("dledger cluster stop && dledger cluster start --detach --timeout 1")
     assert "ready: broker-a-2" in machine.run(wait)
     assert "broker-a-2 leads" in machine.run(

@@ -2,6 +2,9 @@
 
 from dataclasses import replace
 
+import pytest
+import typer
+
 from cli.commands import doctor
 from cli.diagnosis.checks import Observation, diagnose
 from cli.diagnosis.cluster_status import ClusterStatus
@@ -250,3 +253,40 @@ def test_a_lack_of_inodes_is_reported():
     leader = replica(0, leader=True, diskFull="true", diskFullAt="broker-a-1")
     found = bad([leader, replica(1, diskFreeInodes="0")])
     assert "writes fail; the disk of broker-a-1 has 0 free inodes" in found["disk", Level.PROBLEM]
+
+
+@pytest.mark.parametrize(
+    ("configured", "known", "level"),
+    [
+        ([NS, "old:1"], {}, Level.WARNING),
+        ([NS, "old:1"], {1: "h:1"}, Level.WARNING),
+        ([NS, "old:1"], {0: "h:1"}, Level.PROBLEM),
+        ([NS, "new:1"], {}, Level.PROBLEM),
+        (["alias:1", "alias:2"], {}, Level.PROBLEM),
+    ],
+)
+def test_only_a_nameserver_that_the_leader_does_not_use_may_lack_it(configured, known, level):
+    replicas = [replace(each, nameservers=configured) for each in healthy()]
+    assert list(bad(replicas, {**routes(), "new:1": {"broker-a": known}})) == [("route", level)]
+
+
+def test_only_a_risk_to_availability_prevents_a_restart(monkeypatch):
+    async def look(*_):
+        return ClusterStatus(nameservers=routes(), replicas=replicas)
+
+    monkeypatch.setattr(doctor, "_run_checks", look)
+    replicas = [replace(each, settings={"preferred_leader": each.name}) for each in healthy()]
+    with pytest.raises(typer.Exit):
+        doctor.doctor(nameserver=NS)
+    doctor.doctor(nameserver=NS, before_restart=True)
+    for first in (
+        replica(0),
+        replica(0, leader=True, diskFull="true"),
+        replace(replica(0, silent=True), denial="no"),
+    ):
+        replicas = [first, replica(1), replica(2)]
+        with pytest.raises(typer.Exit):
+            doctor.doctor(nameserver=NS, before_restart=True)
+    replicas = [*healthy()[:2], replica(2, silent=True)]
+    with pytest.raises(typer.Exit):
+        doctor.doctor(nameserver=NS, before_restart=True)
