@@ -26,6 +26,7 @@ export PATH := $(PATH):$(CURDIR)/build/tools
 	bench-all bench-growth bench-peers lint fmt docs site definitions wheel clean
 .PHONY: mutants test-other test-properties interop interop-java interop-go interop-node interop-apache \
 	interop-kombu interop-rabbitmq interop-standstill interop-traces test-late-sockets test-lowest test-realistic
+.PHONY: test-deploy
 
 help:
 	@echo "make demo   a three-replica cluster that survives kill -9 of its leader"
@@ -36,6 +37,7 @@ help:
 	@echo "make test-realistic   the client's tests with two broker groups, users and TLS, and with one group down"
 	@echo "make test-other   the unit tests with another Python, OTHER=3.14"
 	@echo "make test-lowest   the README's commands with the oldest allowed dependencies"
+	@echo "make test-deploy   deploy/ with real Docker, Kubernetes and systemd, in private namespaces (root)"
 	@echo "make jepsen-smoke   clusters of real processes under faults, judged; at most 6 minutes"
 	@echo "make jepsen-full    the same with every fault and workload; about an hour"
 	@echo "make check-checkers   the history checkers against brute force, and their speed"
@@ -115,6 +117,10 @@ test-realistic: $(STAMP)
 	$(BIN)/python $(PYTEST) -p tests.support.realistic_cluster tests/integration/client \
 		tests/integration/celery/test_processes.py
 	$(BIN)/python $(PYTEST) -p tests.support.realistic_cluster --group-down tests/integration/client
+
+# In an isolated machine, whose parts are kept in DEPLOY_CACHE (build/deploy): docs/testing.md
+test-deploy: $(STAMP)
+	VENV=$(VENV) tests/deploy/machine/machine.sh run python -m pytest $(or $(TESTS),tests/deploy)
 
 # Finds races, in the product and in its tests.
 test-late-sockets: $(STAMP)
