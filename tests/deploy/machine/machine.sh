@@ -30,6 +30,8 @@ create_cgroups() {
         mkdir "$child"
         echo "$child" >>"$state/cgroups"
         echo "$mount $controllers" >>"$state/hierarchies"
+        # By default, all processes of the machine together would weigh as much as one outside.
+        [ ! -e "$child/cpu.shares" ] || echo 10240 >"$child/cpu.shares"
         if [ "$controllers" = cpuset ]; then
             for file in cpuset.cpus cpuset.mems; do cat "$child/../$file" >"$child/$file"; done
         fi
