@@ -13,6 +13,7 @@ and `generations` keeps the previous backup if the log does not continue it.
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import shutil
@@ -52,7 +53,7 @@ from dledger.errors import Corruption, CorruptRecordError, DataDirectoryLockedEr
 from dledger.raft.membership import stored_configuration
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.runtime.private_files import make_folder, make_private
-from store.durable_io import make_directory, sync_directory, sync_file
+from store.durable_io import make_directory, open_file, sync_directory, sync_file
 from store.filesystem import OsFileSystem
 from store.log import recovery
 from store.log.commit_log import LOCK_NAME
@@ -83,6 +84,18 @@ class _LogCopy:
     last_index: int
     last_term: int
     end: int
+
+
+class _SourceFileSystem(OsFileSystem):
+    """The replica's file system, which may be mounted read-only."""
+
+    def open(self, path: Path) -> int:
+        try:
+            return super().open(path)
+        except OSError as error:
+            if error.errno != errno.EROFS:
+                raise
+        return open_file(path, os.O_RDONLY)
 
 
 def take_backup(
@@ -329,12 +342,12 @@ def _stage_log(
     """
     staged = target / STAGING / "log"
     # The mark is read first, so that everything below it is in the files listed next.
-    mark = DurableMark.peek(OsFileSystem(), source)
+    mark = DurableMark.peek(_SourceFileSystem(), source)
     bases = sorted(
         base for name in os.listdir(source) if (base := parse_segment_name(name)) is not None
     )
     # The start is read last, because it is raised before a segment is deleted.
-    start = DurableMark.peek_start(OsFileSystem(), source)
+    start = DurableMark.peek_start(_SourceFileSystem(), source)
     if start is not None and bases and start < bases[0]:
         path = source / segment_name(start)
         raise CorruptRecordError(str(path), start, Corruption.MISSING_SEGMENT)
@@ -495,7 +508,7 @@ def back_up_survivor(
     Durability: synced on return.
     """
     log = config.data_directory / "log"
-    members = load_members(OsFileSystem(), log) if log.is_dir() else None
+    members = load_members(_SourceFileSystem(), log) if log.is_dir() else None
     if members is None:
         raise BackupError(f"{config.data_directory} holds no replica's data")
     found = describe(stored_configuration(members))

@@ -544,3 +544,18 @@ def test_a_survivor_is_restored_without_timers_whose_messages_it_lacks(replica, 
     with contextlib.closing(CommitLog.open(new.log, LOG_CONFIG)) as log:
         assert [entry.body for entry in log.read_entries(41, 9, 4096)] == [encode_cancel([lost])]
     assert "lost_delayed_count=1" in caplog.text
+
+
+def test_a_replica_is_copied_from_a_read_only_mount(replica, target, monkeypatch):
+    replica.append(40)
+    replica.snapshot(30)
+    real_open = os.open
+
+    def open_mounted(path, flags, *arguments, **options):
+        if Path(path).is_relative_to(replica.directory) and flags & (os.O_RDWR | os.O_WRONLY):
+            raise OSError(errno.EROFS, "Read-only file system")
+        return real_open(path, flags, *arguments, **options)
+
+    monkeypatch.setattr(os, "open", open_mounted)
+    replica.back_up(target)
+    assert restored_last_index(target) == 40
