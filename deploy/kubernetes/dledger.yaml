@@ -210,6 +210,7 @@ spec:
           # A replica is ready when it votes and has caught up. Evictions wait for that.
           readinessProbe:
             httpGet: {path: /ready, port: metrics, scheme: HTTP}
+            initialDelaySeconds: 45
             periodSeconds: 5
             timeoutSeconds: 3
           lifecycle:

@@ -6,6 +6,9 @@ imagePullSecrets: []
 
 clusterName: DefaultCluster
 clusterDomain: cluster.local
+# A new pod has a new address, and counts as ready only after this time. It must exceed the DNS
+# cache's time to live, or a rollout would replace all pods before clients find the first.
+warmUpSeconds: 45
 
 security:
   # none, permissive, report or enforcing. A running cluster moves one stage at a time.
@@ -36,9 +39,6 @@ brokers:
 
 nameservers:
   replicas: 2
-  # A new pod counts as ready after this time, in which the brokers find its address and register.
-  # It must exceed the time for which the Kubernetes cluster's DNS caches an address.
-  registrationSeconds: 45
   storage: {size: 100Mi, className: ""}
   resources:
     requests: {cpu: 50m, memory: 64Mi}

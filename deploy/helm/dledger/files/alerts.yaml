@@ -192,4 +192,4 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has little memory left"
-          description: Linux will soon end a process, perhaps this replica. dledger_memory_bytes says what it takes itself.
+          description: The host, the container or the service is near its memory limit, so Linux may kill this replica. dledger_memory_bytes shows the replica's own use.

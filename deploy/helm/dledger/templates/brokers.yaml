@@ -46,6 +46,7 @@
           # A replica is ready when it votes and has caught up. Evictions wait for that.
           readinessProbe:
             httpGet: {path: /ready, port: metrics, scheme: {{ $scheme }}}
+            initialDelaySeconds: {{ $.Values.warmUpSeconds }}
             periodSeconds: 5
             timeoutSeconds: 3
           lifecycle:

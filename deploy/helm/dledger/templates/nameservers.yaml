@@ -29,7 +29,7 @@
             tcpSocket: {port: remoting}
             periodSeconds: 5
             timeoutSeconds: 3
-            successThreshold: {{ div .Values.nameservers.registrationSeconds 5 | add1 }}
+            successThreshold: {{ div .Values.warmUpSeconds 5 | add1 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/dledger}
             {{- include "dledger.mounts" . | nindent 12 }}
