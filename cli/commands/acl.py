@@ -336,7 +336,8 @@ def _own_logs() -> list[Path]:
         for replica in plan.replicas():  # a replica may have its own data directory
             found.update(plan.config(replica).data_directory.glob(f"{FILE_NAME}*"))
     for folder in folders:
-        found.update(folder.glob(f"*/{FILE_NAME}*"))
+        # In a container, a nameserver has the whole data directory.
+        found.update(folder.glob(f"*/{FILE_NAME}*"), folder.glob(f"{FILE_NAME}*"))
     if not found:
         searched = " or ".join(map(str, folders))
         raise UsageError(f"found no {FILE_NAME} under {searched}; give the audit logs as arguments")

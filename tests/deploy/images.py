@@ -53,7 +53,9 @@ def part(name: str) -> Path:
 def start_docker() -> None:
     """Start Docker, with the base image and the packages that deploy/Dockerfile needs."""
     _install_plugins()
-    daemon("dockerd", "dockerd", f"--bip={BRIDGE}/16", f"--dns={BRIDGE}", "--storage-driver=overlay2")
+    daemon(
+        "dockerd", "dockerd", f"--bip={BRIDGE}/16", f"--dns={BRIDGE}", "--storage-driver=overlay2"
+    )
     eventually(lambda: succeeds("docker", "version"), lambda: daemon_log("dockerd"))
     server = [sys.executable, "-m", "http.server", PACKAGES_PORT]
     daemon("packages", *server, "--bind", BRIDGE, "--directory", part(""))
