@@ -18,13 +18,14 @@ RUN groupadd --system --gid 10001 dledger \
  && install -d -o dledger -g dledger /var/lib/dledger \
  && install -d /etc/dledger
 # A container has its addresses for itself: whatever reaches it is meant for it.
-ENV PATH=/opt/dledger/bin:$PATH DLEDGER_BROKER__LISTEN_HOST=0.0.0.0
+ENV PATH=/opt/dledger/bin:$PATH DLEDGER_BROKER__LISTEN_HOST=0.0.0.0 DLEDGER_UP_EXPOSE=auto
 USER 10001:10001
 WORKDIR /var/lib/dledger
 VOLUME /var/lib/dledger
 # Nameserver; clients, other replicas, metrics and gRPC of a broker.
 EXPOSE 9876 10911 10912 10913 8081
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=10s --timeout=3s --start-period=60s CMD ["python", "/opt/dledger/healthy.py"]
+HEALTHCHECK --interval=10s --timeout=10s --start-period=60s CMD ["python", "/opt/dledger/healthy.py"]
 ENTRYPOINT ["dledger"]
-CMD ["--help"]
+# A whole cluster, because the service containers of some CI systems cannot be given a command.
+CMD ["up", "--no-console", "--timeout=120"]

@@ -10,9 +10,7 @@ name: dledger
 
 x-server: &server
   image: dledger
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
+  pull_policy: never  # remove this for an image from a registry
   restart: unless-stopped
   stop_grace_period: 60s
   read_only: true
@@ -22,12 +20,14 @@ x-server: &server
   configs: &plan
     - source: plan
       target: /etc/dledger/dledger.toml
-  ulimits:
-    nofile: 1048576
 
 services:
   nameserver-0:
     <<: *server
+    # One service builds the image for all, because concurrent builds of one tag fail.
+    build:
+      context: ..
+      dockerfile: deploy/Dockerfile
     hostname: nameserver-0
     command: &nameserver
       - nameserver
@@ -58,6 +58,8 @@ services:
     volumes: ["broker-a-2:/var/lib/dledger"]
   cli:
     image: dledger
+    pull_policy: never
+    command: [--help]
     profiles: [cli]
     configs: *plan
     healthcheck: {disable: true}

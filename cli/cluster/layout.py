@@ -134,17 +134,30 @@ class LocalLayout(Layout):
         joining: The broker group whose `dledger broker-group add` has not finished.
         retired: Former broker groups. Their names and ports are not reused, since running clients
             may still associate them with the old offsets.
+        exposed_host: The host at which clients on other machines reach the replicas, or None if
+            the cluster listens only on loopback. Raft and registrations always use loopback.
     """
 
     spec: ClusterSpec
     joining: str | None = None
     retired: tuple[GroupLayout, ...] = ()
+    exposed_host: str | None = None
+
+    @property
+    def listen_host(self) -> str:
+        """The address on which the servers listen."""
+        return "0.0.0.0" if self.exposed_host else HOST
+
+    @property
+    def client_host(self) -> str:
+        """The host in the replicas' addresses for clients."""
+        return self.exposed_host or HOST
 
     @property
     def grpc_endpoints(self) -> str:
         """The gRPC addresses of the first broker group, as `host:port;host:port`."""
         ports = [replica.grpc_port for replica in self.groups[0].replicas]
-        return ";".join(f"{HOST}:{port}" for port in ports if port)
+        return ";".join(f"{self.client_host}:{port}" for port in ports if port)
 
 
 class ReplicaPorts(NamedTuple):
@@ -227,7 +240,22 @@ def with_group(layout: LocalLayout, replicas: int) -> LocalLayout:
     if number >= GROUPS_MAX:
         raise UsageError(f"all {GROUPS_MAX} names for broker groups were used in this cluster")
     group = _local_group(number, replicas, port, port + 2 * replicas)
-    return replace(layout, spec=spec, groups=(*layout.groups, group), joining=group.name)
+    grown = replace(layout, spec=spec, groups=(*layout.groups, group), joining=group.name)
+    return with_exposed_host(grown, layout.exposed_host)
+
+
+def with_exposed_host(layout: LocalLayout, host: str | None) -> LocalLayout:
+    """Return the layout with every replica's client address on `host`, or on loopback for None."""
+    layout = replace(layout, exposed_host=host)
+    for group in layout.groups:
+        moved = (replace(r, address=on_host(r.address, layout.client_host)) for r in group.replicas)
+        layout = with_replicas(layout, group, tuple(moved))
+    return layout
+
+
+def on_host(address: str, host: str) -> str:
+    """Return the address with the same port on another host."""
+    return join_address(host, int(address.rpartition(":")[2]))
 
 
 def without_group(layout: LocalLayout, name: str) -> LocalLayout:
@@ -254,7 +282,7 @@ def with_replica(layout: LocalLayout, group_name: str) -> tuple[LocalLayout, Rep
     port = next_port(layout, 3)
     replica = ReplicaLayout(
         id=next(name for name in names if name not in taken),
-        address=f"{HOST}:{port}",
+        address=f"{layout.client_host}:{port}",
         raft_address=f"{HOST}:{port + 1}",
         grpc_port=port + 2,
     )

@@ -23,7 +23,9 @@ from cli.cluster.layout import (
     ClusterSpec,
     LocalLayout,
     ReplicaLayout,
+    on_host,
     plan,
+    with_exposed_host,
     with_group,
     with_replica,
     without_group,
@@ -37,6 +39,7 @@ from cli.cluster.local_files import (
     follow_move,
     load_layout,
     locked,
+    save_hosts,
     save_layout,
 )
 from cli.cluster.ports import check_ports, is_port_free
@@ -116,7 +119,9 @@ class LocalCluster(HostServers):
     def plans(self) -> list[ProcessPlan]:
         """Return the launch specification of each process, nameservers first."""
         plans = [
-            nameserver_process(self.directory / entry.id, entry.address)
+            nameserver_process(
+                self.directory / entry.id, on_host(entry.address, self.layout.listen_host)
+            )
             for entry in self.layout.nameservers
         ]
         for _, replica in self.layout.replicas():
@@ -162,6 +167,27 @@ class LocalCluster(HostServers):
         existing = load_layout(self.directory)
         if existing is not None:
             self.layout, self.is_new = existing, False
+
+    def expose(self, host: str | None) -> None:
+        """Set the layout's `exposed_host` for the next start. None leaves a running cluster as is.
+
+        Raises:
+            UsageError: The cluster is running with another host.
+            CommandError: The directory is locked or not writable.
+        """
+        if host == self.layout.exposed_host:
+            return
+        with self._locked():
+            if len(self._supervisor.missing(self.plans())) < len(self.plans()):
+                if host is None:
+                    return
+                raise UsageError(
+                    f"the cluster in {self.directory} is running without --expose {host}: stop it "
+                    "with `dledger down` first"
+                )
+            self.layout = with_exposed_host(self.layout, host)
+            if not self.is_new:
+                save_hosts(self.directory, self.layout)
 
     def add_group(self, replicas: int) -> str:
         """Add a broker group and start it, along with any other stopped process.

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any
 
 from cli.cluster.layout import (
-    HOST,
     ClusterSpec,
     GroupLayout,
     LocalLayout,
@@ -29,6 +28,7 @@ from cli.cluster.layout import (
     ReplicaLayout,
     find_group,
     next_port,
+    on_host,
     with_replicas,
     without_nones,
 )
@@ -41,6 +41,7 @@ from store.durable_io import sync_directory
 
 FORMAT_VERSION = 1
 LOCK_NAME = "lock"
+_SHARED_HOST = "127.0.0.2"
 _RESTORING = "restoring"
 _POLL_S = 0.03
 # The keys of broker.toml that a new replica does not take from an existing one.
@@ -134,7 +135,9 @@ def save_layout(
                 continue
             home = directory / replica.id
             make_folder(home)
-            shared = _shared_address(directory, group, new_replicas)
+            shared = (
+                None if layout.exposed_host else _shared_address(directory, group, new_replicas)
+            )
             own = broker_settings(layout, group, replica, home, shared)
             text = render_toml({**own, **_inherited(directory, layout, group, new_replicas)})
             write_atomic(home / "broker.toml", text.encode())
@@ -196,6 +199,31 @@ def follow_move(directory: Path, layout: LocalLayout) -> None:
         raise CommandError(
             f"cannot update the cluster's files after the move to {directory}: {error}"
         ) from error
+
+
+def save_hosts(directory: Path, layout: LocalLayout) -> None:
+    """Save a layout whose `exposed_host` has changed, keeping the replicas' other settings.
+
+    Raises:
+        CommandError: A file cannot be read or written.
+    """
+    import tomlkit
+
+    try:
+        for group, replica in layout.replicas():
+            path = directory / replica.id / "broker.toml"
+            document: Any = tomlkit.parse(read_config_text(path))
+            document["listen_host"] = layout.listen_host
+            for entry in document["replicas"]:
+                entry["address"] = on_host(entry["address"], layout.client_host)
+            if layout.exposed_host:  # other machines cannot reach it, and its port is taken
+                document.pop("shared_address", None)
+            else:
+                document["shared_address"] = on_host(group.replicas[0].address, _SHARED_HOST)
+            write_atomic(path, document.as_string().encode())
+    except (OSError, ValueError, KeyError, ConfigError) as error:
+        raise CommandError(f"cannot change the addresses in {directory}: {error}") from error
+    save_layout(directory, layout, new_replicas=[])
 
 
 def add_grpc_ports(
@@ -286,6 +314,7 @@ def load_layout(directory: Path) -> LocalLayout | None:
             groups=tuple(map(_group_layout, content["groups"])),
             joining=content.get("joining"),
             retired=tuple(map(_group_layout, content.get("retired", ()))),
+            exposed_host=content.get("exposed_host"),
         )
     except FileNotFoundError:
         return None
@@ -313,7 +342,7 @@ def broker_settings(
         "broker_name": group.name,
         "replica_id": replica.id,
         "data_directory": str(home.resolve()),
-        "listen_host": HOST,
+        "listen_host": layout.listen_host,
         **({"grpc_port": replica.grpc_port} if replica.grpc_port else {}),
         **({"shared_address": shared_address} if shared_address else {}),
         "nameservers": [entry.address for entry in layout.nameservers],
@@ -396,4 +425,4 @@ def _shared_address(
         if other.id not in new_replicas and path.exists():
             address = _read_settings(path).get("shared_address")
             return None if address is None else str(address)
-    return f"127.0.0.2:{group.replicas[0].address.rpartition(':')[2]}"
+    return on_host(group.replicas[0].address, _SHARED_HOST)

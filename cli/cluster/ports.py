@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from cli.cluster.layout import HOST, LocalLayout
+from cli.cluster.layout import HOST, LocalLayout, on_host
 from cli.errors import CommandError, PortTakenError
 
 _OUTGOING_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -27,7 +27,7 @@ def check_ports(layout: LocalLayout, names: Collection[str], *, is_planned: bool
         PortTakenError: A port is unavailable.
     """
     for address, what in _needed(layout, names):
-        check_port_free(address, what, is_planned=is_planned)
+        check_port_free(on_host(address, layout.listen_host), what, is_planned=is_planned)
 
 
 def _needed(layout: LocalLayout, names: Collection[str]) -> Iterator[tuple[str, str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -16,7 +17,7 @@ from typing import Annotated, Any
 import typer
 
 from cli.cluster import START_TIMEOUT_S, STOP_GRACE_S, LocalCluster
-from cli.cluster.layout import DEFAULT_PORT_BASE, ClusterSpec
+from cli.cluster.layout import DEFAULT_PORT_BASE, HOST, ClusterSpec
 from cli.cluster.local_files import load_layout
 from cli.cluster.processes import StopResult, servers_in
 from cli.cluster.status import (
@@ -59,12 +60,17 @@ Groups = Annotated[
     typer.Option(
         "--broker-groups",
         "--groups",
+        envvar="DLEDGER_UP_BROKER_GROUPS",
         help=("Number of broker groups, each with its own leader. Default: 1."),
     ),
 ]
 Replicas = Annotated[
     int | None,
-    typer.Option("--replicas", help=("Replicas per broker group: 1, 3 or 5. Default: 3.")),
+    typer.Option(
+        "--replicas",
+        envvar="DLEDGER_UP_REPLICAS",
+        help=("Replicas per broker group: 1, 3 or 5. Default: 3."),
+    ),
 ]
 Nameservers = Annotated[
     int | None, typer.Option("--nameservers", help=("Number of nameservers. Default: 1."))
@@ -73,6 +79,7 @@ PortBase = Annotated[
     int | None,
     typer.Option(
         "--port-base",
+        envvar="DLEDGER_UP_PORT_BASE",
         help=(f"First of the cluster's consecutive ports. Default: {DEFAULT_PORT_BASE}."),
     ),
 ]
@@ -83,6 +90,18 @@ Flush = Annotated[
         help=(
             "When to acknowledge a message: sync (default), once a majority has it on "
             "disk; async, once a majority has it in the page cache."
+        ),
+    ),
+]
+Expose = Annotated[
+    str | None,
+    typer.Option(
+        "--expose",
+        envvar="DLEDGER_UP_EXPOSE",
+        metavar="HOST",
+        help=(
+            "Listen on all interfaces, without authentication, and direct clients to HOST. auto: "
+            "the address of this machine's host name. Default: listen only on loopback."
         ),
     ),
 ]
@@ -111,6 +130,7 @@ def up(
     data: DataOption = DEFAULT_DATA,
     port_base: PortBase = None,
     flush: Flush = None,
+    expose: Expose = None,
     detach: Detach = False,
     console: UpConsole = None,
     timeout: Timeout = START_TIMEOUT_S,
@@ -131,6 +151,7 @@ def up(
     )
     began = time.monotonic()
     cluster = LocalCluster(data, spec)
+    cluster.expose(None if expose is None else _exposed_host(expose))
     web_console = BackgroundConsole(cluster.directory)
     with stop_signals(detach) as stopping:
         started = cluster.start()
@@ -230,6 +251,21 @@ def _spec(data: Path, requested: dict[str, int], flush: str | None) -> ClusterSp
     if flush is not None and flush != has_flush:
         raise UsageError(f"{data} holds a cluster with --flush {has_flush}, not {flush}")
     return replace(existing.spec, settings={**existing.spec.settings, **settings})
+
+
+def _exposed_host(option: str) -> str:
+    """Return the host that `--expose` names. The replicas connect to it too, so it must resolve."""
+    name = socket.gethostname() if option == "auto" else option
+    try:
+        address = None if ":" in name else socket.gethostbyname(name)
+    except (OSError, UnicodeError):
+        address = HOST if option == "auto" else None  # a container may have no network
+    if address is None or address == "0.0.0.0":
+        raise UsageError(
+            f"--expose {option!r} is invalid: pass auto, or the IPv4 address or name at which "
+            "clients reach this machine, without a port; a name must also resolve here"
+        )
+    return address if option == "auto" else option
 
 
 def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> None:

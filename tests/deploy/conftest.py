@@ -1,7 +1,6 @@
 """Fixtures of `make test-deploy`, which runs pytest inside an isolated machine."""
 
 import os
-import shutil
 import sys
 from pathlib import Path
 
@@ -73,10 +72,7 @@ def kubernetes(image: str, old_image: str) -> KubernetesNode:
 
 
 def _build_wheel(source: Path, directory: Path) -> Path:
-    for file in images.build_context(source):
-        copy = directory / file.relative_to(source)
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(file, copy)
+    images.copy_build_context(source, directory)
     build = [sys.executable, "-m", "build", "--wheel", "--no-isolation"]
     run(*build, cwd=directory, env={"PYTHONPATH": ""})
     return next(directory.glob("dist/*.whl"))

@@ -97,6 +97,14 @@ def build_context(source: Path) -> list[Path]:
     return sorted(path for path in paths if path.is_file() and "__pycache__" not in path.parts)
 
 
+def copy_build_context(source: Path, directory: Path) -> None:
+    """Copy the files that a build needs into a writable directory."""
+    for file in build_context(source):
+        copy = directory / file.relative_to(source)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(file, copy)
+
+
 def host() -> str:
     """Build the image of a host with systemd. Run it with `HOST_OPTIONS`."""
     return _from_parts(

@@ -31,13 +31,20 @@ def test_deployed_plans_match_the_generated_plans() -> None:
 
 
 def test_containers_run_valid_cli_commands() -> None:
-    commands = [each["command"] for each in compose()["services"].values() if "command" in each]
+    commands = [each["command"] for each in compose()["services"].values() if "hostname" in each]
     assert len(commands) == 5
     runner = CliRunner()
     for command in commands:
         shown = runner.invoke(app, [*command[:2], "--help"], env={"COLUMNS": "200"}).output
         for argument in filter(lambda word: word.startswith("-"), command[2:]):
             assert argument.partition("=")[0] in shown, command
+
+
+def test_compose_builds_the_image_once_and_demands_no_limits() -> None:
+    services = compose()["services"].values()
+    assert sum("build" in each for each in services) == 1
+    assert {each["pull_policy"] for each in services} == {"never"}
+    assert not any("ulimits" in each for each in services)
 
 
 def test_compose_volumes_and_hostnames_match_the_service_names() -> None:
