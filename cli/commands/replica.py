@@ -115,17 +115,17 @@ def wait(
     """Wait until this host's replicas are up to date, before you restart the next host.
 
     A replica is up to date when it is a voter and has applied everything committed before this
-    command started.
+    command started. On a host that has only a nameserver, the command succeeds at once.
     """
     targets = [each for each in _local_replicas(cluster, data) if replica in (None, each.id)]
-    if not targets:
-        raise UsageError(f"no replica {replica or ''} is on this host".replace("  ", " "))
+    if not targets and replica is not None:
+        raise UsageError(f"no replica {replica} is on this host")
     wait_ready(targets, timeout, print_notice)
     names = [entry.id for entry in targets]
     if json_output:
         print_json({"ready": names})
     else:
-        print_line(f"ready: {', '.join(names)}")
+        print_line(f"ready: {', '.join(names) or 'this host has no replica'}")
 
 
 def _local_replicas(cluster: Path | None, data: Path) -> list[ReplicaTarget]:
