@@ -35,6 +35,7 @@ help:
 	@echo "make test-properties   properties with many more examples, for a night; TIMES=50"
 	@echo "make test-late-sockets   the tests while sockets are ready late by chance; SEED=1"
 	@echo "make test-realistic   the client's tests with two broker groups, users and TLS, and with one group down"
+	@echo "make test-windows   the client's tests under Wine (micromamba; root on Debian to install Wine)"
 	@echo "make test-other   the unit tests with another Python, OTHER=3.14"
 	@echo "make test-lowest   the README's commands with the oldest allowed dependencies"
 	@echo "make test-deploy   deploy/ with real Docker, Kubernetes and systemd, in private namespaces (root)"
@@ -105,6 +106,12 @@ test-lowest: $(STAMP)
 	build/venv-lowest/bin/python -m pip install --quiet --disable-pip-version-check --no-deps .
 	@rm -rf dledger_mq.egg-info
 	build/venv-lowest/bin/python tests/readme.py
+
+# The client's tests in a Windows Python under Wine, against servers on Linux: docs/platforms.md
+.PHONY: test-windows
+test-windows: $(STAMP)
+	PATH="$(abspath $(BIN)):$$PATH" tests/platforms/setup_wine.sh
+	PYTHONPATH=. $(BIN)/python -m tests.platforms.wine -q $(TESTS)
 
 # Properties with so many times the examples that the tests try, and others each time.
 TIMES ?= 50
@@ -184,6 +191,7 @@ lint: $(STAMP)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
+	$(BIN)/python tests/platforms/check_types.py
 	$(BIN)/lint-imports
 
 fmt: $(STAMP)

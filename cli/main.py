@@ -8,6 +8,7 @@ import logging
 import os
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -51,6 +52,7 @@ from cli.output import open_outputs, print_line, print_notice
 from cli.runner import finish
 from dledger.errors import ConfigError, DLedgerError, InvariantError, NotPermittedError
 from dledger.runtime.logs import TextFormatter
+from dledger.runtime.platforms import RUNS_SERVERS, no_servers_text
 from dledger.tls.config import VARIABLE
 from dledger.version import VERSION
 
@@ -66,6 +68,14 @@ _DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 # Alternative command names, which are accepted but not listed in `--help`.
 ALIASES: Final = {"group": "broker-group"}
 
+# The commands that run servers on this machine or work on their files.
+SERVER_COMMANDS: Final = (
+    *("up", "down", "demo", "backup", "restore", "broker start", "nameserver start"),
+    *("cluster init", "cluster start", "cluster stop", "service install", "service remove"),
+    *("broker-group add-replica", "replica rebuild"),
+    *("jepsen run", "jepsen sim", "jepsen matrix", "jepsen controls"),
+)
+
 
 class CommandGroup(TyperGroup):
     """A command group that resolves `ALIASES` and keeps Python types out of `--help`.
@@ -79,12 +89,19 @@ class CommandGroup(TyperGroup):
         command = super().get_command(ctx, name)
         if command is not None:
             _hide_python_types(command, ctx)
+            words = name if ctx is None or ctx.parent is None else f"{self.name} {name}"
+            if not RUNS_SERVERS and words in SERVER_COMMANDS:
+                command.callback = partial(_refuse_server_command, words)
         return command
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Print the help of the command group, without Python types."""
         _hide_python_types(self, ctx)
         super().format_help(ctx, formatter)
+
+
+def _refuse_server_command(words: str, /, **_options: object) -> None:
+    raise CommandError(no_servers_text(f"`dledger {words}`"), ExitCode.USAGE)
 
 
 def _hide_python_types(command: Any, context: Any) -> None:

@@ -59,6 +59,8 @@ def open_outputs() -> None:
     if sys.stderr is None:
         sys.stderr = open(2, "w", encoding="utf-8")  # noqa: SIM115
     if isinstance(sys.stdout, io.TextIOWrapper):
+        if sys.platform == "win32":  # redirected output would be in the local code page
+            sys.stdout.reconfigure(encoding="utf-8", newline="\n")
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
@@ -72,10 +74,14 @@ def write_out(data: bytes | bytearray) -> None:
         raise OSError(errno.EBADF, "standard output is closed")
     out = sys.stdout.buffer
     rest = memoryview(data)
-    while rest:
-        # An unbuffered stream (PYTHONUNBUFFERED) may do a partial write.
-        rest = rest[out.write(rest) :]
-    out.flush()
+    try:
+        while rest:
+            # An unbuffered stream (PYTHONUNBUFFERED) may do a partial write.
+            rest = rest[out.write(rest) :]
+        out.flush()
+    except OSError as error:
+        _raise_if_pipe_closed(error)
+        raise
 
 
 def print_notice(text: str) -> None:
@@ -138,8 +144,18 @@ def is_interactive() -> bool:
 
 
 def _print(text: str) -> None:
-    sys.stdout.write(text + "\n")
-    sys.stdout.flush()
+    try:
+        sys.stdout.write(text + "\n")
+        sys.stdout.flush()
+    except OSError as error:
+        _raise_if_pipe_closed(error)
+        raise
+
+
+def _raise_if_pipe_closed(error: OSError) -> None:
+    """Raise `BrokenPipeError` for the EINVAL with which Windows reports a pipe without a reader."""
+    if sys.platform == "win32" and error.errno == errno.EINVAL:
+        raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE)) from error
 
 
 def _print_wrapped(

@@ -4,19 +4,34 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
+import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from dledger.errors import DiskFailureError
 from dledger.runtime.private_files import PRIVATE, make_folder
 from store.reserved_descriptors import RESERVED_DESCRIPTORS
 
+if sys.platform != "win32":
+    import fcntl
+
 NO_SPACE_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 # Transient shortages of descriptors or memory. They do not indicate a disk failure.
 SHORTAGE_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 _CANNOT_ALLOCATE_ERRNOS = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 _ZEROS = bytes(1 << 20)
+_flushes_drive = True
+
+
+def skip_drive_flushes() -> None:
+    """Let syncs on macOS stop at the drive's cache, which a power loss erases.
+
+    Only for the test cluster, which has a private copy of this module and temporary data. A flush
+    takes tens of milliseconds, so that a few in a row would exceed its election timeout.
+    """
+    global _flushes_drive
+    _flushes_drive = False
 
 
 def open_file(path: Path, flags: int) -> int:
@@ -26,18 +41,22 @@ def open_file(path: Path, flags: int) -> int:
 
 def sync_file(file: int) -> None:
     """Make the file's content and length durable."""
+    _sync(file, getattr(os, "fdatasync", os.fsync))
+
+
+def _sync(file: int, plain_sync: Callable[[int], None]) -> None:
     full = getattr(fcntl, "F_FULLFSYNC", None)
-    if full is not None:
+    if full is not None and _flushes_drive:
         fcntl.fcntl(file, full)  # on macOS, fsync does not flush the drive's cache
     else:
-        os.fdatasync(file)
+        plain_sync(file)
 
 
 def sync_directory(path: Path) -> None:
     """Make the directory's entries durable."""
     directory = _open_directory(path)
     try:
-        os.fsync(directory)
+        _sync(directory, os.fsync)
     finally:
         os.close(directory)
 
@@ -100,7 +119,7 @@ def replace_file(path: Path, data: bytes) -> None:
             temporary.unlink(missing_ok=True)
             raise
         try:
-            os.fsync(directory)
+            _sync(directory, os.fsync)
         except OSError as error:
             raise DiskFailureError(f"the new {path} could not be made durable: {error}") from error
     finally:

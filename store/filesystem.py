@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import mmap
 import os
 from collections.abc import Sequence
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Protocol
 
 from dledger.errors import DataDirectoryLockedError
+from dledger.runtime.file_locks import try_lock
 from store import durable_io
 from store.reserved_descriptors import RESERVED_DESCRIPTORS
 
@@ -264,15 +264,14 @@ class _OsFileLock:
     def __init__(self, path: Path) -> None:
         self._file = durable_io.open_file(path, os.O_RDWR | os.O_CREAT)
         try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            owner = os.pread(self._file, 32, 0).decode("ascii", "replace").strip() or "unknown"
+            if not try_lock(self._file):
+                owner = os.pread(self._file, 32, 0).decode("ascii", "replace").strip() or "unknown"
+                raise DataDirectoryLockedError(
+                    f"data directory {path.parent} is in use by another process (pid {owner})"
+                )
+        except BaseException:
             os.close(self._file)
-            if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
-                raise
-            raise DataDirectoryLockedError(
-                f"data directory {path.parent} is in use by another process (pid {owner})"
-            ) from error
+            raise
         # The pid is only informational, so a full disk must not prevent the start.
         with contextlib.suppress(OSError):
             os.ftruncate(self._file, 0)

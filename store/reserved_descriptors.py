@@ -53,7 +53,7 @@ class ReservedDescriptors:
     def _refill(self) -> None:
         while len(self._held) < self._wanted:
             try:
-                self._held.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
+                self._held.append(os.open(os.devnull, os.O_RDONLY))
             except OSError:
                 return  # the next successful `use` tries again
 

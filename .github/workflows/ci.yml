@@ -35,3 +35,33 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: python -m pip install -r tests/platforms/requirements.txt
+      - name: Test the client, the command, `dledger up` and the fixtures
+        run: >-
+          python -m pytest -q tests/integration/platforms tests/unit/client
+          tests/integration/testing/test_plugin.py tests/integration/client/test_examples.py
+
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: python -m pip install -r tests/platforms/requirements.txt
+      - name: Test the client and the command, as far as that needs no servers on Linux
+        run: python -m pytest -q -p tests.platforms.windows

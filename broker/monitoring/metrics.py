@@ -11,7 +11,7 @@ and without a unit suffix: RocketMQ's documentation omits the suffix, and its ex
 from __future__ import annotations
 
 import math
-import resource
+import mmap
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from pathlib import Path
@@ -107,8 +107,10 @@ def _process_memory() -> int:
     try:
         _, resident, shared, *_ = map(int, _STATM.read_bytes().split())
     except (OSError, ValueError):  # not Linux
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-    return (resident - shared) * resource.getpagesize()
+        import psutil
+
+        return psutil.Process().memory_info().rss
+    return (resident - shared) * mmap.PAGESIZE
 
 
 _NODE: Final = ("cluster", "node_type", "node_id")

@@ -101,8 +101,8 @@ class HostServers(ABC):
         """Stop one process."""
         return self._supervisor.stop_all([self._plan(name)], grace_s)
 
-    def kill(self, name: str, number: signal.Signals = signal.SIGKILL) -> int:
-        """Send a signal (SIGKILL, SIGSTOP, SIGCONT) to a process and return its pid.
+    def kill(self, name: str, number: signal.Signals | None = None) -> int:
+        """Send a signal, by default SIGKILL, to a process and return its pid.
 
         For SIGKILL, wait until the process has exited.
 
@@ -110,6 +110,7 @@ class HostServers(ABC):
             CommandError: The process is not running.
         """
         process = self._plan(name)
+        number = signal.SIGKILL if number is None else number
         pid = self._supervisor.signal(process, number)
         if pid is None:
             raise CommandError(f"{name} is not running")

@@ -60,6 +60,7 @@ from cli.cluster.status import (
 )
 from cli.errors import CommandError, StartError, UsageError
 from dledger.clock import Clock
+from dledger.runtime.platforms import RUNS_SERVERS
 from dledger.runtime.start_progress import Progress, parse_progress
 
 START_TIMEOUT_S = 30.0
@@ -86,6 +87,11 @@ class LocalCluster(HostServers):
             UsageError: The directory contains no cluster and `spec` is None.
             CommandError: The directory cannot be read.
         """
+        if not RUNS_SERVERS:  # a directory that is shared with WSL or a container
+            raise UsageError(
+                f"the servers in {directory} cannot be managed from Windows: run this command "
+                "where they run, or pass --nameserver"
+            )
         directory = Path(directory).resolve()
         existing = load_layout(directory)
         if existing is None and spec is None:

@@ -9,7 +9,6 @@ DIR/broker-a-0/{broker.toml,pid,broker.log,log/,state/}
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import time
@@ -36,6 +35,7 @@ from cli.errors import CommandError, UsageError
 from dledger.clock import Clock
 from dledger.config import expand_path, read_config_text, read_toml, render_toml
 from dledger.errors import ConfigError
+from dledger.runtime.file_locks import try_lock
 from dledger.runtime.private_files import PRIVATE, make_folder, make_private, write_atomic
 from store.durable_io import sync_directory
 
@@ -74,11 +74,11 @@ def locked(directory: Path, clock: Clock, wait_s: float = 0.0) -> Iterator[None]
     """
     with _writing(directory):
         lock_path = directory / LOCK_NAME
-        handle = os.open(lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE)
+        handle = os.open(lock_path, os.O_RDWR | os.O_CREAT, PRIVATE)
         make_private([lock_path, layout_path(directory)])
     try:
         deadline = clock.monotonic() + wait_s
-        while not _lock(handle):
+        while not try_lock(handle):
             if clock.monotonic() >= deadline:
                 text = "another `dledger` command is starting or stopping the cluster in"
                 raise CommandError(f"{text} {directory}")
@@ -86,14 +86,6 @@ def locked(directory: Path, clock: Clock, wait_s: float = 0.0) -> Iterator[None]
         yield
     finally:
         os.close(handle)
-
-
-def _lock(handle: int) -> bool:
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 @contextmanager

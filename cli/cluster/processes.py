@@ -4,8 +4,9 @@ A process is identified by its pid file *and* by its command line or working dir
 alone may have been reused, and an unrelated process must never be signalled.
 
 A server of `dledger up` runs in its own subdirectory of the data directory. That identifies it even
-if its pid file was never written or the directory was moved or deleted. This needs Linux's `/proc`;
-other systems rely on pid files.
+if its pid file was never written or the directory was moved or deleted.
+
+psutil is imported on first use, because most commands look at no process.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from cli.errors import CommandError
 from dledger.clock import Clock
 from dledger.programs import HOME
 from dledger.runtime.logs import LOG_FILE_VARIABLE, rotate_if_full
+from dledger.runtime.platforms import IS_LINUX
 from dledger.runtime.private_files import (
     close_to_others,
     make_folder,
@@ -44,7 +46,8 @@ class ServerProcess:
     Attributes:
         module: `broker` or `nameserver`.
         folder: The working directory.
-        is_orphaned: Whether the working directory was deleted, even if it was created again.
+        is_orphaned: Whether the working directory was deleted. Linux notices that even if it was
+            created again.
     """
 
     pid: int
@@ -55,14 +58,14 @@ class ServerProcess:
 
 def servers_in(directory: Path) -> Iterator[ServerProcess]:
     """Yield the servers running in the subdirectories of a data directory."""
-    for entry in Path("/proc").glob("[0-9]*"):
-        folder, is_orphaned = _working_folder(int(entry.name))
+    import psutil
+
+    for pid in psutil.pids():
+        folder, is_orphaned = _working_folder(pid)
         if folder is None or folder.parent != directory:
             continue
-        for module in SERVERS.intersection(command_line(int(entry.name))):
-            yield ServerProcess(
-                pid=int(entry.name), module=module, folder=folder, is_orphaned=is_orphaned
-            )
+        for module in SERVERS.intersection(command_line(pid)):
+            yield ServerProcess(pid=pid, module=module, folder=folder, is_orphaned=is_orphaned)
 
 
 def runs_in(pid: int, folder: Path) -> bool:
@@ -72,20 +75,29 @@ def runs_in(pid: int, folder: Path) -> bool:
 
 def command_line(pid: int) -> list[str]:
     """Return a process's arguments, or [] if it has exited, is a zombie or is unreadable."""
+    import psutil
+
     try:
-        raw = Path(f"/proc/{pid}/cmdline").read_bytes()
-        return [os.fsdecode(part) for part in raw.split(b"\0") if part]
-    except OSError:
-        if Path("/proc/self/cmdline").exists():
-            return []
-    done = subprocess.run(
-        ["/bin/ps", "-ww", "-o", "command=", "-p", str(pid)], capture_output=True, check=False
-    )
-    return os.fsdecode(done.stdout).split()
+        return psutil.Process(pid).cmdline()
+    except (psutil.Error, OSError):
+        return []
 
 
 def _working_folder(pid: int) -> tuple[Path | None, bool]:
-    """Return a process's working directory, or None, and whether it was deleted.
+    """Return a process's working directory, or None, and whether it was deleted."""
+    import psutil
+
+    if IS_LINUX:
+        return _working_folder_by_inode(pid)
+    try:
+        path = psutil.Process(pid).cwd()
+    except (psutil.Error, OSError):
+        return None, False
+    return (Path(path), not os.path.exists(path)) if path else (None, False)
+
+
+def _working_folder_by_inode(pid: int) -> tuple[Path | None, bool]:
+    """Return the same on Linux, where two directories with one path can be told apart.
 
     A process in a container may have the same path for a different directory, which yields None.
     """

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import os
-import pwd
 import shutil
 import stat
 import sys
@@ -212,6 +211,8 @@ def _check_system(program: str) -> None:
 
 
 def _make_user(name: str, home: Path) -> None:
+    import pwd  # Windows has no such module
+
     try:
         pwd.getpwnam(name)
     except KeyError:

@@ -49,6 +49,7 @@ from cli.output import (
 )
 from cli.shell_quoting import command_line
 from cli.web.background import BackgroundConsole, is_installed
+from dledger.runtime.platforms import HANGUP
 from dledger.tls.expiry import WARNING_DAYS
 
 _WATCH_S = 1.0
@@ -341,7 +342,7 @@ def stop_signals(detach: bool) -> Iterator[threading.Event]:
             raise KeyboardInterrupt
         stopping.set()
 
-    numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+    numbers = (signal.SIGINT, signal.SIGTERM, HANGUP)
     previous = {number: signal.signal(number, request_stop) for number in numbers}
     try:
         yield stopping

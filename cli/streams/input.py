@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-import select
 import sys
 import threading
 import time
@@ -13,6 +11,7 @@ from collections.abc import Callable
 from typing import BinaryIO
 
 from cli.errors import CommandError
+from cli.streams.sources import Source
 from dledger.config import expand_path
 
 _READ_BYTES = 256 * 1024
@@ -44,8 +43,7 @@ class Input:
     """
 
     def __init__(self, source: BinaryIO) -> None:
-        self._descriptor = source.fileno()
-        self._stop_read_fd, self._stop_write_fd = os.pipe()
+        self._source = Source(source)
         self._is_stopped = False
 
     def close(self) -> None:
@@ -56,7 +54,7 @@ class Input:
         """Make a `read` that is in progress, and all later reads, return immediately."""
         if not self._is_stopped:
             self._is_stopped = True
-            os.close(self._stop_write_fd)
+            self._source.interrupt()
 
     async def read(self) -> bytes | None:
         """Return the next chunk, b"" at the end of the input, or None after `stop`.
@@ -76,10 +74,7 @@ class Input:
         return await _in_thread(lambda: self._read_line(end))
 
     def _read(self) -> bytes | None:
-        ready, _, _ = select.select([self._descriptor, self._stop_read_fd], [], [])
-        if self._descriptor not in ready:
-            return None
-        return os.read(self._descriptor, _READ_BYTES)
+        return self._source.read(_READ_BYTES) if self._source.wait() else None
 
     def _read_line(self, end: bytes) -> bytes | None:
         line = bytearray()
@@ -87,9 +82,9 @@ class Input:
         while not line.endswith(end):
             if time.monotonic() > give_up:
                 return None
-            if not select.select([self._descriptor], [], [], _BYTE_TIMEOUT_S)[0]:
+            if not self._source.poll(_BYTE_TIMEOUT_S):
                 return None
-            byte = os.read(self._descriptor, 1)
+            byte = self._source.read(1)
             if not byte:
                 break
             line += byte

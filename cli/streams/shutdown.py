@@ -18,6 +18,8 @@ from typing import Any, NoReturn, Self
 
 import typer
 
+from dledger.runtime.platforms import HANGUP
+
 _DEBOUNCE_S = 0.3  # a terminal and a wrapper process may both deliver the same signal
 
 
@@ -43,8 +45,8 @@ class ShutdownSignals:
 
     def __enter__(self) -> Self:
         """Install the signal handlers. Leave SIGHUP alone if it is ignored, as under nohup."""
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
+        for number in (signal.SIGINT, signal.SIGTERM, HANGUP):
+            if number != HANGUP or signal.getsignal(number) != signal.SIG_IGN:
                 self._before[number] = signal.signal(number, self._handle_signal)
         return self
 
@@ -66,9 +68,9 @@ class ShutdownSignals:
         return self._event
 
     def exit_by_signal(self) -> NoReturn:
-        """Exit by re-raising the signal, or with code 128 + its number (always for SIGINT)."""
+        """Exit by re-raising the signal, or with code 128 + its number (SIGINT, Windows)."""
         number = self.number or signal.SIGINT
-        if number != signal.SIGINT:
+        if number != signal.SIGINT and sys.platform != "win32":
             with contextlib.suppress(OSError, ValueError):
                 sys.stdout.flush()
             signal.signal(number, signal.SIG_DFL)

@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import logging
 import signal
+import sys
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, Final, TypeVar
 
@@ -178,7 +179,7 @@ class AsyncApplication:
         try:
             for number in SIGNALS:
                 with contextlib.suppress(NotImplementedError, RuntimeError, ValueError):
-                    loop.add_signal_handler(number, on_signal, number)
+                    _add_signal_handler(loop, number, on_signal)
                     caught.append(number)
             with terminable_children() if caught else contextlib.nullcontext():
                 yield
@@ -188,5 +189,17 @@ class AsyncApplication:
             raise
         finally:
             for number in caught:
-                loop.remove_signal_handler(number)
+                if sys.platform != "win32":
+                    loop.remove_signal_handler(number)
                 signal.signal(number, before[number])
+
+
+def _add_signal_handler(
+    loop: asyncio.AbstractEventLoop,
+    number: signal.Signals,
+    handler: Callable[[signal.Signals], None],
+) -> None:
+    if sys.platform == "win32":  # its event loops have no signal handlers
+        signal.signal(number, lambda *_: loop.call_soon_threadsafe(handler, number))
+    else:
+        loop.add_signal_handler(number, handler, number)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-import resource
+import sys
 from typing import Final
+
+if sys.platform != "win32":
+    import resource
 
 # Descriptors that connections may not use.
 RESERVED: Final = 128
@@ -11,13 +14,15 @@ _WANTED: Final = 1 << 20
 _LEAST: Final = 10_240  # the actual maximum on macOS when it reports no limit
 
 
-def raise_limit() -> int:
-    """Raise the soft limit on open files as far as allowed, and return the new limit.
+def raise_limit(limit_max: int = _WANTED) -> int:
+    """Raise the soft limit on open files towards `limit_max`, and return the new limit.
 
     The usual limit of 1,024 exists for `select`, which dledger does not use.
     """
+    if sys.platform == "win32":  # sockets do not count against a limit there
+        return limit_max
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for wanted in (_WANTED, _LEAST):
+    for wanted in (limit_max, min(limit_max, _LEAST)):
         if hard != resource.RLIM_INFINITY:
             wanted = min(wanted, hard)
         if soft == resource.RLIM_INFINITY or wanted <= soft:
@@ -36,6 +41,8 @@ def is_reserved(descriptor: int) -> bool:
     The highest numbers below the open-file limit, at most `RESERVED`, are left for storage. The
     kernel assigns the lowest free number, so a high number means that few descriptors are left.
     """
+    if sys.platform == "win32":
+        return False
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return False

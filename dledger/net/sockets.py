@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import socket
 import struct
+import sys
 from contextlib import suppress
 
-_NO_LINGERING = struct.pack("ii", 1, 0)
+_NO_LINGERING = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
 
 
 def half_close(transport: asyncio.WriteTransport) -> None:
@@ -65,7 +66,8 @@ def close_listener(listener: asyncio.Server) -> asyncio.Future[None]:
 
     if listener.is_serving():
         for listening in listener.sockets:
-            loop.remove_reader(listening.fileno())
+            with suppress(NotImplementedError):  # the default loop on Windows has no readers
+                loop.remove_reader(listening.fileno())
         # Runs after the tasks that create transports for accepted connections.
         loop.call_soon(close)
     else:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -28,12 +29,13 @@ def terminable_children() -> Iterator[None]:
 
 
 def _before_fork() -> None:
-    if os.getpid() in _HANDLING:  # or the inherited handler could take an early signal
+    if sys.platform != "win32" and os.getpid() in _HANDLING:
+        # Otherwise the inherited handler could take an early signal.
         _OLD_MASK.set(signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]))
 
 
 def _restore_mask() -> None:
-    if (mask := _OLD_MASK.get()) is not None:
+    if sys.platform != "win32" and (mask := _OLD_MASK.get()) is not None:
         _OLD_MASK.set(None)
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 

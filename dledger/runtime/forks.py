@@ -42,7 +42,7 @@ def release_descriptor(descriptor: int) -> None:
     A connection closes only when every process has closed it. The descriptor is redirected to the
     null device instead of being closed, because the object that owns it may still close it later.
     """
-    null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    null = os.open(os.devnull, os.O_RDWR)
     try:
         os.dup2(null, descriptor, inheritable=False)
     finally:

@@ -6,6 +6,8 @@ process, which may be an application or its tests.
 
 Existing directories keep their mode. An administrator, systemd or Kubernetes may have granted a
 group access to one; new files inside it are still private.
+
+Windows has no such modes. There, a file inherits the access rules of its directory.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import sys
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
@@ -70,10 +73,10 @@ def write_atomic(path: Path, content: bytes, mode: int = PRIVATE) -> None:
     """
     temporary = path.with_name(f".{path.name}.{os.getpid()}")
     temporary.unlink(missing_ok=True)
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, PRIVATE)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE)
     try:
         with open(descriptor, "wb") as file:
-            if mode != PRIVATE:
+            if sys.platform != "win32" and mode != PRIVATE:
                 # ignore the umask: the server's user must be able to read it
                 os.fchmod(descriptor, mode)
             file.write(content)
@@ -93,7 +96,7 @@ def is_secret(path: Path) -> bool:
     Raises:
         OSError: The file does not exist.
     """
-    if os.name != "posix":
+    if sys.platform == "win32":
         return True
     status = path.stat()
     is_handed = status.st_uid == 0 and os.geteuid() != 0
@@ -117,7 +120,7 @@ def chown_to_parent(path: Path) -> None:
 
     This lets a service user take over data that root has prepared.
     """
-    if os.geteuid() != 0:
+    if sys.platform == "win32" or os.geteuid() != 0:
         return
     owner = path.parent.stat()
     if owner.st_uid != 0:
@@ -144,9 +147,9 @@ def _clear_mode_bits(path: Path, bits: int) -> None:
 
 
 def _open(path: str, flags: int) -> int:
-    descriptor = os.open(path, flags | os.O_CLOEXEC, PRIVATE)
+    descriptor = os.open(path, flags, PRIVATE)
     mode = os.fstat(descriptor).st_mode
-    if mode & _OTHERS and stat.S_ISREG(mode):
+    if sys.platform != "win32" and mode & _OTHERS and stat.S_ISREG(mode):
         with contextlib.suppress(OSError):
             os.fchmod(descriptor, stat.S_IMODE(mode) & ~_ALL_BUT_OWNER)
     return descriptor

@@ -33,8 +33,10 @@ from dledger.clock import SystemClock
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.config import build_config
 from dledger.errors import DLedgerError, InvalidParameterError, LocalProtocolError, PartlyDoneError
+from dledger.net.descriptors import raise_limit
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import Lifetime
+from dledger.runtime.platforms import RUNS_SERVERS, no_servers_text
 from dledger.testing.partitions import Links
 from dledger.testing.resources import (
     HOST,
@@ -52,6 +54,7 @@ GROUPS_MAX = 26
 READY_TIMEOUT_S = 15.0
 TEMPLATE_TOPIC = "TBW102"
 _POLL_S = 0.01
+_OPEN_FILES = 1024  # the default on Linux; that on macOS is 256
 # Without a handler, Python would print the servers' warnings, and fault tests produce many. The
 # application's own handlers still receive them.
 for _server in ("dledger.testing", "dledger.raft"):
@@ -132,7 +135,10 @@ class LocalCluster(Lifetime):
 
         Raises:
             InvalidParameterError: The number of replicas or broker groups is invalid.
+            LocalProtocolError: This is Windows, where the servers do not run.
         """
+        if not RUNS_SERVERS:
+            raise LocalProtocolError(no_servers_text("LocalCluster"))
         sizes = [replicas] * groups if isinstance(groups, int) else list(groups)
         if not 1 <= len(sizes) <= GROUPS_MAX:
             raise InvalidParameterError(
@@ -171,6 +177,7 @@ class LocalCluster(Lifetime):
         """
         if self._home is not None:
             raise LocalProtocolError("the cluster is already running")
+        raise_limit(_OPEN_FILES)
         self._home = TemporaryDataDirectory(self._parent)
         atexit.register(self.close)
         forks.register_fork_handler(self)

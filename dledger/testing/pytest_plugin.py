@@ -109,6 +109,10 @@ def dledger_cluster(
     A test that injects faults should undo them with `restart()`, `resume()` or `heal()`. The
     `dledger_topic` fixture undoes any remaining faults.
     """
+    from dledger.runtime.platforms import RUNS_SERVERS, no_servers_text
+
+    if not RUNS_SERVERS:
+        pytest.fail(no_servers_text("the fixture dledger_cluster"), pytrace=False)
     from dledger.testing.cluster import LocalCluster
 
     replicas = _number(pytestconfig, "dledger_replicas")

@@ -90,3 +90,4 @@ else:
     Broker = _load("broker.server", "Broker")
     NameserverConfig = _load("nameserver.server", "NameserverConfig")
     NameserverServer = _load("nameserver.server", "NameserverServer")
+    _load("store.durable_io", "skip_drive_flushes")()

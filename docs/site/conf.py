@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 # The sidebar. A pattern stands for the matching pages that are not listed by name.
 NAVIGATION = {
-    "Learn": "docs/tutorial docs/concepts docs/choosing examples/README",
+    "Learn": "docs/tutorial docs/concepts docs/choosing docs/platforms examples/README",
     "How-to guides": """
         docs/how-to/send docs/how-to/consume docs/how-to/filter docs/how-to/order docs/how-to/delay
         docs/how-to/retries docs/how-to/jobs docs/how-to/replay docs/how-to/request-reply

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
@@ -91,7 +92,8 @@ class IdFile:
             magic, *fields = _HEADER.unpack_from(self._block(0))
             if magic != _MAGIC:
                 raise DamagedIdFileError(path, "unknown format")
-            if hasattr(os, "posix_fadvise"):  # readahead would fill the page cache with slots
+            if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+                # Readahead would fill the page cache with slots.
                 os.posix_fadvise(self._file, 0, 0, os.POSIX_FADV_RANDOM)
         except BaseException:
             self.close()

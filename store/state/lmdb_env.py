@@ -30,10 +30,10 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
-import fcntl
 import mmap
 import os
 import re
+import sys
 import threading
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -59,6 +59,9 @@ from store.state.checked_file import SUMS_FILE, ImmutableChecksums, LiveChecksum
 from store.state.checked_transaction import Cursor, Transaction
 from store.state.checked_transaction import Database as Database
 from store.state.page_checksums import UnusableStateError as UnusableStateError
+
+if sys.platform != "win32":
+    import fcntl
 
 RELEASE_AFTER_BYTES: Final = 64 << 20
 # A check costs about 10 µs. Normal use maps far less than a megabyte between two checks.

@@ -2,6 +2,7 @@
 
 import os
 import socket
+import sys
 from collections import deque
 from itertools import count as numbers
 
@@ -56,5 +57,8 @@ def _hold(host, port):
     except OSError:
         held.close()
         raise
-    held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    if sys.platform == "linux":
+        held.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    else:  # the socket would keep the server out too
+        held.close()
     return held

@@ -26,8 +26,6 @@ Durability: the file is replaced atomically and survives a crash of the process.
 from __future__ import annotations
 
 import contextlib
-import errno
-import fcntl
 import json
 import os
 import re
@@ -42,6 +40,7 @@ from dledger.client.config import PushConsumerConfig
 from dledger.client.consumer.offset_requests import CommittedOffset, Offsets
 from dledger.errors import ConfigError
 from dledger.model import MessageQueue
+from dledger.runtime.file_locks import try_lock, wait_for_lock
 from dledger.runtime.private_files import make_folder, open_private, write_file
 
 _FILES_MAX = 256
@@ -102,7 +101,7 @@ class LocalOffsets(Offsets):
         try:
             make_folder(directory)
             with open_private(directory / f"{stem}.turn", "ab") as lock_file:
-                fcntl.flock(lock_file, fcntl.LOCK_EX)  # consumers choose their files one at a time
+                wait_for_lock(lock_file.fileno())  # consumers choose their files one at a time
                 self._path, self._lock = _take(directory, stem)
                 try:
                     self._offsets = _resume_offsets(directory, stem, self._path)
@@ -211,14 +210,11 @@ def _take(directory: Path, name: str) -> tuple[Path, IO[bytes]]:
 
 def _lock(path: Path) -> IO[bytes] | None:
     """Lock an offset file; return `None` if another consumer owns it."""
-    lock = open_private(path.with_suffix(".lock"), "ab")
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        lock.close()
-        if error.errno not in (errno.EAGAIN, errno.EACCES):
-            raise
-        return None
+    with contextlib.ExitStack() as ends:
+        lock = ends.enter_context(open_private(path.with_suffix(".lock"), "ab"))
+        if not try_lock(lock.fileno()):
+            return None
+        ends.pop_all()
     return lock
 
 

@@ -14,7 +14,7 @@ from typing import TypeVar
 from dledger.client.application import EXIT_GRACE_S, SIGNALS, check_offers_batches
 from dledger.client.handler_validation import check_handler
 from dledger.client.sync.lite_consumer import LiteConsumer
-from dledger.client.sync.primitives import OneShotEvent
+from dledger.client.sync.primitives import OneShotEvent, join_thread
 from dledger.client.sync.push_consumer import BatchHandler, Handler, PushConsumer
 from dledger.client.sync.simple_consumer import SimpleConsumer
 from dledger.runtime.child_signals import terminable_children
@@ -141,7 +141,7 @@ class Application:
             _thread(f"close {consumer.group}", close, consumer) for consumer in self._consumers
         ]
         for thread in closing:
-            thread.join()
+            join_thread(thread)
         for thread in threads:
             thread.join(EXIT_GRACE_S)
 

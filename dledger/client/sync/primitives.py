@@ -9,15 +9,37 @@ would deadlock.
 from __future__ import annotations
 
 import contextlib
+import math
+import sys
 import threading
+import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from importlib import import_module
 from typing import Generic, TypeVar
 
 from dledger.runtime.daemon_thread import has_gevent
 
 T = TypeVar("T")
+_STEP_S = 0.1
+
+
+def _wait_in_steps(wait: Callable[[float], bool], timeout_s: float | None = None) -> bool:
+    """Call `wait` with short timeouts until it returns True; return `False` on timeout.
+
+    On Windows, a thread that waits for a lock handles Ctrl-C only when the wait has ended.
+    """
+    deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+    while not wait(max(0.0, min(_STEP_S, deadline - time.monotonic()))):
+        if time.monotonic() >= deadline:
+            return False
+    return True
+
+
+def join_thread(thread: threading.Thread) -> None:
+    """Wait for a thread to end. Ctrl-C interrupts the wait on Windows too."""
+    while thread.is_alive():
+        thread.join(_STEP_S)
 
 
 class OneShotEvent:
@@ -42,6 +64,8 @@ class OneShotEvent:
         """Block until the event is set; return `False` on timeout. Call at most once."""
         if self._gevent_event is not None:
             return self._gevent_event.wait(timeout_s)
+        if sys.platform == "win32":
+            return _wait_in_steps(lambda step_s: self._lock.acquire(timeout=step_s), timeout_s)
         return self._lock.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s))
 
 

@@ -7,6 +7,7 @@ import concurrent.futures
 import datetime
 import functools
 import logging
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -80,15 +81,19 @@ class SendFuture(concurrent.futures.Future[SendResult]):
 
     def result(self, timeout: float | None = None) -> SendResult:
         """Wait for the send to complete, and return its result or raise its error."""
-        return super().result(self._wait_green(timeout))
+        return super().result(self._wait(timeout))
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Wait for the send to complete, and return its error or `None`."""
-        return super().exception(self._wait_green(timeout))
+        return super().exception(self._wait(timeout))
 
-    def _wait_green(self, timeout_s: float | None) -> float | None:
-        """Under gevent, wait cooperatively. Return the timeout that remains for the caller."""
-        if self.done() or not has_gevent():
+    def _wait(self, timeout_s: float | None) -> float | None:
+        """Wait here if the base class would block gevent, or Ctrl-C on Windows.
+
+        Returns:
+            The timeout that remains for the caller.
+        """
+        if self.done() or not (has_gevent() or sys.platform == "win32"):
             return timeout_s
         waiter = OneShotEvent()
         super().add_done_callback(lambda _: waiter.open())
