@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import sys
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-if sys.platform != "win32":
+if TYPE_CHECKING or sys.platform != "win32":
     import resource
 
 # Descriptors that connections may not use.
