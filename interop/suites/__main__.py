@@ -66,6 +66,8 @@ def run(suite: Suite, checkout: Path, tests: str, port_base: int | None) -> dict
             for name, problem in outcomes.items()
             if problem != PASSED and not reason(name, problem)
         ]
+        for name in doubtful:
+            print(f"retrying  {name}  {outcomes[name]}")
         if doubtful:
             print(f"{len(doubtful)} once more, one at a time", flush=True)
             outcomes |= suite.run(checkout, place, suite.choose(doubtful), True)

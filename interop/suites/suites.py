@@ -43,7 +43,8 @@ class ClusterAddresses:
     cluster: str
 
 
-# Arguments: checkout, cluster, test selection (empty for all), and whether to run sequentially.
+# Arguments: checkout, cluster, test selection (empty for all), and whether this is a retry.
+# A retry runs its tests one at a time.
 Run = Callable[[Path, ClusterAddresses, str, bool], dict[str, str]]
 
 
@@ -62,6 +63,11 @@ class Suite:
     run: Run
     choose: Callable[[Iterable[str]], str]
     groups: int = 1
+
+
+def _log_name(name: str, is_retry: bool) -> str:
+    """Return a name under which a retry does not overwrite the log of the first run."""
+    return f"{name}-retry" if is_retry else name
 
 
 def _execute(name: str, command: Sequence[str], folder: Path, more: Mapping[str, str]) -> Path:
@@ -101,30 +107,32 @@ def _maven(name: str, folder: Path, target: Path, options: Sequence[str]) -> dic
 def _module(module: str) -> Run:
     """Return the run function for a Java module of the end-to-end suite."""
 
-    def run(checkout: Path, place: ClusterAddresses, tests: str, is_calm: bool) -> dict[str, str]:
+    def run(checkout: Path, place: ClusterAddresses, tests: str, is_retry: bool) -> dict[str, str]:
         folder = checkout / "java"
         options = [
             *("-pl", module, f"-DnamesrvAddr={place.nameserver}", f"-DendPoint={place.endpoint}"),
             f"-Drocketmq.name-server={place.nameserver}",  # for the Spring module
             *([f"-Dtest={tests}"] if tests else []),
-            *(["-Djunit.jupiter.execution.parallel.enabled=false"] if is_calm else []),
+            *(["-Djunit.jupiter.execution.parallel.enabled=false"] if is_retry else []),
         ]
-        return _maven(module, folder, folder / module / "target", options)
+        return _maven(_log_name(module, is_retry), folder, folder / module / "target", options)
 
     return run
 
 
-def _integration(checkout: Path, place: ClusterAddresses, tests: str, _: bool) -> dict[str, str]:
+def _integration(
+    checkout: Path, place: ClusterAddresses, tests: str, is_retry: bool
+) -> dict[str, str]:
     output = BUILD / "integration"
     options = [
         *(f"-Dcheckout={checkout}", f"-Doutput={output}"),
         f"-Dcluster.nameserver={place.nameserver}",
         *([f"-Dtest={tests}"] if tests else []),
     ]
-    return _maven("integration", HERE / "integration", output, options)
+    return _maven(_log_name("integration", is_retry), HERE / "integration", output, options)
 
 
-def _go(checkout: Path, place: ClusterAddresses, tests: str, _: bool) -> dict[str, str]:
+def _go(checkout: Path, place: ClusterAddresses, tests: str, is_retry: bool) -> dict[str, str]:
     tools = checkout / "rocketmq-admintools"
     if not tools.exists():
         build = ["mvn", "-B", "-Prelease", "-DskipTests", "package"]
@@ -137,7 +145,9 @@ def _go(checkout: Path, place: ClusterAddresses, tests: str, _: bool) -> dict[st
         "CLUSTER_NAME": place.cluster,
     }
     command = ["go", "test", "-json", "-count=1", *(["-run", tests] if tests else [])]
-    output = _execute("go", [*command, "./mqgotest/..."], checkout / "golang", environment)
+    output = _execute(
+        _log_name("go", is_retry), [*command, "./mqgotest/..."], checkout / "golang", environment
+    )
     return reports.of_go(output.read_text().splitlines())
 
 

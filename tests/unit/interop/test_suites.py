@@ -7,7 +7,7 @@ import pytest
 from interop.suites import __main__ as suites
 from interop.suites import expected, reports
 from interop.suites.expected import Kind, Reason
-from interop.suites.suites import SUITES
+from interop.suites.suites import SUITES, ClusterAddresses
 
 REPORT = """<testsuite>
   <testcase name="sends" classname="org.apache.SendIT"/>
@@ -39,6 +39,23 @@ def test_go_reports_are_parsed():
     ]
     lines = ["go: downloading", *map(json.dumps, records)]
     assert reports.of_go(lines) == {"TestSend": "lost\n", "TestDelay": reports.PASSED}
+
+
+@pytest.mark.parametrize("name", SUITES)
+def test_a_retry_keeps_the_log_of_the_first_run(monkeypatch, tmp_path, name):
+    for folder in ("bin", "java", "golang", "rocketmq-admintools"):
+        (tmp_path / folder).mkdir()
+    for tool in ("mvn", "go"):
+        (tmp_path / "bin" / tool).write_text('#!/bin/sh\necho "$@"\n')
+        (tmp_path / "bin" / tool).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    monkeypatch.setattr("interop.suites.suites.BUILD", tmp_path / "logs")
+    place = ClusterAddresses(nameserver="", endpoint="", cluster="")
+    SUITES[name].run(tmp_path, place, "FirstTest", False)
+    SUITES[name].run(tmp_path, place, "SecondTest", True)
+    logs = "".join(log.read_text() for log in (tmp_path / "logs").iterdir())
+    assert "FirstTest" in logs
+    assert "SecondTest" in logs
 
 
 @pytest.mark.parametrize(
