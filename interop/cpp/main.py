@@ -230,8 +230,10 @@ def retry_dlq(setting: Setting) -> str:
 
     seen, producer = setting.consume(accept), setting.producer()
     setting.settle(producer, seen)
-    send_sync(producer, [setting.message("never"), setting.message("second")])
-    until("the second try", lambda: {("second", 1), ("never", 1)} <= set(tries))
+    # One after the other: the client fails all messages of a pull if one of them fails.
+    for body in ("second", "never"):
+        producer.send_sync(setting.message(body))
+        until(f"the second try of {body!r}", lambda body=body: (body, 1) in tries)
     output(event="dead-letters", group=setting.group)
     letters = sys.stdin.readline()
     check(letters == "never\n", f"dead letters: {letters!r}")
