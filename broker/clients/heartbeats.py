@@ -203,7 +203,7 @@ class ClientHandlers(Service):
         """
         header = command.header(GetConsumerListHeader)
         ids = self._context.clients.client_ids(header.consumer_group, header.topic)
-        if header.consumer_group in self._released and _ignores_disconnects(command):
+        if header.consumer_group in self._released and _resumes_by_release(command):
             ids = [_PLACEHOLDER_ID]
         if not ids:
             self._catalog.check_group(header.consumer_group)
@@ -423,9 +423,13 @@ class ClientHandlers(Service):
         return int(self._context.clock.monotonic() * 1000)
 
 
-def _ignores_disconnects(command: Command) -> bool:
-    """Return whether the client keeps waiting for responses on a closed connection."""
+def _resumes_by_release(command: Command) -> bool:
+    """Return whether releasing its queues ends the client's wait for pulls that were lost."""
     language = language_of(command)
+    if language == "CPP":
+        # It takes a queue back only after the lost pull has timed out, and further notifications
+        # during that wait can deadlock it.
+        return False
     gives_up = language == "JAVA" and command.version >= _JAVA_5_1_3
     return language != LANGUAGE and not gives_up
 

@@ -223,6 +223,7 @@ def test_members_release_and_reacquire_their_queues_after_failover(tmp_path, mon
             leader = await group.kill_leader()
             assert await member_ids(leader.address, "free", "GO") == ["nobody"]
             assert await member_ids(leader.address, "free", "PYTHON") == ["c1"]
+            assert await member_ids(leader.address, "free", "CPP") == ["c1"]
             seen = [await member_ids(leader.address, "free", "JAVA", v) for v in (409, 439, 479)]
             assert seen == [["nobody"], ["c1"], ["c1"]], "4.9.8, 5.1.3, 5.3.3"
             assert await member_ids(leader.address, "ordered", "GO") == ["c1"]
