@@ -31,6 +31,10 @@ def try_lock(descriptor: int) -> bool:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except (BlockingIOError, PermissionError):
         return False
+    except OSError as error:
+        if error.errno:  # Wine reports a held lock without an error number
+            raise
+        return False
     return True
 
 

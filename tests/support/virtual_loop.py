@@ -15,6 +15,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__(_JumpingSelector(self))
+        self._clock_resolution = 1e-9  # on Windows, timers would fire up to 16 ms early
         self.virtual_s = 1_000.0
 
     def time(self) -> float:
