@@ -69,7 +69,7 @@ spec:
                 - -ec
                 - |
                   until=$(sed -n 's/.* acknowledged before \([^ ]*\) .*/\1/p' /tmp/report)
-                  restic cat config --no-lock >/dev/null 2>&1 || restic init
+                  restic init 2>&1 | grep -v already || true  # the next step fails without a repository
                   restic unlock  # only the stale locks of killed jobs
                   restic backup groups --host={{ $.Release.Namespace }} --tag="until=${until:?}"
                   restic forget --host={{ $.Release.Namespace }} --keep-within={{ $backup.keepWithin }} --prune
