@@ -152,7 +152,7 @@ class GroupMembers:
         """Check that the broker group keeps a majority while replica `name` is rebuilt.
 
         Raises:
-            CommandError: The other voters that respond and catch up are not a majority.
+            CommandError: The other voters that respond, have space and catch up are not a majority.
         """
         voters = {member.id: member for member in self.configuration().members if member.is_voter}
         tables = {each.id: table for each in voters.values() if (table := self._runtime(each))}
@@ -163,6 +163,13 @@ class GroupMembers:
             raise CommandError(
                 f"{name} cannot be removed: {needed} of {self.group}'s {len(voters)} voters "
                 f"make a majority, and without it {found} would be left; nothing was done"
+            )
+        full = sorted(each for each, table in tables.items() if table.get("diskFull") == "true")
+        if name in tables and name not in full and len(others) - len(full) < needed:
+            raise CommandError(
+                f"{name} cannot be removed: the disk of {', '.join(full)} is full, so messages "
+                f"could be deleted early; free space there, or stop {name} to accept that; "
+                "nothing was done"
             )
         index = max(int(table.get("commitIndex", 0)) for table in tables.values())
         behind, deadline = others, time.monotonic() + SETTLE_S

@@ -105,3 +105,19 @@ def test_a_rebuild_does_not_rely_on_a_voter_that_stores_nothing() -> None:
     with pytest.raises(CommandError, match="b must catch up"):
         GroupMembers(admin, "g").check_majority_without("c")
     GroupMembers(admin, "g").check_majority_without("b")
+
+
+def test_a_rebuild_does_not_rely_on_a_full_voter_that_has_caught_up() -> None:
+    three = group_of("a")
+    for name in "bc":
+        three = three.with_learner(name, f"{name}:1", f"{name}:2").with_promoted(name)
+    known, admin = describe(three), mock.Mock()
+    admin.replicas.return_value = known
+    tables = {"a": {"diskFull": "false"}, "b": {"diskFull": "true"}, "c": {"diskFull": "false"}}
+    admin.broker_runtime_info = {each.address: tables[each.id] for each in known.members}.get
+    members = GroupMembers(admin, "g")
+    with pytest.raises(CommandError, match="the disk of b is full"):
+        members.check_majority_without("c")
+    members.check_majority_without("b")
+    tables["c"].clear()  # it is down, so its rebuild takes nothing away
+    members.check_majority_without("c")
