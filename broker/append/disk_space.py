@@ -208,10 +208,6 @@ class GroupSpace:
         others = (self.own, *self.peers.values())
         return not any(each is not None and self._is_larger(each, report) for each in others)
 
-    def allows_early_deletion(self) -> bool:
-        """Return whether no voter objects. The setting is local, and a short leader hands over."""
-        return not self.early_deletion_vetoes()
-
     def early_deletion_vetoes(self) -> list[str]:
         """Return the voters that object to deleting messages before their retention ends."""
         reports = {self.own_id: self.own, **self.peers}
@@ -224,14 +220,30 @@ class GroupSpace:
 
         The leader's own disk counts as one among the others while another replica might lead.
         """
-        may_leave = bool(self.successors()) or None in self.peers.values()
+        return max(0, -self._lowest(self._surplus, needs_own=not self._may_leave()).offset)
 
-        def surplus(name: str, report: DiskReport | None) -> int:
-            if report is None:
-                return -1 if name in self.full else UNLIMITED
-            return -self._shortage(name, report)
+    def bytes_to_delete(self) -> int:
+        """Return the part of `bytes_short` for which messages may be deleted early.
 
-        return max(0, -self._lowest(surplus, needs_own=not may_leave).offset)
+        That is what a majority of all voters lacks, or a leader without a successor. If writes
+        depend on fewer short followers, because a voter is away or was removed, sends are refused
+        instead. Each voter has a veto, because the setting is local and a short leader hands over.
+        """
+        if self.early_deletion_vetoes():
+            return 0
+        reports = {self.own_id: self.own, **self.peers}
+        surpluses = sorted(self._surplus(name, report) for name, report in reports.items())
+        common = surpluses[self.majority - 1] if len(surpluses) >= self.majority else 0
+        own = 0 if self._may_leave() else self._surplus(self.own_id, self.own)
+        return max(0, -common, -own)
+
+    def _may_leave(self) -> bool:
+        return bool(self.successors()) or None in self.peers.values()
+
+    def _surplus(self, name: str, report: DiskReport | None) -> int:
+        if report is None:
+            return -1 if name in self.full else UNLIMITED
+        return -self._shortage(name, report)
 
     def _shortage(self, name: str, report: DiskReport) -> int:
         """Return what a replica lacks after the deletions that are already decided."""

@@ -306,14 +306,13 @@ class Retention:
         """Return the number of bytes to free, if positive, and the reason."""
         log, store, section = self._stores.log, self._stores.store, self._context.config.store
         space = self._budget.measure()
-        bytes_short = space.bytes_short()
+        deletable_bytes = space.bytes_to_delete()
+        bytes_short = deletable_bytes or space.bytes_short()
         size_bytes = self._facts.offset_end - max(store.retained_offset, log.offset_min)
         # Messages that cannot be deleted early do not count toward the size limit.
         kept_bytes += ENTRY_OVERHEAD_BYTES * self._facts.kept_count
         bytes_over = section.retention_bytes and size_bytes - kept_bytes - section.retention_bytes
-        is_for_disk = bytes_short > max(0, bytes_over) and (
-            bytes_over <= 0 or space.allows_early_deletion()
-        )
+        is_for_disk = bytes_short > max(0, bytes_over) and (bytes_over <= 0 or deletable_bytes > 0)
         return (bytes_short, _DISK) if is_for_disk else (bytes_over, _AGE)
 
     async def _evict(
@@ -348,7 +347,7 @@ class Retention:
             ends + [end for end in waiting if end <= target],
             deletable_before,
             needed_bytes,
-            may_delete=reason != _DISK or space.allows_early_deletion(),
+            may_delete=reason != _DISK or space.bytes_to_delete() > 0,
             is_disk_short=space.bytes_short() > 0,
             is_stuck=context.gate.is_disk_full and ends[-1] == log.segments()[-1].end,
         )

@@ -167,8 +167,8 @@ class GroupMembers:
         full = sorted(each for each, table in tables.items() if table.get("diskFull") == "true")
         if name in tables and name not in full and len(others) - len(full) < needed:
             raise CommandError(
-                f"{name} cannot be removed: the disk of {', '.join(full)} is full, so messages "
-                f"could be deleted early; free space there, or stop {name} to accept that; "
+                f"{name} cannot be removed: the disk of {', '.join(full)} is full, so sends "
+                f"would be refused; free space there, or stop {name} to accept that; "
                 "nothing was done"
             )
         index = max(int(table.get("commitIndex", 0)) for table in tables.values())

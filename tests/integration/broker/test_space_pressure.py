@@ -261,19 +261,21 @@ async def test_a_stalled_follower_is_timed_although_it_has_the_oldest_segment(ru
         assert group.lost("jobs") == [0]
 
 
-async def test_a_short_follower_counts_only_after_the_third_replica_has_stayed_away(running):
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_a_short_follower_deletes_nothing_without_the_third_replica(running, is_removed):
     async with running(3, timing={"retention_wait_s": 1.5}) as group:
         await group.send("history", 60)
         short, away = group.followers()
         await group.brokers.pop(away).crash()
+        if is_removed:  # as by a rebuild
+            await group.leader.raft.changes.remove(away)
         await group.leader._retention.run_once()
         wanted = group.reserves().wanted
         group.leave_free(wanted - KIB, short)
-        gate = group.brokers[short]._services.context.gate
-        await until(lambda: gate.report.free_bytes < wanted)
-        await group.leader._retention._retention._budget.poll_peers()
-        await group.leader._retention.run_once()
+        await until(lambda: group.leader._retention._retention._budget.measure().bytes_short())
+        await group.run_retention()
         assert group.lost("history") == [0]
+        group.leave_free(wanted - KIB, *group.brokers)
         await until(lambda: group.lost("history")[0])
         await group.run_retention()
         assert group.lost("history")[0] <= 30

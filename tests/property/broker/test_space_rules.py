@@ -150,6 +150,14 @@ def test_only_deliveries_may_use_the_snapshot_reserve_of_inline_timers():
     assert space.limits().copies.offset < space.own.offset_end < space.limits().owed_copies.offset
 
 
+@given(free_space)
+def test_a_missing_voter_never_adds_to_what_is_deleted_for_followers(free):
+    reports = [report(each) for each in (max(free), *free[1:])]
+    whole, reduced = view(reports), view(reports[:-1])
+    assert whole.bytes_to_delete() == whole.bytes_short()
+    assert reduced.bytes_to_delete() <= min(whole.bytes_to_delete(), reduced.bytes_short())
+
+
 def test_a_replica_without_a_report_is_assumed_to_have_room():
     assert view([report(50), None, None]).bytes_short() == 0
     assert view([report(500), report(50), None]).bytes_short() == 0
