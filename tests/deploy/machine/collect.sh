@@ -75,7 +75,7 @@ debs() {
 
 tools() {
     micromamba create --yes -p "$PWD/tools" -c conda-forge kubernetes-{server,node,client}=1.34 \
-        kubernetes-helm etcd docker-compose docker-buildx rclone seaweedfs
+        kubernetes-helm etcd docker-compose docker-buildx restic seaweedfs
 }
 
 # The Python of the images, which have it at /opt/python.
