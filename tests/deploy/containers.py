@@ -1,23 +1,18 @@
 """What the tests of Docker and Compose share: their page, and clients in and outside containers."""
 
 import contextlib
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.deploy.shell import ROOT, run
+from tests.deploy.manual import blocks
+from tests.deploy.shell import run
 
-
-def blocks(heading: str) -> list[str]:
-    """Return the code blocks of a section of the page, without those of its subsections."""
-    page = (ROOT / "docs/operations/containers.md").read_text()
-    section = page.split(f"# {heading}\n")[1].split("\n##")[0]
-    return re.findall(r"^```\w+\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
+PAGE = "operations/containers.md"
 
 
 def follow(heading: str, block: int = 0) -> str:
     """Run a code block of the page."""
-    return run("bash", "-ec", blocks(heading)[block], timeout_s=1200)
+    return run("bash", "-ec", blocks(PAGE, heading)[block], timeout_s=1200)
 
 
 def inspect(container: str, field: str) -> str:

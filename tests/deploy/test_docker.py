@@ -8,8 +8,9 @@ import pytest
 import yaml
 
 from dledger.grpc import definitions_pb2 as pb
-from tests.deploy.containers import blocks, follow, inspect, on_loopback, python_in
+from tests.deploy.containers import PAGE, follow, inspect, on_loopback, python_in
 from tests.deploy.load import Load
+from tests.deploy.manual import blocks
 from tests.deploy.shell import eventually, run, succeeds
 from tests.support.grpc_clients import connected
 
@@ -87,7 +88,7 @@ def test_the_host_uses_published_ports_and_a_new_container_keeps_the_data() -> N
 
 
 def test_a_ci_service_serves_the_runner_and_a_job_container(neighbour: list[str]) -> None:
-    service = yaml.safe_load(blocks("Use it as a CI service")[0])["services"][NAME]
+    service = yaml.safe_load(blocks(PAGE, "Use it as a CI service")[0])["services"][NAME]
     options = [f"--publish={ports}" for ports in service["ports"]]
     options += [f"--env={name}={value}" for name, value in service["env"].items()]
     start(*options, "dledger")

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import ssl
 import sys
 import urllib.error
@@ -13,11 +12,11 @@ import yaml
 
 from tests.deploy import images
 from tests.deploy.load import Load
+from tests.deploy.manual import blocks
 from tests.deploy.shell import ROOT, daemon, eventually, run, succeeds
 
 pytestmark = pytest.mark.timeout(3600)
 
-PAGE = (ROOT / "docs/operations/kubernetes.md").read_text()
 DOMAIN = "dledger.svc.cluster.local"
 NAMESERVERS = ";".join(f"nameserver-{number}.nameserver.{DOMAIN}:9876" for number in range(2))
 ANONYMOUS = ["env", f"DLEDGER_NAMESERVER={NAMESERVERS}", "python"]
@@ -67,8 +66,7 @@ class Operator:
     def follow(self, heading, block=0, replace=None, **values):
         """Run a shell block of a section. `values` apply to this block only."""
         sys.stderr.write(f"{heading}\n")
-        section = PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-        script = re.findall(r"```sh\n(.*?)```", section, re.DOTALL)[block]
+        script = blocks("operations/kubernetes.md", heading, "sh")[block]
         for old, new in (replace or {}).items():
             script = script.replace(old, new)
         (self.directory / "values.yaml").write_text(yaml.safe_dump(self.values | values))

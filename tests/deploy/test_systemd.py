@@ -2,7 +2,6 @@
 
 import contextlib
 import re
-import textwrap
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -11,7 +10,8 @@ import pytest
 from broker.replicated.feature_levels import NEWEST
 from dledger.version import VERSION
 from tests.deploy.load import Load
-from tests.deploy.shell import ROOT, eventually
+from tests.deploy.manual import blocks, section
+from tests.deploy.shell import eventually
 from tests.deploy.systemd_hosts import Host, running
 
 A, B, C, SPARE, CLIENT = HOSTS = [Host(number) for number in range(1, 6)]
@@ -22,15 +22,6 @@ PLAN = "/etc/dledger/dledger.toml"
 WHEEL = f"dledger_mq-{VERSION}-py3-none-any.whl"
 TLS, USER = "DLEDGER_TLS_CA=ca.pem", "DLEDGER_CREDENTIALS=shop.toml"
 LOADS: list[Load] = []  # those that have ended, for the checks after later procedures
-
-
-def section(page: str, title: str) -> str:
-    return (ROOT / "docs" / page).read_text().split(f"# {title}\n")[1].split("\n##")[0]
-
-
-def blocks(page: str, title: str) -> list[str]:
-    found = re.findall(r"```\w+\n(.*?)```", section(page, title), re.DOTALL)
-    return [textwrap.dedent(text).strip() for text in found]
 
 
 def inline_commands(page: str, title: str) -> list[str]:
