@@ -50,7 +50,7 @@ from broker.cluster.raft_setup import describe
 from broker.config import BrokerConfig
 from broker.disk.join_marker import STAGING
 from dledger.errors import Corruption, CorruptRecordError, DataDirectoryLockedError
-from dledger.raft.membership import stored_configuration
+from dledger.raft.membership import stored_configuration, stored_incarnation
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.runtime.private_files import make_folder, make_private
 from store.durable_io import make_directory, open_file, sync_directory, sync_file
@@ -59,7 +59,7 @@ from store.log import recovery
 from store.log.commit_log import LOCK_NAME
 from store.log.config import StoreConfig
 from store.log.durable_mark import DurableMark
-from store.log.members_file import load_members
+from store.log.members_file import load_members, peek_members
 from store.log.segment import parse_segment_name, segment_name
 from store.state.lmdb_env import DATA_FILE, store_errors
 from store.state.snapshots import MANIFEST, SnapshotInfo, Snapshots, decode_manifest
@@ -246,6 +246,18 @@ def amend_manifest(target: Path, manifest: Manifest, **changes: object) -> Manif
         finally:
             lock.release()
     return amended
+
+
+def check_source(config: BrokerConfig, running: GroupConfiguration) -> None:
+    """Raise `BackupError` if the data directory is from before a restore or a rebuild."""
+    log, member = config.data_directory / "log", running.member(config.replica_id)
+    with store_errors(log):
+        members = peek_members(_SourceFileSystem(), log) if log.is_dir() else None
+    if members and member and (found := stored_incarnation(members)) != member.incarnation:
+        raise BackupError(
+            f"{config.data_directory} holds incarnation {found} of {member.id}, but the running "
+            f"broker group has incarnation {member.incarnation}: name the current data directory"
+        )
 
 
 def _check_target(target: Path, config: BrokerConfig) -> None:

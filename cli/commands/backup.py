@@ -123,7 +123,7 @@ def backup(
 
 
 def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Manifest:
-    from broker.backup.create import take_backup
+    from broker.backup.create import check_source, take_backup
     from broker.backup.generations import newest_manifest
     from dledger.client.sync.admin import Admin
 
@@ -132,6 +132,7 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
     settings, commit_index = _source(name, replicas, "" if earlier is None else earlier.replica_id)
     with Admin(nameserver=";".join(settings.nameservers)) as admin:
         members = admin.replicas(name)
+    check_source(settings, members)
     _wait_replicated(settings, commit_index)
     live = _with_live_retention(settings)
     return take_backup(

@@ -414,6 +414,11 @@ def stored_configuration(data: bytes) -> Configuration:
     return stored.pending[-1] if stored.pending else stored.committed
 
 
+def stored_incarnation(data: bytes) -> int:
+    """Return the incarnation of a members file's owner. Raises like `stored_configuration`."""
+    return _decode(data).incarnation
+
+
 def _decode(data: bytes) -> _Stored:
     try:
         return msgspec.msgpack.decode(data, type=_Stored)

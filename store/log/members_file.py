@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dledger.errors import Corruption, invariant
 from store.filesystem import FileSystem
-from store.log.atomic_file import load_file, repair_file, replace_file
+from store.log.atomic_file import load_file, read_file, repair_file, replace_file
 
 FILE_NAME = "members"
 _FILE_BYTES = 32 * 1024
@@ -63,6 +63,13 @@ def load_members(fs: FileSystem, directory: Path) -> bytes | None:
             must not vote.
     """
     return load_file(fs, directory / FILE_NAME, _FILE_BYTES, decode_members, encode_members)
+
+
+def peek_members(fs: FileSystem, directory: Path) -> bytes | None:
+    """Return the stored content, or None if it is missing or damaged. Writes nothing."""
+    data = read_file(fs, directory / FILE_NAME, _FILE_BYTES)
+    found = None if data is None else decode_members(data)
+    return None if isinstance(found, Corruption) else found
 
 
 def save_members(fs: FileSystem, directory: Path, content: bytes) -> None:

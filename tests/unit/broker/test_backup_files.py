@@ -15,10 +15,13 @@ from broker.backup.generations import generations
 from broker.backup.manifest import Cut, Manifest, read_manifest, write_manifest
 from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX, retentions_in_force
+from broker.cluster.raft_setup import describe
 from broker.disk.join_marker import move_aside
 from broker.disk.stores import open_stores
 from broker.replicated.timer_commands import encode_cancel
 from dledger.errors import StoreError
+from dledger.raft.member_configuration import Configuration, Member
+from dledger.raft.membership import Membership
 from dledger.remoting.bodies.membership import GroupConfiguration
 from store.filesystem import OsFileSystem
 from store.log.commit_log import CommitLog
@@ -559,3 +562,17 @@ def test_a_replica_is_copied_from_a_read_only_mount(replica, target, monkeypatch
     monkeypatch.setattr(os, "open", open_mounted)
     replica.back_up(target)
     assert restored_last_index(target) == 40
+
+
+def test_the_directory_of_a_former_incarnation_is_refused(replica):
+    former, restored = (
+        Configuration(members=(Member(**REPLICAS[0], number=0, incarnation=n, is_voter=True),))
+        for n in (0, 1)
+    )
+    with contextlib.closing(CommitLog.open(replica.log, LOG_CONFIG)) as log:
+        Membership(log, "broker-a-0", former, directory_id="a")
+    create.check_source(replica.config, describe(former))
+    with pytest.raises(BackupError, match="holds incarnation 0"):
+        create.check_source(replica.config, describe(restored))
+    (replica.log / "members").write_bytes(b"damage must not prevent a backup")
+    create.check_source(replica.config, describe(former))
