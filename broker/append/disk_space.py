@@ -144,6 +144,7 @@ class GroupSpace:
             to have room, so that doubt deletes nothing.
         majority: The number of voters that must store an entry.
         full: The replicas whose logs are so full that they prevent a quorum.
+        unreported: The connected voters without a report, whose veto is unknown.
     """
 
     own_id: str
@@ -152,6 +153,7 @@ class GroupSpace:
     majority: int
     reserves: Reserves
     full: frozenset[str] = frozenset()
+    unreported: frozenset[str] = frozenset()
 
     def limits(self) -> Limits:
         """Return the limits that keep the reserves on this replica and on a majority."""
@@ -229,7 +231,7 @@ class GroupSpace:
         depend on fewer short followers, because a voter is away or was removed, sends are refused
         instead. Each voter has a veto, because the setting is local and a short leader hands over.
         """
-        if self.early_deletion_vetoes():
+        if self.unreported or self.early_deletion_vetoes():
             return 0
         reports = {self.own_id: self.own, **self.peers}
         surpluses = sorted(self._surplus(name, report) for name, report in reports.items())

@@ -122,6 +122,7 @@ class DiskBudget:
             majority=context.raft.configuration.majority,
             reserves=self._reserves([own, *peers.values()]),
             full=frozenset(context.raft.full_replicas),
+            unreported=frozenset(peers.keys() - self._reports.keys() - self._absent_since.keys()),
         )
         gate.observe_disk(own.free_bytes)
         gate.report, gate.limits, gate.usable_bytes = own, space.limits(), space.usable_bytes()
