@@ -44,6 +44,12 @@ def judge(outcomes: Mapping[str, str]) -> bool:
     return bool(outcomes) and kinds.total() == len(failed)
 
 
+def merge(first: Mapping[str, str], retry: Mapping[str, str]) -> dict[str, str]:
+    """Return the outcomes after a retry, whose tests also replace a failed setup of their class."""
+    setups = {f"{name.partition('.')[0]}." for name in retry}
+    return {name: problem for name, problem in first.items() if name not in setups} | dict(retry)
+
+
 def run(suite: Suite, checkout: Path, tests: str, port_base: int | None) -> dict[str, str]:
     """Run a suite against a new cluster and return the outcome of each test.
 
@@ -70,7 +76,7 @@ def run(suite: Suite, checkout: Path, tests: str, port_base: int | None) -> dict
             print(f"retrying  {name}  {outcomes[name]}")
         if doubtful:
             print(f"{len(doubtful)} once more, one at a time", flush=True)
-            outcomes |= suite.run(checkout, place, suite.choose(doubtful), True)
+            outcomes = merge(outcomes, suite.run(checkout, place, suite.choose(doubtful), True))
         return outcomes
 
 

@@ -88,11 +88,14 @@ def _execute(name: str, command: Sequence[str], folder: Path, more: Mapping[str,
 
 
 def _by_class(names: Iterable[str]) -> str:
-    """Return a Maven test selection: `Class#one+other,Other#one`."""
+    """Return a Maven test selection: `Class#one+other,Other#*`.
+
+    A name without a method means that the setup of the class failed, and selects all its tests.
+    """
     methods: dict[str, set[str]] = {}
     for name in names:
         of_class, _, method = name.partition(".")
-        methods.setdefault(of_class, set()).add(re.split(r"\W", method)[0])
+        methods.setdefault(of_class, set()).add(re.split(r"\W", method)[0] or "*")
     return ",".join(f"{one}#{'+'.join(sorted(some))}" for one, some in sorted(methods.items()))
 
 

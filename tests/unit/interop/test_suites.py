@@ -30,6 +30,13 @@ def test_maven_reports_are_parsed(tmp_path):
     assert SUITES["integration"].choose(outcomes) == "PopIT#acks+pops,SendIT#sends"
 
 
+def test_a_class_whose_setup_failed_is_retried_whole():
+    first = {"PopIT.": "timeout", "SendIT.": "timeout", "TlsIT.": "timeout"}
+    assert SUITES["integration"].choose(first) == "PopIT#*,SendIT#*,TlsIT#*"
+    retry = {"PopIT.acks": reports.PASSED, "SendIT.": "refused"}
+    assert suites.merge(first, retry) == {**retry, "TlsIT.": "timeout"}
+
+
 def test_go_reports_are_parsed():
     records = [
         {"Action": "output", "Test": "TestSend", "Output": "lost\n"},
