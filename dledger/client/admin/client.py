@@ -39,6 +39,7 @@ from dledger.client.admin.teams import Teams
 from dledger.client.admin.topic_retention import TopicRetention
 from dledger.client.admin.topology import Topology, header_with_attributes
 from dledger.client.admin.users import Users
+from dledger.client.cluster.broker_versions import BrokerVersions, Software
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.routes import TopicRoute
 from dledger.client.cluster.session import ClientSession
@@ -867,6 +868,11 @@ class AsyncAdmin(AsyncLifetime):
         except BrokerResponseError as error:
             if classify_error(error).step is not Step.FIND_LEADER:
                 raise
+            # Apache RocketMQ reports a missing message as an error with an unknown outcome.
+            if error.code == ResponseCode.SYSTEM_ERROR and (
+                await BrokerVersions(self._session).software(broker_name) is not Software.DLEDGER
+            ):
+                raise NotFoundError(error.remark) from error
         return await self._session.call_leader(broker_name, RequestCode.VIEW_MESSAGE_BY_ID, header)
 
     # --- cluster and replicas -------------------------------------------------------------------

@@ -20,6 +20,7 @@ from dledger.errors import (
     ClientClosedError,
     InvalidParameterError,
     MessageRejectedError,
+    NotFoundError,
 )
 from dledger.message import Message
 from dledger.model import ConsumeFrom, MessageQueue
@@ -67,6 +68,17 @@ async def foreign(version="V4_9_4", online=False):
 
 def queue(number):
     return MessageQueue("t", "broker-a", number)
+
+
+async def test_a_unique_key_is_looked_up_after_an_unmarked_error_for_the_offset():
+    async with foreign() as (cluster, replica, admin):
+        replica._on_view_message_by_id = lambda connection, command: connection.reply(
+            command, ResponseCode.SYSTEM_ERROR, remark="can not find message by the offset"
+        )
+        key = next(iter(cluster.group.messages())).unique_key
+        assert (await admin.message(key, "t")).message_id == key
+        with pytest.raises(NotFoundError):
+            await admin.message("0" * 32, "t")
 
 
 async def test_topic_lookup_works_without_get_topic_config():
