@@ -105,6 +105,8 @@ def test_a_leader_that_was_added_later_is_found(running):
 def back_up(monkeypatch, tmp_path):
     """Return a function that runs `dledger backup` on `b` and returns the copy options."""
 
+    monkeypatch.setattr(create, "check_source", lambda *_: None)
+
     def run():
         taken = {}
 
