@@ -374,7 +374,7 @@ async def test_one_voter_that_forbids_early_deletion_prevents_it(running):
 
 
 async def test_a_connected_voter_that_has_not_reported_prevents_early_deletion(running):
-    async with running(3) as group:
+    async with running(3, timing={"disk_check_s": 3600}) as group:
         await group.send("history", 30)
         budget, silent = group.leader._retention._retention._budget, group.followers()[0]
         fetch = budget._fetch_report
@@ -384,14 +384,16 @@ async def test_a_connected_voter_that_has_not_reported_prevents_early_deletion(r
 
         budget._fetch_report = fetch_others
         await group.run_retention()
-        await budget.poll_peers()  # a poll that was in progress has ended
         budget._reports.clear()  # as in a new leader
-        group.leave_free(group.reserves().wanted - 3 * SEGMENT, *group.brokers)
-        await until(lambda: budget.measure().bytes_short())
+        await leave_free_and_report(group, group.reserves().wanted - 3 * SEGMENT)
+        assert budget.measure().bytes_short()
+        assert budget.measure().bytes_to_delete() == 0
         await group.run_retention()
         assert group.lost("history") == [0]
         budget._fetch_report = fetch
-        await until(lambda: group.lost("history")[0])
+        await report_space(group)
+        await group.run_retention()
+        assert group.lost("history") > [0]
 
 
 async def test_moves_that_wait_for_a_follower_spend_no_credit(running, monkeypatch):
