@@ -39,6 +39,7 @@ from dledger.access.audit import log_audit
 from dledger.errors import (
     ConfigError,
     DLedgerError,
+    ForeignReplicaError,
     ReplicaRemovedError,
     ReplicaReplacedError,
 )
@@ -53,7 +54,7 @@ EXIT_DONE = 0
 EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_REMOVED = 3
-MEMBERSHIP_ERRORS = (ReplicaRemovedError, ReplicaReplacedError)
+MEMBERSHIP_ERRORS = (ForeignReplicaError, ReplicaRemovedError, ReplicaReplacedError)
 # A sync thread needs the GIL briefly between two syncs, and by default a busy event loop makes it
 # wait for 5 ms. With a shorter switch interval, benchmarks/produce.py shows 5-13 % more messages
 # and an 8 % lower p99. Cyclic garbage is rare, and the default GC threshold of 700 would traverse

@@ -257,6 +257,12 @@ class ReplicaReplacedError(ReplicationError):
     definite = True
 
 
+class ForeignReplicaError(ReplicationError):
+    """This replica's data is not from the same restore as the running broker group's."""
+
+    definite = True
+
+
 class LeadershipLostError(ReplicationError):
     """Leadership was lost while the proposal was in flight. It may still be committed."""
 

@@ -92,8 +92,16 @@ class ReplicaHandlers:
     async def configuration(self, connection: Connection, command: Command) -> None:
         """Respond with the committed membership of the broker group."""
         found, is_settled = await self._context.raft.changes.outcome()
-        response = describe(found, is_settled=is_settled)
-        connection.reply(command, body=encode_group_configuration(response))
+        self._respond(connection, command, found, is_settled=is_settled)
 
-    def _respond(self, connection: Connection, command: Command, found: Configuration) -> None:
-        connection.reply(command, body=encode_group_configuration(describe(found)))
+    def _respond(
+        self,
+        connection: Connection,
+        command: Command,
+        found: Configuration,
+        *,
+        is_settled: bool = True,
+    ) -> None:
+        origin = self._context.raft.identity.origin
+        response = describe(found, is_settled=is_settled, origin=origin)
+        connection.reply(command, body=encode_group_configuration(response))

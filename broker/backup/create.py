@@ -50,7 +50,7 @@ from broker.cluster.raft_setup import describe
 from broker.config import BrokerConfig
 from broker.disk.join_marker import STAGING
 from dledger.errors import Corruption, CorruptRecordError, DataDirectoryLockedError
-from dledger.raft.membership import stored_configuration, stored_incarnation
+from dledger.raft.membership import stored_configuration, stored_identity
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.runtime.private_files import make_folder, make_private
 from store.durable_io import make_directory, open_file, sync_directory, sync_file
@@ -105,6 +105,7 @@ def take_backup(
     *,
     taken_ms: int,
     commit_index: int = 0,
+    commit_term: int = 0,
     is_retention_known: bool = True,
     progress: Progress | None = None,
 ) -> Manifest:
@@ -116,6 +117,7 @@ def take_backup(
         configuration: The members of the broker group.
         taken_ms: The time after which acknowledged entries may be missing.
         commit_index: An entry that the backup must include.
+        commit_term: That entry's term.
         is_retention_known: Whether `config` has the retention in force. If not, nothing expires.
         progress: Called after each segment.
 
@@ -140,10 +142,11 @@ def take_backup(
     try:
         previous = read_manifest(target)
         snapshot, log = _stage(source, target, previous, progress)
-        if log.last_index < commit_index:
+        if log.last_index < commit_index or log.last_term < commit_term:
             raise BackupError(
-                f"{source / 'log'} ends at entry {log.last_index}, before the committed entry "
-                f"{commit_index}; check that it is the data of the running replica"
+                f"{source / 'log'} ends at entry {log.last_index} of term {log.last_term}, before "
+                f"the committed entry {commit_index} of term {commit_term}; check that it is the "
+                "data of the running replica"
             )
         newest = generations.newest_manifest(target)
         if newest is not None and log.last_index < newest.last_index:
@@ -248,15 +251,31 @@ def amend_manifest(target: Path, manifest: Manifest, **changes: object) -> Manif
     return amended
 
 
-def check_source(config: BrokerConfig, running: GroupConfiguration) -> None:
-    """Raise `BackupError` if the data directory is from before a restore or a rebuild."""
-    log, member = config.data_directory / "log", running.member(config.replica_id)
+def check_source(config: BrokerConfig, incarnation: int, directory_id: str | None) -> None:
+    """Check that the data directory is the one that the running replica uses.
+
+    Args:
+        config: The replica's configuration.
+        incarnation: The running replica's incarnation.
+        directory_id: The ID of its directory. Version 0.2 does not report it.
+
+    Raises:
+        BackupError: The directory is another one, or cannot be identified.
+    """
+    directory = config.data_directory
+    log = directory / "log"
     with store_errors(log):
         members = peek_members(_SourceFileSystem(), log) if log.is_dir() else None
-    if members and member and (found := stored_incarnation(members)) != member.incarnation:
+    if members is None:
         raise BackupError(
-            f"{config.data_directory} holds incarnation {found} of {member.id}, but the running "
-            f"broker group has incarnation {member.incarnation}: name the current data directory"
+            f"{directory} holds no replica's data, or its file log/members is damaged: name the "
+            "current data directory, or back up another replica"
+        )
+    found = stored_identity(members)
+    if found.incarnation != incarnation or directory_id not in (None, found.directory_id):
+        raise BackupError(
+            f"{directory} is not the data directory of the running {config.replica_id}, and may be "
+            "from before a restore or a rebuild: name the current data directory"
         )
 
 

@@ -1,13 +1,13 @@
 """Restoration of a backup into the data directory of a new broker group's replica.
 
-The new broker group has the same log and state but new members. Each replica gets an incarnation
-number that the old broker group never assigned, so neither broker group accepts the other's
-replicas.
+The new broker group has the same log and state, but new members and its own origin. It accepts
+neither the old broker group's replicas nor those of another restore; see `dledger.group_origin`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import logging
 import shutil
 from pathlib import Path
@@ -38,6 +38,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.fence import SetFenced
 from dledger.errors import CorruptRecordError
+from dledger.group_origin import GroupOrigin
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember
 from dledger.runtime.private_files import chown_to_parent
 from store.durable_io import make_directory, sync_directory
@@ -241,7 +242,7 @@ def _publish(manifest: Manifest, config: BrokerConfig, *, is_new: bool) -> None:
     staging = directory / STAGING
     with contextlib.closing(_open_log(config)) as log:
         log.record_start(log.offset_min)
-        write_joining(directory, _new_identity(manifest, config, log.last_index, log.last_term))
+        write_joining(directory, _new_identity(manifest, config, log))
     with store_errors(directory):
         for name in ("snapshots", "log"):
             (staging / name).rename(directory / name)
@@ -296,9 +297,7 @@ def _keep_newest_intact(snapshots: Snapshots) -> SnapshotInfo | None:
     return newest
 
 
-def _new_identity(
-    manifest: Manifest, config: BrokerConfig, last_index: int, last_term: int
-) -> Joining:
+def _new_identity(manifest: Manifest, config: BrokerConfig, log: CommitLog) -> Joining:
     first = manifest.configuration.next_incarnation
     members = tuple(
         GroupMember(
@@ -312,10 +311,20 @@ def _new_identity(
         for number, replica in enumerate(config.replicas)
     )
     configuration = GroupConfiguration(
-        index=last_index,
-        term=last_term,
+        index=log.last_index,
+        term=log.last_term,
         next_incarnation=first + len(members),
         members=members,
         is_settled=True,
+        origin=GroupOrigin(_restore_id(log, members)),
     )
     return Joining(config.replica_id, first + config.number, configuration)
+
+
+def _restore_id(log: CommitLog, members: tuple[GroupMember, ...]) -> str:
+    """Return a digest that is equal on hosts that restore the same log for the same members."""
+    names = " ".join(f"{member.id}={member.incarnation}" for member in members)
+    digest = hashlib.sha256(f"{log.last_index} {log.last_term} {log.offset_end} {names}".encode())
+    for entry in log.read_entries(log.last_index, 1, log.size_bytes):
+        digest.update(entry.body)
+    return digest.hexdigest()[:16]

@@ -22,6 +22,7 @@ from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.topic_groups import is_seeding
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, StoreError
+from dledger.group_origin import GroupOrigin
 from dledger.raft.engine import Engine
 from dledger.raft.member_configuration import Configuration, Member, bootstrap
 from dledger.raft.node import RaftNode
@@ -50,7 +51,9 @@ def first_configuration(config: BrokerConfig) -> Configuration:
     return bootstrap(members)
 
 
-def describe(configuration: Configuration, *, is_settled: bool = True) -> GroupConfiguration:
+def describe(
+    configuration: Configuration, *, is_settled: bool = True, origin: GroupOrigin | None = None
+) -> GroupConfiguration:
     """Convert a committed Raft configuration to the form used in responses and files."""
     return GroupConfiguration(
         index=configuration.index,
@@ -68,6 +71,7 @@ def describe(configuration: Configuration, *, is_settled: bool = True) -> GroupC
             for member in configuration.members
         ),
         is_settled=is_settled,
+        origin=origin,
     )
 
 
@@ -115,6 +119,7 @@ def make_raft(
         snapshots=installer,
         engine_class=engine_class,
         incarnation=0 if joining is None else joining.incarnation,
+        origin=GroupOrigin() if joining is None else joining.configuration.origin,
         level=NEWEST,
         configured=configured,
     )

@@ -197,6 +197,7 @@ class InfoHandlers:
             "grpcAddress": context.grpc_address,
             "raftMember": _membership(context.member),
             "raftIncarnation": raft.identity.incarnation,
+            "raftDirectoryId": raft.identity.directory_id,
             "raftConfigurationIndex": raft.configuration.index,
             "raftVoters": ";".join(raft.configuration.voters),
             "raftLearners": ";".join(raft.configuration.learners),

@@ -129,11 +129,12 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
 
     earlier = newest_manifest(target)
     taken_ms = int(time.time() * 1000)  # before the commit index is read, which must cover it
-    settings, commit_index = _source(name, replicas, "" if earlier is None else earlier.replica_id)
+    settings, leader = _source(name, replicas, "" if earlier is None else earlier.replica_id)
+    commit_index = int(leader["commitIndex"])
     with Admin(nameserver=";".join(settings.nameservers)) as admin:
         members = admin.replicas(name)
-    check_source(settings, members)
-    _wait_replicated(settings, commit_index)
+    own = _wait_replicated(settings, commit_index)
+    check_source(settings, int(own.get("raftIncarnation", 0)), own.get("raftDirectoryId"))
     live = _with_live_retention(settings)
     return take_backup(
         live or settings,
@@ -141,6 +142,7 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
         members,
         taken_ms=taken_ms,
         commit_index=commit_index,
+        commit_term=int(leader["raftTerm"]),  # a serving leader has committed an entry of its term
         is_retention_known=live is not None,
         progress=_Progress(name),
     )
@@ -439,8 +441,10 @@ def _by_group(configs: Iterator[BrokerConfig]) -> dict[str, list[BrokerConfig]]:
     return found
 
 
-def _source(name: str, here: list[BrokerConfig], earlier: str) -> tuple[BrokerConfig, int]:
-    """Return the replica to back up and the broker group's commit index.
+def _source(
+    name: str, here: list[BrokerConfig], earlier: str
+) -> tuple[BrokerConfig, dict[str, str]]:
+    """Return the replica to back up and the leader's runtime information.
 
     Prefer the replica of the previous backup, so that the copy is incremental, then the leader.
     """
@@ -459,7 +463,7 @@ def _source(name: str, here: list[BrokerConfig], earlier: str) -> tuple[BrokerCo
         )
     wanted = (earlier, leader.get("replicaId"))
     chosen = next((s for each in wanted for s in mine if s.replica_id == each), mine[0])
-    return chosen, int(leader["commitIndex"])
+    return chosen, leader
 
 
 def _check_leadership(
@@ -476,14 +480,16 @@ def _check_leadership(
         )
 
 
-def _wait_replicated(settings: BrokerConfig, commit_index: int) -> None:
-    """Wait until a replica has durably stored and committed all entries up to `commit_index`."""
+def _wait_replicated(settings: BrokerConfig, commit_index: int) -> dict[str, str]:
+    """Return a replica's runtime information once it has stored and committed `commit_index`."""
     deadline = time.monotonic() + SETTLE_S
     while True:
         table = probe.broker_runtime(settings.replica.address) or {}
         # The durable index alone may count entries of a deposed leader.
-        if min(int(table.get(key, 0)) for key in ("durableIndex", "commitIndex")) >= commit_index:
-            return
+        reached = min(int(table.get(key, 0)) for key in ("durableIndex", "commitIndex"))
+        # A replica without a leader may hold the log of another restore.
+        if reached >= commit_index and table.get("raftLeader"):
+            return table
         if time.monotonic() > deadline:
             raise CommandError(
                 f"cannot back up {settings.replica_id}: it is too far behind its leader"

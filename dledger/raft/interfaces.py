@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from dledger.errors import DLedgerError, StoreError
+from dledger.group_origin import GroupOrigin
 
 Buffer = bytes | bytearray | memoryview
 ProposalCallback = Callable[[object, DLedgerError | None], None]
@@ -209,6 +210,7 @@ class Identity(NamedTuple):
             membership has changed since.
         address: The address for clients. Empty if `raft_address` comes from the Raft
             configuration rather than from the replica's own settings.
+        origin: The origin of the replica's broker group; None if not reported or not known.
     """
 
     replica_id: str
@@ -218,6 +220,7 @@ class Identity(NamedTuple):
     level: int | None = None
     founders: tuple[str, ...] = ()
     address: str = ""
+    origin: GroupOrigin | None = None
 
 
 class PeerEndpoint(NamedTuple):

@@ -8,7 +8,8 @@ entry is written, and start-up drops those whose entries are missing. A committe
 never dropped: it may have come with a snapshot, ahead of the log.
 
 Each data directory has a random ID. Peers record it on first contact, so they detect and refuse a
-replica that returns with an emptied directory under its old name.
+replica that returns with an emptied directory under its old name. They also refuse a replica of
+another restore; see `dledger.group_origin`.
 """
 
 from __future__ import annotations
@@ -21,11 +22,13 @@ import msgspec
 from msgspec.structs import replace
 
 from dledger.errors import (
+    ForeignReplicaError,
     PeerRefusedError,
     ReplicaRemovedError,
     ReplicaReplacedError,
     StoreError,
 )
+from dledger.group_origin import GroupOrigin
 from dledger.raft.interfaces import Identity, LogStorage, PeerEndpoint
 from dledger.raft.member_configuration import (
     CONFIGURATION_TYPE,
@@ -54,6 +57,7 @@ class _Stored(msgspec.Struct, array_like=True, kw_only=True):
     pending: list[Configuration]
     met: dict[str, tuple[int, str]]  # incarnation and directory ID of each peer
     removed: str  # why this replica is fenced; empty if it is not
+    origin: GroupOrigin | None = GroupOrigin()  # None until a peer reports it
 
 
 class Membership:
@@ -66,6 +70,7 @@ class Membership:
         bootstrap: Configuration,
         *,
         incarnation: int = 0,
+        origin: GroupOrigin | None = None,
         directory_id: str,
         configured: Configuration | None = None,
     ) -> None:
@@ -77,6 +82,7 @@ class Membership:
             bootstrap: The initial configuration, or the one given to a joining replica. Any
                 configuration in the log overrides it.
             incarnation: The incarnation of a joining replica. Used only for a new directory.
+            origin: The broker group's origin, if known. Used only for a new directory.
             directory_id: The ID to give a new directory.
             configured: The replica addresses in the local settings. See `peer_addresses`.
 
@@ -100,6 +106,7 @@ class Membership:
                 pending=[],
                 met={},
                 removed="",
+                origin=origin and origin.for_new_directory(incarnation, directory_id),
             )
             self._save()
         else:
@@ -143,6 +150,7 @@ class Membership:
             raft_address or ("" if me is None else me.raft_address),
             founders=_founders(stored.committed),
             address=address,
+            origin=stored.origin,
         )
 
     @property
@@ -314,8 +322,13 @@ class Membership:
 
     # --- Peer admission -------------------------------------------------------------------------
 
-    def admit(self, peer: Identity) -> bool:
+    def admit(self, peer: Identity, *, has_leader: bool = False) -> bool:
         """Check whether a peer may connect, and durably record its directory ID on first contact.
+
+        Args:
+            peer: The identity that the peer claims.
+            has_leader: Whether this replica has a leader. Only then does it tell a replica of
+                another origin to stop, so that a stray replica cannot stop a broker group.
 
         Returns:
             Whether the peers have changed: this peer has moved, or belongs to a configuration that
@@ -324,9 +337,17 @@ class Membership:
         Raises:
             ReplicaRemovedError: The peer's incarnation was removed from the group.
             ReplicaReplacedError: The peer's data directory has been replaced.
-            PeerRefusedError: The peer is unknown so far, has different initial members, or runs a
-                release that is too old.
+            ForeignReplicaError: The peer has another origin, and this replica has a leader.
+            PeerRefusedError: The peer is unknown so far, has another origin or different initial
+                members, or runs a release that is too old.
         """
+        if conflict := self._origin_conflict(peer):
+            raise (ForeignReplicaError if has_leader else PeerRefusedError)(
+                f"replicas {peer.replica_id} and {self._stored.replica_id} do not belong to the "
+                f"same broker group: {conflict}. If the broker group has a leader without one of "
+                f"them, {HOW_TO_REBUILD}; otherwise see the runbook "
+                '"Replicas of different restores"'
+            )
         known = self.peers().get(peer.replica_id)
         committed = self._stored.committed
         if known is None or known.incarnation != peer.incarnation:
@@ -360,12 +381,25 @@ class Membership:
                 f"{', '.join(peer.founders)}, and this one with "
                 f"{', '.join(_founders(committed))}: they must be the same"
             )
-        if not is_met:
+        if not is_met or self._origin_with(peer) != self._stored.origin:
             self._remember(peer)
         has_moved = self._addresses.record_advertised(
             peer, {self._stored.replica_id, *self.peers()}
         )
         return has_moved or known is None or known.incarnation != peer.incarnation
+
+    def _origin_conflict(self, peer: Identity) -> str | None:
+        own, theirs = self._stored.origin, peer.origin
+        if own is None or theirs is None:
+            return None
+        is_met = self._stored.met.get(peer.replica_id) == (peer.incarnation, peer.directory_id)
+        if is_met and not (own.restore_id and theirs.restore_id):
+            return None  # version 0.2 drops the origin when it rewrites the members file
+        return own.conflict(theirs)
+
+    def _origin_with(self, peer: Identity) -> GroupOrigin | None:
+        own, theirs = self._stored.origin, peer.origin
+        return own.merged(theirs) if own and theirs else own or theirs
 
     def _admit_unconfigured(self, peer: Identity) -> None:
         """Admit a replica whose incarnation is newer than the current configuration."""
@@ -392,11 +426,13 @@ class Membership:
         names = self.peers()
         met = {name: seen for name, seen in self._stored.met.items() if name in names}
         met[peer.replica_id] = (peer.incarnation, peer.directory_id)
-        before, self._stored.met = self._stored.met, met
+        stored = self._stored
+        before = stored.met, stored.origin
+        stored.met, stored.origin = met, self._origin_with(peer)
         try:
             self._save()
         except StoreError:
-            self._stored.met = before
+            stored.met, stored.origin = before
             raise
 
 
@@ -414,9 +450,10 @@ def stored_configuration(data: bytes) -> Configuration:
     return stored.pending[-1] if stored.pending else stored.committed
 
 
-def stored_incarnation(data: bytes) -> int:
-    """Return the incarnation of a members file's owner. Raises like `stored_configuration`."""
-    return _decode(data).incarnation
+def stored_identity(data: bytes) -> Identity:
+    """Return the identity of a members file's owner. Raises like `stored_configuration`."""
+    stored = _decode(data)
+    return Identity(stored.replica_id, stored.incarnation, stored.directory_id)
 
 
 def _decode(data: bytes) -> _Stored:

@@ -23,6 +23,7 @@ from dledger.errors import (
     DiskFullError,
     DLedgerError,
     FlowControlError,
+    ForeignReplicaError,
     InvalidParameterError,
     InvariantError,
     LeadershipLostError,
@@ -34,6 +35,7 @@ from dledger.errors import (
     StoreError,
     TransferFailedError,
 )
+from dledger.group_origin import GroupOrigin
 from dledger.model import Role
 from dledger.raft.apply_barrier import ApplyBarriers
 from dledger.raft.config import RaftConfig
@@ -295,6 +297,7 @@ class RaftNode(SnapshotHost):
         engine_class: type[Engine] = Engine,
         snapshots: SnapshotExchange | None = None,
         incarnation: int = 0,
+        origin: GroupOrigin | None = None,
         level: int = 0,
         configured: Configuration | None = None,
     ) -> None:
@@ -316,6 +319,7 @@ class RaftNode(SnapshotHost):
                 never compacted.
             engine_class: Lets the fault-injection harness substitute a faulty subclass.
             incarnation: The incarnation of a joining replica. Used only if the log is new.
+            origin: The broker group's origin, if known. Used only if the log is new.
             level: The highest feature level that the state machine supports. Sent to peers.
             configured: The replica addresses in the local settings, including this replica's.
                 They are tried when the addresses in the Raft configuration do not respond.
@@ -358,6 +362,7 @@ class RaftNode(SnapshotHost):
             replica_id,
             bootstrap,
             incarnation=incarnation,
+            origin=origin,
             directory_id=f"{random.getrandbits(64):016x}",
             configured=configured,
         )
@@ -817,7 +822,7 @@ class RaftNode(SnapshotHost):
 
     def admit(self, peer: Identity) -> None:
         """Check whether a peer may connect. See `Membership.admit`."""
-        if self._membership.admit(peer):
+        if self._membership.admit(peer, has_leader=self._engine.has_leader()):
             self._engine.peers_changed()
         if peer.level is not None:
             self._levels[peer.replica_id] = peer.level
@@ -834,8 +839,13 @@ class RaftNode(SnapshotHost):
         self._membership.reached(replica_id, raft_address)
 
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
-        """Halt permanently if a peer reports that this replica was removed or replaced."""
+        """Halt on a final refusal, permanently if this replica was removed or replaced."""
         if self._stopped or isinstance(error, PeerRefusedError):
+            return
+        if isinstance(error, ForeignReplicaError):
+            # The operator may prefer this replica's data. With a leader, it is no stray itself.
+            if not self._engine.has_leader():
+                self._fatal(error)
             return
         logger.critical(
             "stopping permanently, another replica refused this replica: refused_by=%s reason=%s",

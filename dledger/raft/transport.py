@@ -28,6 +28,7 @@ import msgspec
 from dledger.errors import (
     ConfigError,
     DLedgerError,
+    ForeignReplicaError,
     PeerRefusedError,
     ProtocolError,
     ReplicaRemovedError,
@@ -36,6 +37,7 @@ from dledger.errors import (
     StoreError,
     invariant,
 )
+from dledger.group_origin import GroupOrigin
 from dledger.net.addresses import plain_host, split_address
 from dledger.net.dns import dns_timeout_reason
 from dledger.net.sockets import close_listener, keep_alive
@@ -73,6 +75,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
     founders: tuple[str, ...] = ()
     address: str = ""
     dialled: str = ""  # the address that the sender dialled
+    origin: GroupOrigin | None = None
 
     def encode(self) -> bytes:
         """Return the encoded hello with its length prefix."""
@@ -89,6 +92,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
             self.level,
             self.founders,
             self.address,
+            self.origin,
         )
 
     def check(self, cluster: str, group: str, receiver: str) -> None:
@@ -131,6 +135,7 @@ _REFUSALS: dict[str, type[ReplicationError]] = {
     "refused": PeerRefusedError,
     "removed": ReplicaRemovedError,
     "replaced": ReplicaReplacedError,
+    "foreign": ForeignReplicaError,
 }
 
 
@@ -380,6 +385,7 @@ class TcpTransport:
             founders=own.founders,
             address=own.address,
             dialled=dialled,
+            origin=own.origin,
         )
         return hello.encode()
 

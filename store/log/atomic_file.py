@@ -59,6 +59,19 @@ def load_file(
     return found
 
 
+def peek_file(
+    fs: FileSystem, path: Path, size_bytes: int, decode: Callable[[bytes], T | Corruption]
+) -> T | None:
+    """Like `load_file`, but write nothing, and return None for damage that cannot be corrected."""
+    data = read_file(fs, path, size_bytes)
+    if data is None:
+        return None
+    found = decode(data)
+    if isinstance(found, Corruption):
+        found = _correct_one_bit(data, decode)
+    return None if isinstance(found, Corruption) else found
+
+
 def _correct_one_bit(data: bytes, decode: Callable[[bytes], T | Corruption]) -> T | Corruption:
     """Return the content that `data` has after the flip of one bit, or its kind of corruption.
 

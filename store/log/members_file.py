@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dledger.errors import Corruption, invariant
 from store.filesystem import FileSystem
-from store.log.atomic_file import load_file, read_file, repair_file, replace_file
+from store.log.atomic_file import load_file, peek_file, repair_file, replace_file
 
 FILE_NAME = "members"
 _FILE_BYTES = 32 * 1024
@@ -66,10 +66,8 @@ def load_members(fs: FileSystem, directory: Path) -> bytes | None:
 
 
 def peek_members(fs: FileSystem, directory: Path) -> bytes | None:
-    """Return the stored content, or None if it is missing or damaged. Writes nothing."""
-    data = read_file(fs, directory / FILE_NAME, _FILE_BYTES)
-    found = None if data is None else decode_members(data)
-    return None if isinstance(found, Corruption) else found
+    """Return the stored content, or None if it is missing or beyond correction. Writes nothing."""
+    return peek_file(fs, directory / FILE_NAME, _FILE_BYTES, decode_members)
 
 
 def save_members(fs: FileSystem, directory: Path, content: bytes) -> None:

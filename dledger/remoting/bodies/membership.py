@@ -6,6 +6,7 @@ import msgspec
 from msgspec import Struct
 
 from dledger.errors import MalformedBodyError
+from dledger.group_origin import GroupOrigin
 
 
 class GroupMember(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -37,6 +38,7 @@ class GroupConfiguration(Struct, frozen=True, kw_only=True, rename="camel"):
         next_incarnation: Incarnation of the next replica to be added.
         members: Sorted by replica number.
         is_settled: False while another, uncommitted change is in progress.
+        origin: The restore that created the broker group, or None if not reported.
     """
 
     index: int
@@ -44,6 +46,7 @@ class GroupConfiguration(Struct, frozen=True, kw_only=True, rename="camel"):
     next_incarnation: int
     members: tuple[GroupMember, ...]
     is_settled: bool = True  # absent from responses of the first release
+    origin: GroupOrigin | None = None
 
     def member(self, replica_id: str) -> GroupMember | None:
         """Return the member with this id, or None."""

@@ -15,7 +15,6 @@ from broker.backup.generations import generations
 from broker.backup.manifest import Cut, Manifest, read_manifest, write_manifest
 from broker.backup.restore import restore_replica
 from broker.backup.thinning import SNAPSHOTS_MAX, retentions_in_force
-from broker.cluster.raft_setup import describe
 from broker.disk.join_marker import move_aside
 from broker.disk.stores import open_stores
 from broker.replicated.timer_commands import encode_cancel
@@ -564,15 +563,26 @@ def test_a_replica_is_copied_from_a_read_only_mount(replica, target, monkeypatch
     assert restored_last_index(target) == 40
 
 
-def test_the_directory_of_a_former_incarnation_is_refused(replica):
-    former, restored = (
-        Configuration(members=(Member(**REPLICAS[0], number=0, incarnation=n, is_voter=True),))
-        for n in (0, 1)
-    )
+def test_only_the_directory_of_the_running_replica_is_a_source(replica):
+    members = Configuration(members=(Member(**REPLICAS[0], number=0),))
     with contextlib.closing(CommitLog.open(replica.log, LOG_CONFIG)) as log:
-        Membership(log, "broker-a-0", former, directory_id="a")
-    create.check_source(replica.config, describe(former))
-    with pytest.raises(BackupError, match="holds incarnation 0"):
-        create.check_source(replica.config, describe(restored))
-    (replica.log / "members").write_bytes(b"damage must not prevent a backup")
-    create.check_source(replica.config, describe(former))
+        Membership(log, "broker-a-0", members, directory_id="a")
+    path = replica.log / "members"
+    content = bytearray(path.read_bytes())
+    content[20] ^= 1  # one flipped bit does not prevent a backup
+    path.write_bytes(content)
+    create.check_source(replica.config, 0, "a")
+    create.check_source(replica.config, 0, None)
+    for running in ((1, None), (0, "b")):
+        with pytest.raises(BackupError, match="not the data directory of the running"):
+            create.check_source(replica.config, *running)
+    assert path.read_bytes() == content
+    path.write_bytes(b"damaged")
+    with pytest.raises(BackupError, match="damaged"):
+        create.check_source(replica.config, 0, "a")
+
+
+def test_a_stale_copy_with_a_long_uncommitted_tail_is_refused(replica, target):
+    replica.append(40)
+    with pytest.raises(BackupError, match="before the committed entry 30 of term 9"):
+        replica.back_up(target, commit_index=30, commit_term=9)

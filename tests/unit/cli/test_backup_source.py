@@ -34,6 +34,7 @@ def running(monkeypatch):
             "commitIndex": "7",
             "durableIndex": "7",
             "raftTerm": "1",
+            "raftLeader": "a",
             "raftVoters": "a;b;c",
         }
         for name in "abc"
@@ -43,8 +44,8 @@ def running(monkeypatch):
 
 
 def source(earlier):
-    chosen, commit_index = backup._source("g", [settings(name) for name in "abc"], earlier)
-    assert commit_index == 7
+    chosen, leader = backup._source("g", [settings(name) for name in "abc"], earlier)
+    assert leader["commitIndex"] == "7"
     return chosen.replica_id
 
 
@@ -138,11 +139,12 @@ def test_the_reported_time_precedes_the_commit_index(running, back_up, monkeypat
     monkeypatch.setattr(backup, "time", SimpleNamespace(time=lambda: now[0], monotonic=lambda: 0))
     taken = back_up()
     assert taken["taken_ms"] == 1_000_000
-    assert taken["commit_index"] == 7
+    assert (taken["commit_index"], taken["commit_term"]) == (7, 1)
 
 
-def test_a_follower_with_a_long_but_divergent_log_is_rejected(running, back_up, monkeypatch):
-    running["b"].update(durableIndex="9", commitIndex="5")
+@pytest.mark.parametrize("sign", [{"commitIndex": "5"}, {"raftLeader": ""}])
+def test_a_follower_with_a_long_but_divergent_log_is_rejected(running, back_up, monkeypatch, sign):
+    running["b"].update(durableIndex="9", **sign)
     monkeypatch.setattr(backup, "SETTLE_S", -1.0)
     with pytest.raises(CommandError, match="too far behind"):
         back_up()

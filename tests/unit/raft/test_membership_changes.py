@@ -12,13 +12,16 @@ from dledger.errors import (
     DiskFailureError,
     DiskFullError,
     DLedgerError,
+    ForeignReplicaError,
     InvalidParameterError,
     LeadershipLostError,
     NotLeaderError,
+    PeerRefusedError,
     ReplicaRemovedError,
     ReplicaReplacedError,
     StoreError,
 )
+from dledger.group_origin import GroupOrigin
 from dledger.raft.engine import Engine
 from dledger.raft.interfaces import Identity
 from dledger.raft.member_configuration import Configuration, encode_entry
@@ -686,6 +689,31 @@ def test_a_removal_does_not_rely_on_a_voter_that_stores_nothing() -> None:
                 await leader.changes.remove(name)
         await leader.changes.remove(hung)
         await group.put(b"on two of two")
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_only_a_replica_that_hears_a_leader_prevails_over_another_origin() -> None:
+    async def main() -> None:
+        group = RaftGroup(3)
+        await group.start()
+        await group.put(b"before")
+        await group.converged()
+        leader = await group.serving_leader()
+        node = group.nodes[follower_of(group, leader)]
+        node.admit(leader.identity._replace(origin=GroupOrigin("first")))
+        other = leader.identity._replace(origin=GroupOrigin("second"))
+        with pytest.raises(ForeignReplicaError) as refusal:
+            node.admit(other)
+        node.on_refused(other.replica_id, refusal.value)
+        assert not group.fatal
+        group.network.isolate(node.replica_id)
+        await asyncio.sleep(5)
+        with pytest.raises(PeerRefusedError):
+            node.admit(other)
+        node.on_refused(other.replica_id, refusal.value)
+        assert group.fatal.pop(node.replica_id) is refusal.value
         await group.stop()
 
     run_virtual(main())

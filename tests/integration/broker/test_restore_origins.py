@@ -1,0 +1,196 @@
+"""Replicas of different restores neither form a broker group nor stop a working one."""
+
+import asyncio
+import contextlib
+import itertools
+
+import msgspec
+import pytest
+
+from broker.backup.restore import restore_replica
+from broker.disk.join_marker import Joining, move_aside, write_joining
+from dledger.codes import RequestCode
+from dledger.errors import ForeignReplicaError, ReplicationError
+from dledger.remoting.bodies.membership import decode_group_configuration
+from store.filesystem import OsFileSystem
+from store.log.members_file import load_members, save_members
+from tests.integration.broker.test_backup import back_up, bodies, send
+from tests.support.brokers import (
+    InspectableBroker,
+    TestClient,
+    config_for,
+    replica_entries,
+    serving_leader,
+)
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("steady_time")
+
+
+def bounds(store):
+    topic = store.topic("t")
+    return topic and store.queue_bounds(topic.topic_id, 0)
+
+
+class Hosts:
+    """Three hosts, numbered from 0, that keep their addresses through all restores."""
+
+    def __init__(self, directory):
+        entries = replica_entries(3)
+        self.directory = directory
+        self.configs = [config_for(directory, entry["id"], entries) for entry in entries]
+        self.brokers = {}
+        self._stamps = map(str, itertools.count())
+
+    async def start(self, *numbers):
+        for number in numbers:
+            self.brokers[number] = InspectableBroker(self.configs[number])
+            await self.brokers[number].start()
+
+    async def stop(self, *numbers):
+        await asyncio.gather(*[self.brokers.pop(n).stop() for n in numbers or [*self.brokers]])
+
+    def restore(self, backup, *numbers):
+        for number in numbers:
+            move_aside(self.configs[number].data_directory, next(self._stamps))
+            restore_replica(self.directory / backup, self.configs[number])
+
+    @contextlib.asynccontextmanager
+    async def client(self):
+        client = TestClient((await serving_leader(self.brokers)).address)
+        try:
+            yield client
+        finally:
+            await client.close()
+
+    async def send(self, start, stop):
+        """Send messages, and check that all running replicas hold exactly those before `stop`."""
+        async with self.client() as client:
+            await send(client, start, stop)
+            assert await bodies(client) == [b"%d" % number for number in range(stop)]
+        await until(lambda: all(bounds(it.store) == (0, stop) for it in self.brokers.values()))
+
+    async def expect_refusal(self, number, reason):
+        async with asyncio.timeout(30):
+            failure = await self.brokers[number].wait_failed()
+        assert isinstance(failure, ForeignReplicaError) and reason in str(failure)
+        await self.stop(number)
+
+    async def rebuild(self, number, **changes):
+        config, raft = self.configs[number], (await serving_leader(self.brokers)).raft
+        name = config.replica_id
+        await raft.changes.remove(name)
+        await raft.changes.add(name, config.replica.address, config.replica.raft_address)
+        async with self.client() as client:
+            members = decode_group_configuration((await client.call(RequestCode.GET_REPLICAS)).body)
+        assert members.origin == raft.identity.origin
+        members = msgspec.structs.replace(members, **changes)
+        move_aside(config.data_directory, next(self._stamps))
+        write_joining(
+            config.data_directory, Joining(name, members.member(name).incarnation, members)
+        )
+        await self.start(number)
+        await until(lambda: name in raft.configuration.voters)
+
+
+@contextlib.asynccontextmanager
+async def backed_up(tmp_path):
+    """Yield stopped hosts. The backup `early` has one message, and `late` has two."""
+    hosts = Hosts(tmp_path)
+    try:
+        await hosts.start(0, 1, 2)
+        async with hosts.client() as client:
+            await client.create_topic("t", 1)
+            for number, name in enumerate(("early", "late")):
+                await hosts.send(number, number + 1)
+                await back_up(hosts.brokers[0], client, tmp_path / name)
+        await hosts.stop()
+        yield hosts
+    finally:
+        await hosts.stop()
+
+
+@pytest.mark.parametrize(
+    ("former", "reason"),
+    [(None, "missed a restore"), ("early", "different backups"), ("late", "restored again")],
+)
+async def test_a_host_that_missed_a_restore_stops_only_itself(tmp_path, former, reason):
+    async with backed_up(tmp_path) as hosts:
+        if former:
+            hosts.restore(former, 0, 1, 2)
+        await hosts.start(0, 1, 2)
+        await hosts.send(1 if former == "early" else 2, 5)
+        await hosts.stop(0)
+        await hosts.rebuild(0)  # uses an incarnation that the next restore may assign again
+        await hosts.send(5, 6)
+        await hosts.stop()
+        hosts.restore("late", 0, 1)
+        await hosts.start(2, 0, 1)
+        await hosts.expect_refusal(2, reason)
+        await hosts.send(2, 3)
+        await hosts.rebuild(2)
+        await hosts.send(3, 4)
+
+
+async def test_a_refused_replica_keeps_its_data_and_can_serve_later(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        hosts.restore("early", 0, 1)
+        hosts.restore("late", 2)
+        await hosts.start(2, 0, 1)
+        await hosts.expect_refusal(2, "different backups")
+        await hosts.stop()
+        hosts.restore("late", 0)
+        await hosts.start(0, 2)
+        await hosts.send(2, 3)
+
+
+async def test_a_replica_may_be_restored_late_but_not_twice(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        hosts.restore("late", 0, 1)
+        await hosts.start(0, 1)
+        await hosts.send(2, 3)
+        hosts.restore("late", 2)
+        await hosts.start(2)
+        await hosts.send(3, 4)
+        await hosts.stop(2)
+        hosts.restore("late", 2)
+        await hosts.start(2)
+        await hosts.expect_refusal(2, "restored again")
+
+
+async def test_replicas_that_never_met_are_told_apart_by_a_third(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        hosts.restore("late", 0, 2)
+        await hosts.start(0, 2)
+        await hosts.send(2, 5)
+        await hosts.stop()
+        hosts.restore("late", 0, 1)
+        await hosts.start(0, 1)
+        await hosts.send(2, 3)
+        await hosts.stop(0)
+        await hosts.start(2)
+        one, two = (hosts.brokers[number].raft for number in (1, 2))
+        for own, peer in ((one, two), (two, one)):
+            with pytest.raises(ReplicationError, match="restored again"):
+                own.admit(peer.identity)
+
+
+async def test_an_origin_that_version_0_2_has_dropped_is_learned_again(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        hosts.restore("late", 0, 1, 2)
+        await hosts.start(0, 1, 2)
+        await until(
+            lambda: all(
+                len(it.raft.identity.origin.directories) == 3 for it in hosts.brokers.values()
+            )
+        )
+        origin = hosts.brokers[0].raft.identity.origin
+        await hosts.stop(2)
+        log = hosts.configs[2].data_directory / "log"
+        fields = msgspec.msgpack.decode(load_members(OsFileSystem(), log))
+        save_members(OsFileSystem(), log, msgspec.msgpack.encode(fields[:-1]))
+        await hosts.start(2)
+        await hosts.send(2, 3)
+        await hosts.stop(1)
+        await hosts.rebuild(1, origin=None)
+        assert [it.raft.identity.origin for it in hosts.brokers.values()] == [origin] * 3
