@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import datetime
-import select
 import subprocess
 import tempfile
 import threading
@@ -178,12 +177,20 @@ def _pull(job):
 def _cli(job):
     words = ("--group", job.topic, "--from", job.consume_from, "--tags", job.expression)
     line = command(job.cluster, "consume", job.topic, *words)
-    with subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0) as child:
-        while not job.stopping.is_set() and child.poll() is None:
-            is_ready = select.select([child.stdout], [], [], _POLL_S)[0]
-            if is_ready and (body := child.stdout.readline()):
-                job.handle(ReceivedMessage(topic=job.topic, body=body.rstrip()))
+
+    def read():  # in a thread, because Windows cannot `select` a pipe
+        for body in child.stdout:
+            job.handle(ReceivedMessage(topic=job.topic, body=body.rstrip()))
+
+    with (
+        subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as child,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        reading = pool.submit(read)
+        while not job.stopping.is_set() and not reading.done():
+            job.stopping.wait(_POLL_S)
         child.kill()
+        reading.result()
         errors = child.stderr.read().decode()
     if not job.stopping.is_set():
         raise RejectedError(errors)

@@ -24,9 +24,13 @@ class LoopTime:
         self._steps += 1
 
     async def run(self):
+        now = asyncio.get_running_loop().time
+        began = now()
         while True:
             await asyncio.sleep(_STEP_S)
-            self.count()
+            # A busy loop ends a sleep early by up to the clock's resolution: 16 ms on Windows.
+            if self.seconds < now() - began:
+                self.count()
 
 
 @contextlib.contextmanager

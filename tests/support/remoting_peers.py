@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from importlib import import_module
 from typing import Any
-
-import uvloop
 
 from dledger.remoting.commands import Command, FrameDecoder, decode_command, encode_request
 from dledger.remoting.server import Connection, RemotingServer, ServerConfig
@@ -24,7 +23,7 @@ def run(main: Callable[[], Awaitable[Any]], *, fast_loop: bool = False) -> Any:
         async with asyncio.timeout(DEADLINE_S):
             return await main()
 
-    factory = uvloop.new_event_loop if fast_loop else asyncio.new_event_loop
+    factory = (import_module("uvloop") if fast_loop else asyncio).new_event_loop  # Windows lacks it
     with asyncio.Runner(loop_factory=factory) as runner:
         result = runner.run(wrapped())
     assert not problems, problems

@@ -27,12 +27,14 @@ class SteadyLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self._wall_s = time.time() - time.monotonic()
-        self._now = self._since = time.monotonic()
+        # On Windows, `monotonic` has steps of 16 ms: too coarse to measure an iteration.
+        self._now, self._since = time.monotonic(), time.perf_counter()
         self._most = _ITERATION_MAX_S
         super().__init__(_Selector(self))
+        self._clock_resolution = time.get_clock_info("perf_counter").resolution
 
     def time(self) -> float:
-        return self._now + min(time.monotonic() - self._since, self._most)
+        return self._now + min(time.perf_counter() - self._since, self._most)
 
     def wall_ms(self) -> int:
         """Return the wall time at loop creation plus the loop time elapsed since."""
@@ -40,7 +42,7 @@ class SteadyLoop(asyncio.SelectorEventLoop):
 
     def count_at_most(self, seconds: float) -> None:
         """Cap the time counted from now until the next call."""
-        self._now, self._since, self._most = self.time(), time.monotonic(), seconds
+        self._now, self._since, self._most = self.time(), time.perf_counter(), seconds
 
 
 class _Selector(selectors.DefaultSelector):

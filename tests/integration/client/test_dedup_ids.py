@@ -195,7 +195,7 @@ def test_contradicting_ids_are_rejected(producer):
 
 def test_the_command_stores_only_the_missing_lines(cluster, topic, producer, tmp_path, capfd):
     def produce(text, *options):
-        (tmp_path / "lines").write_text(text)
+        (tmp_path / "lines").write_text(text, encoding="utf-8")
         words = ["produce", topic, str(tmp_path / "lines"), "--queue", "0", "--json", *options]
         assert run([*words, "--nameserver", cluster.nameserver]) == 0
         return json.loads(capfd.readouterr().out)["duplicates"]

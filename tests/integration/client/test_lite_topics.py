@@ -467,6 +467,8 @@ def test_groups_with_different_lite_topics_do_not_exhaust_the_limit(own_parent, 
         parent.send(name, 1)
         assert drain(parent.consumer(name, group=f"reads-{name}")) == [f"{name}:1"]
     parent.cluster.advance(minutes=13)
+    # "e" crowds the parent again, and the next pass would expire "b".
+    parent.set_topic({"lite.topic.expiration": "60"})
     parent.send("e", 1)
     assert sorted(drain(parent.consumer("*"))) == ["b:1", "c:1", "d:1", "e:1"]
     assert "close to limits.lite_topics_max" in caplog.text
