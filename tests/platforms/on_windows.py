@@ -1,6 +1,5 @@
 """Tests of what differs on Windows. Only the plugin `tests.platforms.windows` collects them."""
 
-import os
 import subprocess
 import sys
 import urllib.request
@@ -53,6 +52,15 @@ for package in (cli, dledger):
     assert ["cli.web.server"] in run_alone(program)
 
 
+def test_message_ids_are_right_although_pysyncobj_patches_the_socket_module():
+    program = """
+from dledger.message.ids import pack_host
+tell(pack_host("127.0.0.1", 1).hex(), pack_host("::1", 1).hex())
+"""
+    packed = run_alone(program, first="import pysyncobj")
+    assert packed == [["7f00000100000001", "0" * 31 + "100000001"]]
+
+
 @pytest.mark.parametrize("command", SERVER_COMMANDS)
 def test_a_server_command_refuses_but_has_its_help(command, capsys, tmp_path):
     assert run([*command.split(), *REQUIRED.get(command, [])]) == 2
@@ -96,14 +104,10 @@ def test_the_commands_that_talk_to_a_cluster(cluster, capsys):
 
 
 def test_a_cluster_with_users_and_tls(tmp_path):
-    def on_linux(path):
-        drive = f"{os.environ.get('WINEPREFIX')}/dosdevices/{path.drive.lower()}"
-        return "/".join([drive, *path.parts[1:]])
-
     certificates, user = Certificates(tmp_path), tmp_path / "user.toml"
     write_credentials(user, make_credentials())
-    tls = {"certificate": on_linux(certificates.file()), "ca": on_linux(certificates.ca)}
-    settings = {"tls": {"mode": "enforcing", **tls}, "access": {"credentials": on_linux(user)}}
+    tls = {"certificate": str(certificates.file()), "ca": str(certificates.ca)}
+    settings = {"tls": {"mode": "enforcing", **tls}, "access": {"credentials": str(user)}}
     with LocalCluster(1, settings=settings) as secured:
         secured.create_topic("secrets")
         command = [*DLEDGER, "--ca", certificates.ca, "--credentials", user]

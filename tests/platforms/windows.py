@@ -9,6 +9,7 @@ own process, or patches the code of one.
 
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -16,7 +17,7 @@ import dledger.testing
 import dledger.testing.async_cluster
 import dledger.testing.cluster
 from dledger.testing import server_loader
-from tests.platforms.remote_cluster import RemoteCluster, skip_for_servers
+from tests.platforms.remote_cluster import RemoteCluster, follow_server_logs, skip_for_servers
 
 TESTS = [
     "tests/platforms/on_windows.py",
@@ -34,14 +35,25 @@ def pytest_configure(config):
         config.args[:] = TESTS
     for module in (dledger.testing, dledger.testing.cluster, dledger.testing.async_cluster):
         module.LocalCluster = RemoteCluster
-    pytest.MonkeyPatch.setattr = _patch_unless_server
+    pytest.MonkeyPatch.setattr = _setattr_unless_server
+    mock.patch.object = _patch_unless_server
+    follow_server_logs()
 
 
-def _patch_unless_server(self, target, *arguments, patch=pytest.MonkeyPatch.setattr, **options):
+def _setattr_unless_server(self, target, *arguments, patch=pytest.MonkeyPatch.setattr, **options):
+    _skip_if_server(target)
+    patch(self, target, *arguments, **options)
+
+
+def _patch_unless_server(target, *arguments, patch=mock.patch.object, **options):
+    _skip_if_server(target)
+    return patch(target, *arguments, **options)
+
+
+def _skip_if_server(target):
     name = target if isinstance(target, str) else getattr(target, "__module__", None)
     if (name or getattr(target, "__name__", "")).startswith(server_loader.__name__):
         skip_for_servers()
-    patch(self, target, *arguments, **options)
 
 
 def pytest_ignore_collect(collection_path):

@@ -15,6 +15,7 @@ PREFIX = Path.home() / ".cache" / "dledger-wine"
 
 
 def main():
+    os.umask(0o077)  # Windows sets no modes, and the servers refuse secrets that others can read
     PREFIX.mkdir(parents=True, exist_ok=True)
     environment = {name: value for name, value in os.environ.items() if "PYTHON" not in name}
     environment |= {
