@@ -68,7 +68,7 @@ def doctor(
             )
         print_line(summary)
     if before_restart:
-        _check_restart(findings)
+        _check_restart(found, findings)
     elif result is Verdict.NOT_HEALTHY:
         raise typer.Exit(ExitCode.VIOLATION)
 
@@ -76,11 +76,13 @@ def doctor(
 # --- private ------------------------------------------------------------------------------------
 
 
-def _check_restart(findings: Sequence[Finding]) -> None:
-    from cli.diagnosis.checks import prevents_restart
+def _check_restart(status: ClusterStatus, findings: Sequence[Finding]) -> None:
+    from cli.diagnosis.checks import majority_risks, prevents_restart
 
-    if obstacle := next(filter(prevents_restart, findings), None):
-        print_notice(f"do not restart a host: {obstacle.text}")
+    obstacles = [each.text for each in findings if prevents_restart(each)]
+    obstacles += majority_risks(status.replicas)
+    if obstacles:
+        print_notice(f"do not restart a host: {obstacles[0]}")
         raise typer.Exit(ExitCode.VIOLATION)
     print_notice("no finding prevents the restart of one host")
 

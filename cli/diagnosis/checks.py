@@ -227,6 +227,34 @@ def prevents_restart(finding: Finding) -> bool:
     return is_open and finding.kind in _AVAILABILITY
 
 
+def majority_risks(replicas: Sequence[Observation]) -> Iterator[str]:
+    """Yield why each broker group might stop committing without one of its voters.
+
+    A single voter is exempt, because no restart of it can avoid downtime.
+    """
+    for group in sorted({each.group for each in replicas}):
+        members = [each for each in replicas if each.group == group]
+        serving = (each for each in members if each.serves)
+        leader = max(serving, key=lambda each: each.number("raftTerm"), default=None)
+        if leader is None:
+            yield f"{group}: no replica is known to serve as leader"
+            continue
+        learners = _learners(leader)
+        voters = [e for e in members if e.address not in learners and not _is_removed(e, leader)]
+        oldest = leader.number("commitIndex") - ENTRIES_BEHIND_MAX
+        current = sum(
+            each.number("commitIndex") >= oldest and not _is_detached(each, leader)
+            for each in voters
+            if each.table is not None
+        )
+        needed = len(voters) // 2 + 1
+        if len(voters) > 1 and current <= needed:
+            yield (
+                f"{group}: a majority needs {needed} of its {len(voters)} voters, and only "
+                f"{current} are known to be up to date"
+            )
+
+
 def _nameservers(
     nameservers: Mapping[str, Routes | None],
     auth_errors: Mapping[str, str],

@@ -1,5 +1,6 @@
 """Tests of the `dledger doctor` checks, using synthetic replica responses."""
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -290,3 +291,28 @@ def test_only_a_risk_to_availability_prevents_a_restart(monkeypatch):
     replicas = [*healthy()[:2], replica(2, silent=True)]
     with pytest.raises(typer.Exit):
         doctor.doctor(nameserver=NS, before_restart=True)
+
+
+REBUILDING = {"raftLearners": "broker-a-2", "raftMembers": "broker-a-2=h:2"}
+AHEAD = [replica(number, leader=not number, commitIndex=50_000) for number in range(4)]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "is_safe"),
+    [
+        (healthy()[:1], True),
+        (healthy()[:2], False),
+        ([replica(0, leader=True, **REBUILDING), replica(1), replica(2)], False),
+        ([*healthy()[:2], replace(replica(2, silent=True), denial="no")], False),
+        ([*AHEAD[:2], replica(2)], False),
+        ([*AHEAD, replica(4)], True),
+    ],
+)
+def test_a_restart_needs_a_spare_voter_that_is_up_to_date(monkeypatch, capsys, replicas, is_safe):
+    async def look(*_):
+        return ClusterStatus(nameservers=routes(), replicas=replicas)
+
+    monkeypatch.setattr(doctor, "_run_checks", look)
+    with nullcontext() if is_safe else pytest.raises(typer.Exit):
+        doctor.doctor(nameserver=NS, before_restart=True)
+    assert ("a majority needs" not in capsys.readouterr().err) == is_safe
