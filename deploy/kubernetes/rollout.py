@@ -6,6 +6,9 @@ OnDelete strategy, so Kubernetes replaces none by itself. Pods are evicted, not 
 PodDisruptionBudget also protects against a node drain at the same time. The script can be
 interrupted and run again.
 
+It begins with one nameserver and one broker, the canaries. A nameserver is ready even if no broker
+can register with it, so the last old one must stay until a new broker has joined its peers.
+
 Needs kubectl and the standard library.
 """
 
@@ -74,8 +77,11 @@ def evict(namespace: str, pod: dict[str, Any]) -> str:
     return f"evicted {name}"
 
 
-def advance(namespace: str, name: str) -> str | None:
-    """Evicts at most one pod; returns the progress, or None if all are up to date and ready."""
+def advance(namespace: str, name: str, *, is_canary: bool = False) -> str | None:
+    """Evicts at most one pod; returns the progress, or None if all are up to date and ready.
+
+    With `is_canary`, only the last pod needs to be up to date.
+    """
     path = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}"
     stateful_set = kubectl("get", "--raw", path)
     status = stateful_set.get("status", {})
@@ -89,28 +95,31 @@ def advance(namespace: str, name: str) -> str | None:
         pod = pods.get(member)
         if pod is None or "deletionTimestamp" in pod["metadata"]:
             continue
+        if is_canary and member != members[-1] and member not in not_ready:
+            continue
         is_outdated = pod["metadata"]["labels"][REVISION] != status["updateRevision"]
         if is_outdated and set(not_ready) <= {member}:
             return evict(namespace, pod)
     return f"not ready: {', '.join(not_ready)}" if not_ready else None
 
 
-def roll_out(namespace: str, name: str, timeout_s: float) -> None:
-    """Updates one StatefulSet.
+def roll_out(namespace: str, name: str, timeout_s: float, *, is_canary: bool = False) -> None:
+    """Updates one StatefulSet, or only its canary.
 
     Raises:
         RolloutError: kubectl failed, or the update did not finish in time.
     """
     deadline = time.monotonic() + timeout_s
     reported = None
-    while (progress := advance(namespace, name)) is not None:
+    while (progress := advance(namespace, name, is_canary=is_canary)) is not None:
         if progress != reported:
             sys.stderr.write(f"{name}: {progress}\n")
             reported = progress
         if time.monotonic() >= deadline:
             raise RolloutError(f"{name} was not updated within {timeout_s:g} s ({progress})")
         time.sleep(POLL_S)
-    sys.stderr.write(f"{name}: all pods are up to date and ready\n")
+    if not is_canary:
+        sys.stderr.write(f"{name}: all pods are up to date and ready\n")
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -123,7 +132,10 @@ def main(arguments: list[str] | None = None) -> int:
     )
     options = parser.parse_args(arguments)
     try:
-        for name in options.names or stateful_sets(options.namespace):
+        names = options.names or stateful_sets(options.namespace)
+        for name in names[:2] if names[0] == "nameserver" else ():
+            roll_out(options.namespace, name, options.timeout, is_canary=True)
+        for name in names:
             roll_out(options.namespace, name, options.timeout)
     except (RolloutError, OSError) as error:
         sys.stderr.write(f"error: {error}\n")

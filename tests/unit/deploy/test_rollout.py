@@ -144,3 +144,27 @@ def test_the_default_is_every_stateful_set_of_dledger(cluster, capsys):
     items.clear()
     assert cluster.script.main([]) == 1
     assert "has no dledger cluster" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_old_nameservers_stay_until_a_new_broker_is_ready(cluster, is_broken):
+    nameservers = Cluster(cluster.script)  # its pods are renamed in requests and responses
+
+    def ask_nameservers(*arguments, body=""):
+        *arguments, body = (each.replace("nameserver", "broker-a") for each in (*arguments, body))
+        response = json.dumps(nameservers.kubectl(*arguments, body=body))
+        return json.loads(response.replace("broker-a", "nameserver"))
+
+    def kubectl(*arguments, body=""):
+        if arguments[2].endswith("/pods"):
+            items = cluster.kubectl(*arguments)["items"] + ask_nameservers(*arguments)["items"]
+            return {"items": items}
+        ask = ask_nameservers if "nameserver" in arguments[2] else cluster.kubectl
+        return ask(*arguments, body=body)
+
+    cluster.script.kubectl = kubectl
+    cluster.script.time.sleep = lambda seconds: [it.sleep(seconds) for it in (cluster, nameservers)]
+    if is_broken:
+        cluster.break_pod("broker-a-2", "new")
+    assert cluster.script.main(["nameserver", "broker-a", "--timeout=100"]) == int(is_broken)
+    assert len(nameservers.evicted) == len(cluster.evicted) == (1 if is_broken else 3)
