@@ -244,7 +244,10 @@ def test_add_a_broker_group_back_up_to_s3_and_restore(operator, backup_values):
         lines = [f"{name}={value}\n" for name, value in RESTIC.items()]
         (operator.secrets / "backup.env").write_text("".join(lines))
         operator.follow("Back up")
-        for _ in range(2):
+        for is_update in (False, True):
+            if is_update:
+                copied = {"broker-a-1": "broker-a-0", "{0,2}": "{1,2}"}
+                operator.follow("Replace a lost volume", replace=copied)
             load.wait_acknowledged()
             backed_up = set(load.acknowledged)
             for name in groups:
