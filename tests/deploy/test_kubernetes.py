@@ -215,6 +215,7 @@ def test_lose_a_volume_change_the_replicas_and_renew_the_certificate(operator):
         operator.check_refused(UPGRADE, "lacks broker-a", brokerGroups=[{"name": "broker-b"}])
         operator.follow("Add a replica", brokerGroups=four)
         assert voters().keys() == {*rebuilt, "broker-a-3"}
+        operator.check_refused(UPGRADE, "broker-a-3 still votes")
         operator.follow("Remove a replica")
         assert voters() == rebuilt
         dledger("broker-group", "transfer-leader", "broker-a", "broker-a-1")

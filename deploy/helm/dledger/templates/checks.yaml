@@ -36,6 +36,15 @@
       {{- if not (has (sub (get $replicas $name) $count | int) (list -1 0 1)) }}
         {{- $risks = append $risks (printf "%s has %d replicas: add or remove one at a time" $name $count) }}
       {{- end }}
+      {{- if lt (int (get $replicas $name)) $count }}
+        {{/* A removed replica is not ready. A voter without a pod would cost the majority in the next rollout. */}}
+        {{- $last := print $name "-" (sub $count 1) }}
+        {{- range lookup "v1" "Pod" $namespace $last | dig "status" "conditions" list }}
+          {{- if and (eq .type "Ready") (eq .status "True") }}
+            {{- $risks = append $risks (printf "%s still votes: run `dledger broker-group remove-replica %s %s` and wait until its pod is not ready" $last $name $last) }}
+          {{- end }}
+        {{- end }}
+      {{- end }}
       {{- if and $restore.snapshots $.Release.IsUpgrade }}
         {{- fail "a restore needs a new installation with empty volumes" }}
       {{- end }}
