@@ -176,6 +176,10 @@ def test_upgrade_and_secure_a_running_cluster(operator, old_image, old_source):
         operator.values["brokers"]["settings"] = {"store": {"retention_hours": 700}}
         operator.check_refused(move, "one stage at a time")
         operator.follow(move, security={"stage": "none"})
+        defaults = operator.values["brokers"] | {"settings": {}}
+        operator.check_refused(
+            UPGRADE, "sets retention_hours", security={"stage": "none"}, brokers=defaults
+        )
         assert dledger("--version") == run("dledger", "--version")
         operator.follow("Create the secrets")
         operator.follow(UPGRADE, security={"stage": "permissive"})

@@ -63,13 +63,20 @@
     {{- end }}
   {{- end }}
 {{- end }}
-{{/* The manifests of 0.2 have a ConfigMap. Without its retention settings, messages would be deleted. */}}
-{{- if and .Release.IsInstall $running }}
-  {{- $old := lookup "v1" "ConfigMap" $namespace "plan" | dig "data" "dledger.toml" "" }}
-  {{- $new := include "dledger.plan" (list . "broker") }}
-  {{- range regexFindAll `retention_\w+` (regexReplaceAll `#.*` $old "") -1 }}
-    {{- if not (contains . $new) }}
-      {{- fail (printf "the running cluster sets %s: copy it to brokers.settings" .) }}
+{{/* A retention setting that falls back to its default can delete messages. 0.2 has its plan in a ConfigMap. */}}
+{{- range $group := include "dledger.groups" . | fromJsonArray }}
+  {{- if has $group.name $running }}
+    {{- $old := lookup "apps/v1" "StatefulSet" $namespace $group.name | dig "spec" "template" "metadata" "annotations" "dledger/plan" "" }}
+    {{- $old = $old | default (lookup "v1" "ConfigMap" $namespace "plan" | dig "data" "dledger.toml" "") | fromToml }}
+    {{- $sections := list $old.broker }}
+    {{- range $old.groups }}
+      {{- if eq (.broker_name | default "broker-a") $group.name }}{{ $sections = append $sections . }}{{ end }}
+    {{- end }}
+    {{- $new := include "dledger.settings" (list "" $group.settings) }}
+    {{- range regexFindAll `\bretention_(hours|bytes|free_bytes)\b` (toJson $sections) -1 }}
+      {{- if not (contains (print "store." . " ") $new) }}
+        {{- fail (printf "the running %s sets %s: copy it to brokers.settings.store, or give its new value there" $group.name .) }}
+      {{- end }}
     {{- end }}
   {{- end }}
 {{- end }}
