@@ -107,6 +107,8 @@ def test_a_lost_volume_is_rebuilt(image: str) -> None:
 def test_a_backup_under_load_is_restored(image: str) -> None:
     start()
     with load_from(image) as load:
+        with pytest.raises(AssertionError, match="/backup/mq"):  # and the cluster keeps its data
+            follow("Back up and restore", 1)
         follow("Back up and restore")
         load.wait_acknowledged()
         before_update = set(load.acknowledged)
