@@ -125,6 +125,7 @@ UpConsole = Annotated[
 
 
 def up(
+    context: typer.Context,
     groups: Groups = None,
     replicas: Replicas = None,
     nameservers: Nameservers = None,
@@ -147,6 +148,12 @@ def up(
         "nameservers": nameservers,
         "port_base": port_base,
     }
+    if load_layout(data.resolve()) is not None:
+        # A container keeps its variables, even after `dledger broker-group add` has outdated them.
+        for name in requested:
+            source = context.get_parameter_source(name)
+            if source is not None and source.name == "ENVIRONMENT":
+                requested[name] = None
     spec = _spec(
         data, {name: value for name, value in requested.items() if value is not None}, flush
     )
