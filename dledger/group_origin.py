@@ -39,6 +39,11 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
             return "the backup was restored again, but not on all hosts"
         return None
 
+    def is_ambiguous(self, other: GroupOrigin) -> bool:
+        """Return whether no directory shows that two restored replicas are of the same restore."""
+        is_restored = bool(self.restore_id and other.restore_id)
+        return is_restored and self.directories.keys().isdisjoint(other.directories)
+
     def merged(self, other: GroupOrigin) -> GroupOrigin:
         """Return what two replicas of one broker group know together."""
         directories = self.directories | other.directories

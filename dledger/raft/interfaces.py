@@ -211,6 +211,7 @@ class Identity(NamedTuple):
         address: The address for clients. Empty if `raft_address` comes from the Raft
             configuration rather than from the replica's own settings.
         origin: The origin of the replica's broker group; None if not reported or not known.
+        to_incarnation: The incarnation that it expects of the receiver; None if not reported.
     """
 
     replica_id: str
@@ -221,6 +222,7 @@ class Identity(NamedTuple):
     founders: tuple[str, ...] = ()
     address: str = ""
     origin: GroupOrigin | None = None
+    to_incarnation: int | None = None
 
 
 class PeerEndpoint(NamedTuple):

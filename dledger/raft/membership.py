@@ -395,10 +395,16 @@ class Membership:
         is_met = self._stored.met.get(peer.replica_id) == (peer.incarnation, peer.directory_id)
         if is_met and not (own.restore_id and theirs.restore_id):
             return None  # version 0.2 drops the origin when it rewrites the members file
-        return own.conflict(theirs)
+        conflict = own.conflict(theirs)
+        is_removed = self._stored.committed.was_removed(peer.replica_id, peer.incarnation)
+        if not conflict and is_removed and own.is_ambiguous(theirs):
+            return "one of them was removed before its first start, or has missed a restore"
+        return conflict
 
     def _origin_with(self, peer: Identity) -> GroupOrigin | None:
         own, theirs = self._stored.origin, peer.origin
+        if peer.to_incarnation not in (None, self._stored.incarnation):
+            return own  # the transport refuses this peer, which may be of another restore
         return own.merged(theirs) if own and theirs else own or theirs
 
     def _admit_unconfigured(self, peer: Identity) -> None:

@@ -93,6 +93,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
             self.founders,
             self.address,
             self.origin,
+            self.to_incarnation,
         )
 
     def check(self, cluster: str, group: str, receiver: str) -> None:

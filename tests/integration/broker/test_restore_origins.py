@@ -194,3 +194,22 @@ async def test_an_origin_that_version_0_2_has_dropped_is_learned_again(tmp_path)
         await hosts.stop(1)
         await hosts.rebuild(1, origin=None)
         assert [it.raft.identity.origin for it in hosts.brokers.values()] == [origin] * 3
+
+
+async def test_a_stray_that_removed_an_unmet_replica_does_not_stop_its_namesake(tmp_path, caplog):
+    async with backed_up(tmp_path) as hosts:
+        hosts.restore("late", 0, 2)
+        await hosts.start(0, 2)
+        await hosts.rebuild(1)
+        await hosts.send(2, 5)
+        await hosts.stop()
+        hosts.restore("late", 0, 1)
+        caplog.clear()
+        await hosts.start(2, 1)
+        refusals = [f"cannot establish a Raft connection: replica=broker-a-{n}" for n in (1, 2)]
+        one = hosts.brokers[1]
+        await until(lambda: one.failure or all(text in caplog.text for text in refusals))
+        assert one.failure is None and len(one.raft.identity.origin.directories) == 1
+        await hosts.start(0)
+        await hosts.expect_refusal(2, "restored again")
+        await hosts.send(2, 3)
