@@ -15,6 +15,7 @@ has a backlog limit.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from struct import Struct
@@ -154,6 +155,8 @@ UNITS_PER_READ = 1024
 UNITS_SCANNED_MAX = 8192
 # Lower, because an SQL filter has to read each message.
 MESSAGES_TESTED_MAX = 1024
+# How long a follower serves pulls after losing its leader. A restore may replace its broker group.
+LEADERLESS_S = 5.0
 
 _RESET_REMARK = "OFFSET_RESET"
 # Plain integers, because each operation on an IntFlag costs three calls.
@@ -264,6 +267,7 @@ class PullHandlers(Service):
         # After a restart the state may lag far behind the log, especially after a power loss.
         behind = context.store.applied_index < context.log.last_index
         self._replay_to = context.log.last_index if behind else 0
+        self._serves_until_s = -math.inf  # infinite while there is a leader
 
     @handles(
         Code.PULL_MESSAGE,
@@ -276,12 +280,12 @@ class PullHandlers(Service):
 
         Raises:
             NotLeaderError: The leader must serve the pull, because this replica is replaying its
-                log or has installed a snapshot that is ahead of its log, or because the pull
-                meets expired messages or an offset reset.
+                log, has installed a snapshot that is ahead of its log or has no recent leader, or
+                because the pull meets expired messages or an offset reset.
             DLedgerError: The request was refused.
         """
         header = command.header(PullMessageHeader)
-        if (self._replay_to and self._is_replaying()) or self._lacks_log():
+        if (self._replay_to and self._is_replaying()) or self._lacks_log() or self._is_cut_off():
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
         pull = self._admit(connection, command, header)
         self._complete_reset(pull)
@@ -355,6 +359,20 @@ class PullHandlers(Service):
         if context.raft.is_serving or context.store.applied_index >= target:
             self._replay_to = 0
         return self._replay_to > 0
+
+    def _is_cut_off(self) -> bool:
+        """Return whether this replica has not had a leader recently.
+
+        It may have missed a restore. Its messages would then move a consumer past the restored
+        broker group's messages at the same offsets.
+        """
+        context = self._context
+        return context.raft.leader_id is None and context.clock.monotonic() >= self._serves_until_s
+
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        """Limit the time for which pulls are served without a leader."""
+        limit_s = min(self._serves_until_s, self._context.clock.monotonic() + LEADERLESS_S)
+        self._serves_until_s = limit_s if leader_id is None else math.inf
 
     def _lacks_log(self) -> bool:
         """Return whether the log has yet to catch up with an installed snapshot."""

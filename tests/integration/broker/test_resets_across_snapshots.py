@@ -96,6 +96,7 @@ async def test_a_new_leader_uses_the_pending_resets_of_its_snapshot(
         )
 
         broker = await start(brokers, config)
+        await until(lambda: broker.raft.leader_id, "it has a leader, and serves pulls")
         own = TestClient(broker.address)
         # This pull makes the replica cache its pending resets.
         waiting = asyncio.create_task(own.pull("u", 20, group="other", wait_ms=60_000))

@@ -9,6 +9,7 @@ import pytest
 
 from broker.backup.restore import restore_replica
 from broker.disk.join_marker import Joining, move_aside, write_joining
+from broker.pull import handler
 from dledger.codes import RequestCode
 from dledger.errors import ForeignReplicaError, ReplicationError
 from dledger.remoting.bodies.membership import decode_group_configuration
@@ -213,3 +214,26 @@ async def test_a_stray_that_removed_an_unmet_replica_does_not_stop_its_namesake(
         await hosts.start(0)
         await hosts.expect_refusal(2, "restored again")
         await hosts.send(2, 3)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_a_replica_without_a_recent_leader_serves_no_pulls(
+    tmp_path, monkeypatch, is_restarted
+):
+    monkeypatch.setattr(handler, "LEADERLESS_S", 3600 if is_restarted else 0, raising=False)
+    async with backed_up(tmp_path) as hosts:
+        await hosts.start(0, 1, 2)
+        await hosts.send(2, 3)
+        number, stray = next(it for it in hosts.brokers.items() if not it[1].raft.is_serving)
+        if is_restarted:
+            await until(lambda: stray.store.applied_index == stray.raft.durable_index)
+            await hosts.stop(number)
+            await hosts.stop()
+            await hosts.start(number)
+        else:
+            await hosts.stop(*{0, 1, 2} - {number})
+            await until(lambda: stray.raft.leader_id is None)
+        async with contextlib.AsyncExitStack() as stack:
+            client = TestClient(hosts.brokers[number].address)
+            stack.push_async_callback(client.close)
+            assert await bodies(client) == []
