@@ -143,10 +143,10 @@ def take_backup(
         previous = read_manifest(target)
         snapshot, log = _stage(source, target, previous, progress)
         if log.last_index < commit_index or log.last_term < commit_term:
+            wanted = f"{commit_index} of term {commit_term}" if commit_term else commit_index
             raise BackupError(
                 f"{source / 'log'} ends at entry {log.last_index} of term {log.last_term}, before "
-                f"the committed entry {commit_index} of term {commit_term}; check that it is the "
-                "data of the running replica"
+                f"the committed entry {wanted}; check that it is the data of the running replica"
             )
         newest = generations.newest_manifest(target)
         if newest is not None and log.last_index < newest.last_index:
@@ -520,7 +520,7 @@ def _continues(target: Path, log: _LogCopy, previous: Manifest) -> bool:
 
 
 def back_up_survivor(
-    config: BrokerConfig, target: Path, *, progress: Progress | None = None
+    config: BrokerConfig, target: Path, *, durable_index: int = 0, progress: Progress | None = None
 ) -> Manifest:
     """Back up a running or stopped replica whose broker group has permanently lost its quorum.
 
@@ -530,6 +530,7 @@ def back_up_survivor(
     Args:
         config: The replica's configuration.
         target: The broker group's backup directory.
+        durable_index: The last entry that the replica has stored, if it is running.
         progress: Called after each segment.
 
     Raises:
@@ -545,7 +546,13 @@ def back_up_survivor(
     found = describe(stored_configuration(members))
     taken_ms = int(time.time() * 1000)
     manifest = take_backup(
-        config, target, found, taken_ms=taken_ms, is_retention_known=False, progress=progress
+        config,
+        target,
+        found,
+        taken_ms=taken_ms,
+        commit_index=durable_index,
+        is_retention_known=False,
+        progress=progress,
     )
     return amend_manifest(target, manifest, cut=Cut(taken_ms, manifest.last_index, []))
 

@@ -341,7 +341,7 @@ def _leaders(running: dict[str, dict[str, str]]) -> list[dict[str, str]]:
 
 def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> None:
     """Back up one surviving replica and print the next recovery steps."""
-    from broker.backup.create import back_up_survivor, last_written_s
+    from broker.backup.create import back_up_survivor, check_source, last_written_s
 
     settings = next((settings for settings in found if settings.replica_id == name), None)
     if settings is None:
@@ -349,12 +349,19 @@ def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> Non
         raise UsageError(f"there is no replica {name} here, only {names}")
     group = settings.broker_name
     deadline = time.monotonic() + SETTLE_S
-    while leaders := _leaders(_running(settings)):
+    while leaders := _leaders(running := _running(settings)):
         if time.monotonic() > deadline:
             text = f"{group} has a leader, {leaders[0]['replicaId']}: omit --survivor"
             raise CommandError(text)
         time.sleep(0.5)  # a leader that has just lost its majority may not have noticed yet
-    manifest = back_up_survivor(settings, target / group, progress=_Progress(group))
+    if own := running.get(name, {}):
+        check_source(settings, int(own.get("raftIncarnation", 0)), own.get("raftDirectoryId"))
+    manifest = back_up_survivor(
+        settings,
+        target / group,
+        durable_index=int(own.get("durableIndex", 0)),
+        progress=_Progress(group),
+    )
     written = datetime.fromtimestamp(last_written_s(settings)).astimezone()
     print_line(
         f"{group}: everything that {name} holds is in {target / group}, up to entry "

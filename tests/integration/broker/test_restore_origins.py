@@ -2,14 +2,18 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import itertools
+import shutil
 
 import msgspec
 import pytest
 
+from broker.backup.files import BackupError
 from broker.backup.restore import restore_replica
 from broker.disk.join_marker import Joining, move_aside, write_joining
 from broker.pull import handler
+from cli.commands.backup import backup as backup_command
 from dledger.codes import RequestCode
 from dledger.errors import ForeignReplicaError, ReplicationError
 from dledger.remoting.bodies.membership import decode_group_configuration
@@ -237,3 +241,20 @@ async def test_a_replica_without_a_recent_leader_serves_no_pulls(
             client = TestClient(hosts.brokers[number].address)
             stack.push_async_callback(client.close)
             assert await bodies(client) == []
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_a_running_survivors_former_directory_is_refused(tmp_path, monkeypatch, is_restored):
+    async with backed_up(tmp_path) as hosts:
+        stale = dataclasses.replace(hosts.configs[0], data_directory=tmp_path / "stale")
+        shutil.copytree(hosts.configs[0].data_directory, stale.data_directory)
+        if is_restored:
+            hosts.restore("early", 0)
+        else:
+            await hosts.start(0, 1, 2)
+            await hosts.send(2, 3)
+            await hosts.stop()
+        await hosts.start(0)
+        monkeypatch.setattr("cli.commands.backup._configs", lambda *_: [stale])
+        with pytest.raises(BackupError, match="of the running"):
+            await asyncio.to_thread(backup_command, tmp_path / "rescue", survivor=stale.replica_id)

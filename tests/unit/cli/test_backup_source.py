@@ -73,6 +73,7 @@ def test_a_survivor_backup_waits_for_the_leader_to_step_down(running, monkeypatc
 
     monkeypatch.setattr(backup, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
     monkeypatch.setattr(create, "back_up_survivor", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr(create, "check_source", lambda *_: None)
     found = settings("a")
     steps_down_s = 2.0
     with pytest.raises(ZeroDivisionError):
