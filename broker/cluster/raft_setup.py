@@ -101,10 +101,13 @@ def make_raft(
     """Build this replica's Raft node without starting it.
 
     Raises:
-        StoreError: The data directory belongs to another replica or cannot be written.
+        StoreError: The data directory belongs to another replica, lacks its restored log or
+            cannot be written.
         ReplicaRemovedError: This replica was removed from its broker group.
     """
     joining = _own_joining(config)
+    if joining is not None and log.members is None:
+        _check_restored_log(config, joining, log.last_index)
     configured = first_configuration(config)
     return RaftNode(
         replica_id=config.replica_id,
@@ -157,6 +160,18 @@ def _make_transport(
         ),
         random,
     )
+
+
+def _check_restored_log(config: BrokerConfig, joining: Joining, last_index: int) -> None:
+    """Refuse an emptied restored replica, which a peer that has never met it cannot recognize."""
+    own = joining.configuration.member(joining.replica_id)
+    is_restored = own is not None and own.is_voter  # all others join as learners
+    if is_restored and last_index < joining.configuration.index:
+        raise StoreError(
+            f"{config.data_directory} was restored up to entry {joining.configuration.index}, but "
+            f"its log ends with {last_index}: this replica must be rebuilt, or restored again if "
+            "it has never started"
+        )
 
 
 def _own_joining(config: BrokerConfig) -> Joining | None:

@@ -15,7 +15,7 @@ from broker.disk.join_marker import Joining, move_aside, write_joining
 from broker.pull import handler
 from cli.commands.backup import backup as backup_command
 from dledger.codes import RequestCode
-from dledger.errors import ForeignReplicaError, ReplicationError
+from dledger.errors import ForeignReplicaError, ReplicationError, StoreError
 from dledger.remoting.bodies.membership import decode_group_configuration
 from store.filesystem import OsFileSystem
 from store.log.members_file import load_members, save_members
@@ -258,3 +258,20 @@ async def test_a_running_survivors_former_directory_is_refused(tmp_path, monkeyp
         monkeypatch.setattr("cli.commands.backup._configs", lambda *_: [stale])
         with pytest.raises(BackupError, match="of the running"):
             await asyncio.to_thread(backup_command, tmp_path / "rescue", survivor=stale.replica_id)
+
+
+async def test_a_restored_replica_with_only_its_join_file_does_not_start(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        hosts.restore("late", 0, 1, 2)
+        await hosts.start(0, 1)
+        await hosts.send(2, 3)
+        await hosts.stop()
+        for name in ("log", "state", "snapshots"):
+            shutil.rmtree(hosts.configs[0].data_directory / name)
+        for _ in range(2):
+            with pytest.raises(StoreError, match="must be rebuilt"):
+                await hosts.start(0)
+            await hosts.stop(0)
+        await hosts.start(2, 1)
+        await hosts.rebuild(0)
+        await hosts.send(3, 4)
