@@ -193,6 +193,11 @@ class Membership:
                 found[guest.id] = guest
         return dict(sorted(found.items()))
 
+    def has_met(self, peer_id: str) -> bool:
+        """Return whether this replica has ever admitted a peer's current incarnation."""
+        member, met = self.peers().get(peer_id), self._stored.met.get(peer_id)
+        return member is not None and met is not None and met[0] == member.incarnation
+
     def endpoints(self) -> dict[str, PeerEndpoint]:
         """Return the addresses of each peer."""
         return {

@@ -843,8 +843,9 @@ class RaftNode(SnapshotHost):
         if self._stopped or isinstance(error, PeerRefusedError):
             return
         if isinstance(error, ForeignReplicaError):
-            # The operator may prefer this replica's data. With a leader, it is no stray itself.
-            if not self._engine.has_leader():
+            # The operator may prefer this replica's data, so it is not fenced. If both have a
+            # leader, the broker group whose former peer now belongs to the other is the older one.
+            if not self._engine.has_leader() or self._membership.has_met(peer_id):
                 self._fatal(error)
             return
         logger.critical(

@@ -41,7 +41,7 @@ class Hosts:
     """Three hosts, numbered from 0, that keep their addresses through all restores."""
 
     def __init__(self, directory):
-        entries = replica_entries(3)
+        entries = self.entries = replica_entries(3)
         self.directory = directory
         self.configs = [config_for(directory, entry["id"], entries) for entry in entries]
         self.brokers = {}
@@ -59,6 +59,13 @@ class Hosts:
         for number in numbers:
             move_aside(self.configs[number].data_directory, next(self._stamps))
             restore_replica(self.directory / backup, self.configs[number])
+
+    def replace(self, *numbers):
+        """Return the hosts of a new plan, in which some replicas have other addresses."""
+        new = Hosts(self.directory)
+        entries = [(new if n in numbers else self).entries[n] for n in range(3)]
+        new.configs = [config_for(self.directory / "new", it["id"], entries) for it in entries]
+        return new
 
     @contextlib.asynccontextmanager
     async def client(self):
@@ -275,3 +282,18 @@ async def test_a_restored_replica_with_only_its_join_file_does_not_start(tmp_pat
         await hosts.start(2, 1)
         await hosts.rebuild(0)
         await hosts.send(3, 4)
+
+
+async def test_a_former_majority_stops_when_it_reaches_the_restored_group(tmp_path):
+    async with backed_up(tmp_path) as hosts, contextlib.AsyncExitStack() as stack:
+        await hosts.start(0, 1, 2)
+        await hosts.send(2, 3)
+        await hosts.stop(0)
+        await hosts.send(3, 4)
+        new = hosts.replace(1, 2)
+        stack.push_async_callback(new.stop)
+        new.restore("late", 0, 1, 2)
+        await new.start(0, 1, 2)
+        for number in (1, 2):
+            await hosts.expect_refusal(number, "missed a restore")
+        await new.send(2, 3)

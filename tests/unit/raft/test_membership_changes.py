@@ -706,7 +706,7 @@ def test_only_a_replica_that_hears_a_leader_prevails_over_another_origin() -> No
         other = leader.identity._replace(origin=GroupOrigin("second"))
         with pytest.raises(ForeignReplicaError) as refusal:
             node.admit(other)
-        node.on_refused(other.replica_id, refusal.value)
+        node.on_refused("never met", refusal.value)
         assert not group.fatal
         group.network.isolate(node.replica_id)
         await asyncio.sleep(5)
