@@ -20,6 +20,11 @@ class RaftView(Protocol):
     @property
     def term(self) -> int: ...  # noqa: D102
     @property
+    def leaderless_s(self) -> float:
+        """The time since this replica had a leader; 0 if it leads."""
+        ...
+
+    @property
     def leader_id(self) -> str | None: ...  # noqa: D102
     @property
     def is_serving(self) -> bool: ...  # noqa: D102

@@ -11,6 +11,7 @@ import hashlib
 import logging
 import shutil
 from pathlib import Path
+from typing import Final
 
 from broker.backup import forwarded_outputs
 from broker.backup.completeness import complete, drop_lost
@@ -37,6 +38,7 @@ from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, STAGING, Joining, wri
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.fence import SetFenced
+from dledger.clock import Clock, SystemClock
 from dledger.errors import CorruptRecordError
 from dledger.group_origin import GroupOrigin
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember
@@ -52,9 +54,17 @@ from store.state.snapshots import SnapshotInfo, Snapshots
 
 logger = logging.getLogger(__name__)
 
+_TERM_EPOCH_S: Final = 1_600_000_000
+_FIRST_TERM_MAX: Final = 1 << 31  # heartbeat rounds need terms below 2**32
+
 
 def restore_replica(
-    backup: Path, config: BrokerConfig, *, until_ms: int | None = None, is_forgotten: bool = False
+    backup: Path,
+    config: BrokerConfig,
+    *,
+    until_ms: int | None = None,
+    is_forgotten: bool = False,
+    clock: Clock | None = None,
 ) -> Manifest:
     """Restore a backup into an empty data directory, and return the backup's manifest.
 
@@ -66,6 +76,7 @@ def restore_replica(
         config: The new replica's configuration.
         until_ms: Omit entries stored after this time. If None, restore the whole backup.
         is_forgotten: Whether to fence the broker group, because the others continued without it.
+        clock: Gives the time of the restore. Default: the system's clock.
 
     Raises:
         BackupError: There is no backup, the data directory is in use, or `until_ms` is too
@@ -93,7 +104,7 @@ def restore_replica(
         manifest = _stage(found, config, until_ms)
         if is_forgotten:
             _fence(config, manifest.taken_ms)
-        _publish(found[-1].manifest, config, is_new=is_new)
+        _publish(found[-1].manifest, config, _first_term(clock or SystemClock()), is_new=is_new)
     except BaseException as error:
         discard_restored(config)
         if isinstance(error, CorruptRecordError):
@@ -236,12 +247,23 @@ def _open_log(config: BrokerConfig) -> CommitLog:
     return CommitLog.open(config.data_directory / STAGING / "log", log_config)
 
 
-def _publish(manifest: Manifest, config: BrokerConfig, *, is_new: bool) -> None:
+def _first_term(clock: Clock) -> int:
+    """Return a term that no earlier broker group of this name is likely to have reached.
+
+    Nameservers route to the leader with the highest term, and the former broker group has held an
+    unknown number of elections since the backup. It does not average one per second, so the term
+    follows the time. The hosts need not agree: the highest term prevails, as always in Raft.
+    """
+    return min(clock.wall_ms() // 1000 - _TERM_EPOCH_S, _FIRST_TERM_MAX)
+
+
+def _publish(manifest: Manifest, config: BrokerConfig, term: int, *, is_new: bool) -> None:
     """Move the staged data into place, as a member of a group that follows the manifest's."""
     directory = config.data_directory
     staging = directory / STAGING
     with contextlib.closing(_open_log(config)) as log:
         log.record_start(log.offset_min)
+        log.save_vote(max(term, log.term), None)
         write_joining(directory, _new_identity(manifest, config, log))
     with store_errors(directory):
         for name in ("snapshots", "log"):

@@ -15,7 +15,6 @@ has a backlog limit.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from struct import Struct
@@ -267,7 +266,6 @@ class PullHandlers(Service):
         # After a restart the state may lag far behind the log, especially after a power loss.
         behind = context.store.applied_index < context.log.last_index
         self._replay_to = context.log.last_index if behind else 0
-        self._serves_until_s = -math.inf  # infinite while there is a leader
 
     @handles(
         Code.PULL_MESSAGE,
@@ -366,13 +364,7 @@ class PullHandlers(Service):
         It may have missed a restore. Its messages would then move a consumer past the restored
         broker group's messages at the same offsets.
         """
-        context = self._context
-        return context.raft.leader_id is None and context.clock.monotonic() >= self._serves_until_s
-
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Limit the time for which pulls are served without a leader."""
-        limit_s = min(self._serves_until_s, self._context.clock.monotonic() + LEADERLESS_S)
-        self._serves_until_s = limit_s if leader_id is None else math.inf
+        return self._context.raft.leaderless_s > LEADERLESS_S
 
     def _lacks_log(self) -> bool:
         """Return whether the log has yet to catch up with an installed snapshot."""

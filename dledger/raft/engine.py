@@ -149,6 +149,7 @@ class Engine(SyncObjAdapter):
         self._last_ack = 0.0
         self._refused: RefusedAppend | None = None  # the append that did not fit on disk
         self._last_leader_contact = float("-inf")
+        self.leader_seen_at = float("-inf")  # unlike the above, kept after a reset or a pause
         self._round = 0
         self._pre_votes: set[str] | None = None
         # Start from the clock, so that responses meant for a previous process do not match.
@@ -568,7 +569,7 @@ class Engine(SyncObjAdapter):
     def _accept_leader(self, node: Peer, term: int) -> None:
         """Follow the sender as the leader of `term` and reset the election timeout."""
         now = self._time.now
-        self._last_leader_contact = now
+        self._last_leader_contact = self.leader_seen_at = now
         self._pre_votes = None  # the leader is alive, so the pre-votes are void
         if term > self.current_term:
             self._set_term_and_vote(term, None)
@@ -594,6 +595,8 @@ class Engine(SyncObjAdapter):
 
     def _step_down(self, term: int) -> None:
         """Move to a higher term as a follower with no known leader (section 5.1)."""
+        if self.role == LEADER:
+            self.leader_seen_at = self._time.now
         self._set_term_and_vote(term, None)
         self._set_role(FOLLOWER)
         self.leader = None

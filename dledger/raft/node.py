@@ -450,6 +450,12 @@ class RaftNode(SnapshotHost):
         return self._engine.raft_leader_id()
 
     @property
+    def leaderless_s(self) -> float:
+        """The time since this replica heard from a leader or handed over to one; 0 if it leads."""
+        engine = self._engine
+        return 0.0 if engine.role == LEADER else self._clock.monotonic() - engine.leader_seen_at
+
+    @property
     def is_serving(self) -> bool:
         """Whether this replica is the leader and has applied all earlier terms' entries.
 

@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import itertools
 import shutil
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -55,10 +56,10 @@ class Hosts:
     async def stop(self, *numbers):
         await asyncio.gather(*[self.brokers.pop(n).stop() for n in numbers or [*self.brokers]])
 
-    def restore(self, backup, *numbers):
+    def restore(self, backup, *numbers, clock=None):
         for number in numbers:
             move_aside(self.configs[number].data_directory, next(self._stamps))
-            restore_replica(self.directory / backup, self.configs[number])
+            restore_replica(self.directory / backup, self.configs[number], clock=clock)
 
     def replace(self, *numbers):
         """Return the hosts of a new plan, in which some replicas have other addresses."""
@@ -231,7 +232,7 @@ async def test_a_stray_that_removed_an_unmet_replica_does_not_stop_its_namesake(
 async def test_a_replica_without_a_recent_leader_serves_no_pulls(
     tmp_path, monkeypatch, is_restarted
 ):
-    monkeypatch.setattr(handler, "LEADERLESS_S", 3600 if is_restarted else 0, raising=False)
+    monkeypatch.setattr(handler, "LEADERLESS_S", 3600 if is_restarted else 0.1)
     async with backed_up(tmp_path) as hosts:
         await hosts.start(0, 1, 2)
         await hosts.send(2, 3)
@@ -243,7 +244,7 @@ async def test_a_replica_without_a_recent_leader_serves_no_pulls(
             await hosts.start(number)
         else:
             await hosts.stop(*{0, 1, 2} - {number})
-            await until(lambda: stray.raft.leader_id is None)
+            await until(lambda: stray.raft.leaderless_s > 0.1)
         async with contextlib.AsyncExitStack() as stack:
             client = TestClient(hosts.brokers[number].address)
             stack.push_async_callback(client.close)
@@ -297,3 +298,21 @@ async def test_a_former_majority_stops_when_it_reaches_the_restored_group(tmp_pa
         for number in (1, 2):
             await hosts.expect_refusal(number, "missed a restore")
         await new.send(2, 3)
+
+
+async def test_a_restored_leader_outranks_the_former_one_at_the_nameservers(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        for _ in range(4):
+            await hosts.start(0, 1)
+            former_term = (await serving_leader(hosts.brokers)).raft.term
+            await hosts.stop()
+        # One correct clock is enough, and one that is centuries ahead overflows nothing.
+        for wall_ms in (1_800_000_000_000, 10**14):
+            for number, own_ms in enumerate((0, wall_ms)):
+                hosts.restore("late", number, clock=Mock(wall_ms=Mock(return_value=own_ms)))
+            await hosts.start(0, 1)
+            await hosts.send(2, 3)
+            term = (await serving_leader(hosts.brokers)).raft.term
+            assert term > former_term + 1000
+            former_term = term
+            await hosts.stop()

@@ -708,8 +708,10 @@ def test_only_a_replica_that_hears_a_leader_prevails_over_another_origin() -> No
             node.admit(other)
         node.on_refused("never met", refusal.value)
         assert not group.fatal
+        assert leader.leaderless_s == 0 and node.leaderless_s < 1
         group.network.isolate(node.replica_id)
         await asyncio.sleep(5)
+        assert node.leader_id == leader.replica_id and 4.9 < node.leaderless_s < 6
         with pytest.raises(PeerRefusedError):
             node.admit(other)
         node.on_refused(other.replica_id, refusal.value)
