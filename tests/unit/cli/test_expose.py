@@ -60,9 +60,12 @@ def test_a_running_cluster_keeps_its_addresses(tmp_path: Path) -> None:
     assert LocalCluster(tmp_path).layout.exposed_host is None
 
 
-def test_the_variables_shape_only_a_new_cluster(tmp_path: Path) -> None:
+def test_the_variables_shape_only_a_new_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DLEDGER_UP_BROKER_GROUPS", "2")
     up = ["up", "--detach", f"--data={tmp_path}"]
     with LocalCluster(tmp_path, ClusterSpec(replicas=1, port_base=free_port_base())):
-        run_command(*up, env={"DLEDGER_UP_BROKER_GROUPS": "2"})
+        run_command(*up)
         run_command(*up, "--broker-groups=2", code=2)
     assert len(LocalCluster(tmp_path).layout.groups) == 1
