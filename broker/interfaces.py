@@ -20,10 +20,7 @@ class RaftView(Protocol):
     @property
     def term(self) -> int: ...  # noqa: D102
     @property
-    def leaderless_s(self) -> float:
-        """The time since this replica had a leader; 0 if it leads."""
-        ...
-
+    def leaderless_s(self) -> float: ...  # noqa: D102
     @property
     def leader_id(self) -> str | None: ...  # noqa: D102
     @property

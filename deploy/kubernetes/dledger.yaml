@@ -180,6 +180,12 @@ spec:
             - sh
             - -ec
             - |
+              trap exit TERM
+              while [ -e /paused/broker-a ]; do
+                [ -e /tmp/paused ] || echo "waiting until the ConfigMap paused is deleted" | tee /tmp/paused
+                sleep 1
+              done
+              rm -f /tmp/paused
               # Each value in the ConfigMap `rebuild` rebuilds this volume once.
               marker=/var/lib/dledger/rebuilt
               if request=$(cksum "/rebuild/$POD_NAME" 2>/dev/null) && ! grep -qsxF "$request" $marker; then
@@ -222,6 +228,7 @@ spec:
                   - exec dledger group transfer-leader broker-a --from "$POD_NAME"
           volumeMounts:
             - {name: data, mountPath: /var/lib/dledger}
+            - {name: paused, mountPath: /paused, readOnly: true}
             - {name: rebuild, mountPath: /rebuild, readOnly: true}
             - {name: config, mountPath: /etc/dledger, readOnly: true}
             - {name: tmp, mountPath: /tmp}
@@ -236,6 +243,8 @@ spec:
                   items:
                     - path: dledger.toml
                       fieldRef: {fieldPath: "metadata.annotations['dledger/plan']"}
+        - name: paused
+          configMap: {name: paused, optional: true}
         - name: rebuild
           configMap: {name: rebuild, optional: true}
 ---

@@ -236,6 +236,30 @@ def test_lose_a_volume_change_the_replicas_and_renew_the_certificate(operator):
         assert b"dledger_broker_info" in response.read()
 
 
+def test_recover_one_broker_group_from_a_lost_majority(operator):
+    recover = "Recover from a lost majority"
+    operator.values["brokerGroups"] = [{"name": "broker-a"}, {"name": "broker-b", "replicas": 1}]
+    application = operator.install()
+    dledger("broker-group", "transfer-leader", "broker-a", "broker-a-2")
+    with Load(application) as load:
+        load.wait_acknowledged()
+    (operator.directory / "rescue.tar").touch()
+    operator.check_refused(recover, "broker-a-0 is not paused", block=2)
+    kubectl("delete", "pvc", "data-broker-a-0", "data-broker-a-1", "--wait=false")
+    operator.follow(recover)
+    for number in range(3):
+        running = ["kubectl", "-n", "dledger", "exec", f"broker-a-{number}", "--", "true"]
+        eventually(lambda it=running: succeeds(*it), "a running pod")
+    operator.check_refused(recover, "no replica's data", block=1, replace={"a-2": "a-0"})
+    operator.follow(recover, 1)
+    operator.follow(recover, 2)
+    check_served(load)
+    with Load(application) as later:
+        operator.follow("Replace a lost volume")
+        later.wait_acknowledged()
+    check_served(later)
+
+
 def test_add_a_broker_group_back_up_to_s3_and_restore(operator, backup_values):
     groups = ["broker-a", "broker-b"]
     application = operator.install()

@@ -18,6 +18,12 @@
             - sh
             - -ec
             - |
+              trap exit TERM
+              while [ -e /paused/{{ $group.name }} ]; do
+                [ -e /tmp/paused ] || echo "waiting until the ConfigMap paused is deleted" | tee /tmp/paused
+                sleep 1
+              done
+              rm -f /tmp/paused
               # Each value in the ConfigMap `rebuild` rebuilds this volume once.
               marker=/var/lib/dledger/rebuilt
               if request=$(cksum "/rebuild/$POD_NAME" 2>/dev/null) && ! grep -qsxF "$request" $marker; then
@@ -58,10 +64,13 @@
                   - exec dledger group transfer-leader {{ $group.name }} --from "$POD_NAME"
           volumeMounts:
             - {name: data, mountPath: /var/lib/dledger}
+            - {name: paused, mountPath: /paused, readOnly: true}
             - {name: rebuild, mountPath: /rebuild, readOnly: true}
             {{- include "dledger.mounts" . | nindent 12 }}
       volumes:
         {{- include "dledger.volumes" $ | nindent 8 }}
+        - name: paused
+          configMap: {name: paused, optional: true}
         - name: rebuild
           configMap: {name: rebuild, optional: true}
 {{- end }}
