@@ -18,6 +18,7 @@ import logging
 import math
 import random as random_module
 import socket
+from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -42,6 +43,7 @@ from dledger.net.addresses import plain_host, split_address
 from dledger.net.dns import dns_timeout_reason
 from dledger.net.sockets import close_listener, keep_alive
 from dledger.raft.interfaces import Identity, PeerEndpoint, TransportReceiver
+from dledger.raft.member_configuration import MEMBERS_MAX
 from dledger.raft.messages import MessageDecoder, decode_message, encode_message
 from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
@@ -189,7 +191,7 @@ class TcpTransport:
         self._incoming: dict[str, _Incoming] = {}
         self._accepted: dict[_Incoming, None] = {}
         self._pending_connections: dict[_Incoming, asyncio.TimerHandle] = {}  # oldest first
-        self._last_refusal = ""
+        self._recent_refusals: deque[str] = deque(maxlen=MEMBERS_MAX)
         self._dialer = Dialer()
         self._stopped = False
 
@@ -433,9 +435,9 @@ class TcpTransport:
         """Log a refused hello and return the response to it."""
         word = next((word for word, kind in _REFUSALS.items() if type(error) is kind), "refused")
         text = f"{word}: {error}"
-        # Refused peers keep retrying, so do not log the same reason twice in a row.
-        if text != self._last_refusal:
-            self._last_refusal = text
+        # Refused peers keep retrying, so do not log a recent reason again.
+        if text not in self._recent_refusals:
+            self._recent_refusals.append(text)
             logger.warning("incoming Raft connection refused: reason=%s", error)
         return text.encode()[: HELLO_BYTES_MAX - 1] + b"\n"
 

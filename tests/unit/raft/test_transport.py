@@ -526,3 +526,10 @@ def test_a_peer_that_moves_during_admission_is_reported_down() -> None:
         await b.stop()
 
     asyncio.run(main())
+
+
+def test_peers_that_are_refused_in_turn_are_logged_once_each(caplog) -> None:
+    one = transport("a", {"a": 0})
+    for name in "bcbcbc":
+        one.refuse(PeerRefusedError(name))
+    assert caplog.text.count("connection refused") == 2
