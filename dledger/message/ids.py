@@ -9,7 +9,6 @@ import socket
 import struct
 import threading
 import time
-from _socket import inet_ntop, inet_pton  # pysyncobj replaces those in `socket` with broken ones
 from collections.abc import Callable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING
@@ -67,10 +66,10 @@ def pack_host(ip: str, port: int) -> bytes:
         raise InvalidParameterError(f"invalid port {port}: expected 0 to 65535")
     try:
         if ":" in ip:
-            address = inet_pton(socket.AF_INET6, ip.partition("%")[0])
+            address = socket.inet_pton(socket.AF_INET6, ip.partition("%")[0])
             address = address.removeprefix(_IPV4_IN_IPV6)
         else:
-            address = inet_pton(socket.AF_INET, ip)
+            address = socket.inet_pton(socket.AF_INET, ip)
         return address + _PORT.pack(port)
     except (OSError, ValueError) as exc:
         raise InvalidParameterError(f"{ip!r} is not a numeric IP address") from exc
@@ -87,7 +86,7 @@ def unpack_host(host: bytes) -> tuple[str, int]:
             f"an encoded host address must have 8 or 20 bytes, not {len(host)}"
         )
     family = socket.AF_INET if len(host) == 8 else socket.AF_INET6
-    return inet_ntop(family, host[:-4]), _PORT.unpack_from(host, len(host) - 4)[0]
+    return socket.inet_ntop(family, host[:-4]), _PORT.unpack_from(host, len(host) - 4)[0]
 
 
 @functools.lru_cache(maxsize=4096)

@@ -9,6 +9,6 @@ from dledger.raft.transport import TcpTransport, TransportConfig
 
 __all__ = ["RaftConfig", "RaftNode", "TcpTransport", "TransportConfig"]
 
-# Importing pysyncobj 0.3.17 replaces `socket.inet_ntop` on every platform with a Windows-only
-# version (last line of `pysyncobj/win_inet_pton.py`). Restore the original.
-socket.inet_ntop = _socket.inet_ntop
+# Importing pysyncobj 0.3.17 replaces these functions with broken ones: `inet_ntop` everywhere, and
+# `inet_pton` on Windows (`pysyncobj/win_inet_pton.py`). Restore the originals.
+socket.inet_ntop, socket.inet_pton = _socket.inet_ntop, _socket.inet_pton

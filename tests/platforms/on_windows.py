@@ -1,5 +1,7 @@
 """Tests of what differs on Windows. Only the plugin `tests.platforms.windows` collects them."""
 
+import importlib
+import socket
 import subprocess
 import sys
 import urllib.request
@@ -187,3 +189,9 @@ with Producer(nameserver=nameserver) as producer:
     producer.send(Message(topic, b""))
 """
     assert run_program(cluster, wait, start + WAITS[wait]) == [["stopped"]]
+
+
+def test_pysyncobj_leaves_the_address_functions_intact():
+    importlib.import_module("dledger.raft")
+    assert socket.inet_pton(socket.AF_INET, "127.0.0.1") == bytes([127, 0, 0, 1])
+    assert socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])) == "127.0.0.1"
