@@ -8,7 +8,17 @@ any two majorities share an initial member, and each knows another directory for
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
+
+# A restore sets the term from the clock, one per second. Elections rarely open so wide a gap.
+RESTORE_TERM_GAP: Final = 60
+
+
+def is_before_restore(term: int, later_term: int) -> bool:
+    """Return whether a restore is likely to lie between two terms. Term 0 means unknown."""
+    return 0 < term <= later_term - RESTORE_TERM_GAP
 
 
 class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):

@@ -4,10 +4,12 @@ A replica is removed when it unregisters, when its latest connection closes, or 
 silence (the nameserver's `expiry_seconds`, unless the broker requests another expiry). A broker
 group is removed with its last replica.
 
-Because dledger brokers elect their leader, four rules differ from Apache RocketMQ's nameserver:
+Because dledger brokers elect their leader, five rules differ from Apache RocketMQ's nameserver:
 
 * Broker id 0 belongs to the registration with the highest Raft term. A deposed leader that is
   still running, or that returns, cannot take the route back (RocketMQ #1464).
+* A follower whose term is far below the leader's stays out of the routes until it has caught up.
+  It may be from before a restore, and would direct clients to the former broker group's leader.
 * As an exception, a lower term wins once all replicas that know the higher term have gone
   silent. The broker group is then assumed to have been recreated.
 * A broker group without a leader keeps its last known topics while any replica is registered, so
@@ -28,6 +30,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from dledger.errors import FlowControlError, TopicNotFoundError
+from dledger.group_origin import is_before_restore
 from dledger.model import TopicConfig
 from dledger.net.addresses import split_address
 from nameserver.route_records import (
@@ -71,8 +74,9 @@ class RouteTable:
         """Add or update a replica from its registration.
 
         Raises:
-            StaleRegistrationError: Another replica has broker id 0 in the same or a higher term, or
-                this address has since registered in a higher term. The table is unchanged.
+            StaleRegistrationError: Another replica has broker id 0 in the same or a higher term,
+                this address has since registered in a higher term, or a follower's term is far
+                below the leader's. The table is unchanged.
             SupersededRegistrationError: A newer registration of this replica has arrived. The
                 table is unchanged.
             FullRegistrationRequiredError: The incremental update does not apply. No route changed.
@@ -105,6 +109,9 @@ class RouteTable:
             group.leader_address = registration.address
             group.shared_address = registration.shared_address
             topics_changed = self._take_topics(group, registration)
+            for member in list(group.members.values()):
+                if is_before_restore(member.term, registration.term):
+                    self._remove(group, member)
         if registration.term >= group.leader_term:
             group.term_seen_ms = now_ms
         leader = group.members.get(LEADER_ID)
@@ -384,6 +391,8 @@ class RouteTable:
         """Refuse a registration that conflicts with a more recent leader election."""
         same_address = group.leader_address == registration.address
         if registration.broker_id != LEADER_ID:
+            if is_before_restore(registration.term, group.leader_term):
+                raise self._stale(group, registration)
             # A delayed registration as follower must not undo the same replica's later election.
             leader = group.members.get(LEADER_ID)
             if (

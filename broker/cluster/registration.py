@@ -34,6 +34,7 @@ from broker.topics.catalog import Catalog
 from dledger.access.user_sync import SharedUser, encode_users
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError
+from dledger.group_origin import is_before_restore
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.config_tables import DataVersion, RegisterBrokerBody
 from dledger.remoting.bodies.lists import decode_kv_table
@@ -156,6 +157,7 @@ class Registrar(Service):
         self._changes = ChangedTopics()
         self._topics_changed_ms = context.boot_ms
         self._users_version = 0
+        self._sent_term = 0
         self._numbers = itertools.count(1)
         # Cached body with all topics. With thousands of topics, encoding dominates the cost.
         self._body: tuple[DataVersion, bytes] | None = None
@@ -221,6 +223,11 @@ class Registrar(Service):
         """Register as the leader immediately."""
         self._role_changed()
 
+    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
+        """Register again if the nameservers would drop this replica for its former term."""
+        if is_before_restore(self._sent_term, term):
+            self.register_soon()
+
     def on_stopped_serving(self) -> None:
         """Register as a follower immediately."""
         self._role_changed()
@@ -283,7 +290,7 @@ class Registrar(Service):
             is_retired=reported_retirement(self._context),
             fence_id=fence.stored.fence_id or None,
         )
-        target.known = None
+        target.known, self._sent_term = None, header.term
         try:
             response = await self._client.request(
                 target.address,

@@ -351,3 +351,16 @@ def test_a_shared_address_replaces_the_leaders_unless_opted_out() -> None:
     table.connection_lost(2)
     with pytest.raises(TopicNotFoundError):
         table.route("T", own_addresses=False)
+
+
+def test_replicas_from_before_a_restore_stay_out_of_the_routes() -> None:
+    table, term = RouteTable(), 200_000_000
+    table.register(registration(0, "old:1", 5), 0)
+    table.register(registration(2, "old:2", 5), 0)
+    table.register(registration(0, "new:1", term), 0)
+    assert addresses(table) == {0: "new:1"}
+    table.register(registration(2, "lagging:2", term - 3), 0)
+    table.register(registration(3, "rebuilt:3", 0), 0)
+    with pytest.raises(StaleRegistrationError):
+        table.register(registration(2, "old:2", 5), 0)
+    assert addresses(table) == {0: "new:1", 2: "lagging:2", 3: "rebuilt:3"}
