@@ -212,6 +212,7 @@ class Identity(NamedTuple):
             configuration rather than from the replica's own settings.
         origin: The origin of the replica's broker group; None if not reported or not known.
         to_incarnation: The incarnation that it expects of the receiver; None if not reported.
+        last_term: The term of its last log entry; 0 if not reported.
     """
 
     replica_id: str
@@ -223,6 +224,7 @@ class Identity(NamedTuple):
     address: str = ""
     origin: GroupOrigin | None = None
     to_incarnation: int | None = None
+    last_term: int = 0
 
 
 class PeerEndpoint(NamedTuple):

@@ -28,7 +28,7 @@ from dledger.errors import (
     ReplicaReplacedError,
     StoreError,
 )
-from dledger.group_origin import GroupOrigin
+from dledger.group_origin import GroupOrigin, is_before_restore
 from dledger.raft.interfaces import Identity, LogStorage, PeerEndpoint
 from dledger.raft.member_configuration import (
     CONFIGURATION_TYPE,
@@ -333,7 +333,8 @@ class Membership:
         Args:
             peer: The identity that the peer claims.
             has_leader: Whether this replica has a leader. Only then does it tell a replica of
-                another origin to stop, so that a stray replica cannot stop a broker group.
+                another origin to stop, so that a stray replica cannot stop a broker group. It never
+                stops a replica that has stored entries since a later restore.
 
         Returns:
             Whether the peers have changed: this peer has moved, or belongs to a configuration that
@@ -347,7 +348,8 @@ class Membership:
                 members, or runs a release that is too old.
         """
         if conflict := self._origin_conflict(peer):
-            raise (ForeignReplicaError if has_leader else PeerRefusedError)(
+            prevails = has_leader and not is_before_restore(self._log.term, peer.last_term)
+            raise (ForeignReplicaError if prevails else PeerRefusedError)(
                 f"replicas {peer.replica_id} and {self._stored.replica_id} do not belong to the "
                 f"same broker group: {conflict}. If the broker group has a leader without one of "
                 f"them, {HOW_TO_REBUILD}; otherwise see the runbook "

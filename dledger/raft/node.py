@@ -522,7 +522,7 @@ class RaftNode(SnapshotHost):
     @property
     def identity(self) -> Identity:
         """This replica's identity."""
-        return self._membership.identity._replace(level=self._level)
+        return self._membership.identity._replace(level=self._level, last_term=self._log.last_term)
 
     @property
     def group_level(self) -> int:

@@ -78,6 +78,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
     address: str = ""
     dialled: str = ""  # the address that the sender dialled
     origin: GroupOrigin | None = None
+    last_term: int = 0
 
     def encode(self) -> bytes:
         """Return the encoded hello with its length prefix."""
@@ -96,6 +97,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
             self.address,
             self.origin,
             self.to_incarnation,
+            self.last_term,
         )
 
     def check(self, cluster: str, group: str, receiver: str) -> None:
@@ -389,6 +391,7 @@ class TcpTransport:
             address=own.address,
             dialled=dialled,
             origin=own.origin,
+            last_term=own.last_term,
         )
         return hello.encode()
 

@@ -316,3 +316,21 @@ async def test_a_restored_leader_outranks_the_former_one_at_the_nameservers(tmp_
             assert term > former_term + 1000
             former_term = term
             await hosts.stop()
+
+
+async def test_a_former_leader_does_not_stop_the_restored_group(tmp_path, caplog):
+    async with backed_up(tmp_path) as hosts, contextlib.AsyncExitStack() as stack:
+        new = hosts.replace(1, 2)
+        stack.push_async_callback(new.stop)
+        new.restore("late", 0, 1, 2)
+        await new.start(0, 1, 2)
+        await new.send(2, 3)
+        await new.stop()
+        await hosts.start(0, 1)
+        await hosts.send(2, 4)
+        caplog.clear()
+        await new.start(1)
+        await until(lambda: "cannot establish a Raft connection: replica=broker-a-0" in caplog.text)
+        await new.start(2)
+        assert new.brokers[1].failure is None
+        await new.send(3, 4)
