@@ -25,6 +25,7 @@ from dledger.errors import DLedgerError, StoreError
 from dledger.group_origin import GroupOrigin
 from dledger.raft.engine import Engine
 from dledger.raft.member_configuration import Configuration, Member, bootstrap
+from dledger.raft.membership import has_applied_entries
 from dledger.raft.node import RaftNode
 from dledger.raft.repair_only_node import RepairOnlyNode
 from dledger.raft.transport import TcpTransport, TransportConfig
@@ -101,13 +102,18 @@ def make_raft(
     """Build this replica's Raft node without starting it.
 
     Raises:
-        StoreError: The data directory belongs to another replica, lacks its restored log or
+        StoreError: The data directory belongs to another replica, has lost its log or
             cannot be written.
         ReplicaRemovedError: This replica was removed from its broker group.
     """
     joining = _own_joining(config)
     if joining is not None and log.members is None:
         _check_restored_log(config, joining, log.last_index)
+    if log.members and not (log.term or log.last_index) and has_applied_entries(log.members):
+        raise StoreError(
+            f"{config.data_directory} has lost its log and its vote, and with them acknowledged "
+            "messages: this replica must be rebuilt"
+        )
     configured = first_configuration(config)
     return RaftNode(
         replica_id=config.replica_id,

@@ -469,6 +469,11 @@ def stored_identity(data: bytes) -> Identity:
     return Identity(stored.replica_id, stored.incarnation, stored.directory_id)
 
 
+def has_applied_entries(data: bytes) -> bool:
+    """Return whether a members file proves that its owner once had a log."""
+    return _decode(data).version == _WITH_LEVEL
+
+
 def _decode(data: bytes) -> _Stored:
     try:
         return msgspec.msgpack.decode(data, type=_Stored)

@@ -334,3 +334,19 @@ async def test_a_former_leader_does_not_stop_the_restored_group(tmp_path, caplog
         await new.start(2)
         assert new.brokers[1].failure is None
         await new.send(3, 4)
+
+
+async def test_a_replica_with_only_its_members_file_does_not_start(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        directory = hosts.configs[0].data_directory
+        await hosts.start(0, 1, 2)
+        await until(lambda: any(directory.glob("log/needs-*")))
+        await hosts.stop()
+        members = load_members(OsFileSystem(), directory / "log")
+        shutil.rmtree(directory)
+        (directory / "log").mkdir(parents=True)
+        save_members(OsFileSystem(), directory / "log", members)
+        for _ in range(2):
+            with pytest.raises(StoreError, match="must be rebuilt"):
+                await hosts.start(0)
+            await hosts.stop(0)
