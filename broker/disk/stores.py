@@ -14,6 +14,7 @@ from broker.disk.join_marker import DATA_NAMES, STAGING
 from broker.replicated.feature_levels import check_level
 from dledger.clock import Clock
 from dledger.errors import ConfigError, Corruption, CorruptRecordError, StoreError
+from dledger.raft.membership import pending_indexes
 from dledger.runtime.private_files import make_private
 from dledger.runtime.start_progress import StartProgress
 from store.durable_io import make_directory
@@ -134,6 +135,9 @@ def open_stores(
         if is_of_earlier_release(config):
             _verify_log(log)
         _check_start(config, log, snapshots, boot_id)
+        # Raft reads these entries while it is built, when damage would not be repaired.
+        for index in pending_indexes(log.members) if log.members else ():
+            log.term_at(index)
         # Keep only snapshots that match the log's index and term. The exception is a snapshot just
         # installed, which the log has not reached yet.
         snapshots.keep_only(

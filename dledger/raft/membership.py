@@ -469,6 +469,11 @@ def stored_identity(data: bytes) -> Identity:
     return Identity(stored.replica_id, stored.incarnation, stored.directory_id)
 
 
+def pending_indexes(data: bytes) -> list[int]:
+    """Return the log entries that `Membership` reads when it loads a members file."""
+    return [found.index for found in _decode(data).pending]
+
+
 def has_applied_entries(data: bytes) -> bool:
     """Return whether a members file proves that its owner once had a log."""
     return _decode(data).version == _WITH_LEVEL

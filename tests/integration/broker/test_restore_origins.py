@@ -350,3 +350,24 @@ async def test_a_replica_with_only_its_members_file_does_not_start(tmp_path):
             with pytest.raises(StoreError, match="must be rebuilt"):
                 await hosts.start(0)
             await hosts.stop(0)
+
+
+async def test_a_start_repairs_the_entry_of_the_last_membership_change(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        config = hosts.configs[0]
+        await hosts.start(0, 1)
+        await hosts.rebuild(2)
+        await hosts.send(2, 3)
+        log = hosts.brokers[0].log
+        async with hosts.client() as client:
+            await client.create_topic("filler", 1)
+            while log.offset_end < 3 * config.store.segment_bytes:
+                await client.send("filler", b"x" * (config.store.segment_bytes // 16))
+        await hosts.stop(0)
+        segment = config.data_directory / "log" / ("0" * 20)
+        intact = segment.read_bytes()
+        damaged = bytearray(intact)
+        damaged[intact.rindex(config.replica.raft_address.encode())] ^= 1
+        segment.write_bytes(damaged)
+        await hosts.start(0)
+        assert segment.read_bytes() == intact
