@@ -236,6 +236,25 @@ def test_lose_a_volume_change_the_replicas_and_renew_the_certificate(operator):
         assert b"dledger_broker_info" in response.read()
 
 
+def test_the_retention_outlives_the_stateful_set_and_the_release(operator):
+    operator.values["security"] = {"stage": "none"}
+    operator.values["brokers"]["replicas"] = 1
+    longer = operator.values["brokers"] | {"settings": {"store": {"retention_hours": "30d"}}}
+    operator.follow("Create the secrets")
+    operator.follow("Install", brokers=longer)
+    kubectl("delete", "statefulset", "broker-a", "--cascade=orphan")
+    operator.check_refused(UPGRADE, "sets retention_hours")
+    operator.follow(UPGRADE, brokers=longer)
+    uninstall = ["helm", "uninstall", "dledger", "-n", "dledger", "--cascade=foreground", "--wait"]
+    run(*uninstall)
+    operator.check_refused("Install", "sets retention_hours")
+    operator.follow("Install", brokers=longer)
+    run(*uninstall)
+    kubectl("delete", "pvc", "--all")
+    operator.follow("Install")
+    operator.follow(UPGRADE)
+
+
 def test_recover_one_broker_group_from_a_lost_majority(operator):
     recover = "Recover from a lost majority"
     operator.values["brokerGroups"] = [{"name": "broker-a"}, {"name": "broker-b", "replicas": 1}]
