@@ -342,6 +342,7 @@ def _leaders(running: dict[str, dict[str, str]]) -> list[dict[str, str]]:
 def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> None:
     """Back up one surviving replica and print the next recovery steps."""
     from broker.backup.create import back_up_survivor, check_source, last_written_s
+    from broker.backup.manifest import NAME
 
     settings = next((settings for settings in found if settings.replica_id == name), None)
     if settings is None:
@@ -362,6 +363,12 @@ def _back_up_survivor(name: str, target: Path, found: list[BrokerConfig]) -> Non
         durable_index=int(own.get("durableIndex", 0)),
         progress=_Progress(group),
     )
+    if not manifest.last_term:
+        (target / group / NAME).unlink()  # a restore of this copy would be an empty broker group
+        raise CommandError(
+            f"{name} is not a survivor: its data directory is new, and has no entry of {group}; "
+            "name a replica that has kept its data, or restore a backup"
+        )
     written = datetime.fromtimestamp(last_written_s(settings)).astimezone()
     print_line(
         f"{group}: everything that {name} holds is in {target / group}, up to entry "

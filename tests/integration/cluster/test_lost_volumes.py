@@ -4,8 +4,13 @@ import shutil
 
 import pytest
 
+import cli.cluster
+from cli.cluster.layout import ClusterSpec, plan
+from cli.cluster.local_files import save_layout
 from dledger import DLedgerError, Message, Producer
 from dledger.testing import LocalCluster
+from tests.support.commands import run_command
+from tests.support.ports import free_port_base
 from tests.support.waiting import wait_until
 
 
@@ -22,3 +27,17 @@ def test_two_emptied_replicas_elect_no_leader(tmp_path, caplog):
         wait_until(lambda: f"is new; waits for {survivor}" in caplog.text, "the warning")
         with pytest.raises((DLedgerError, TimeoutError)):
             cluster.leader(timeout_s=0.1)
+
+
+def test_a_replica_that_started_on_an_empty_volume_is_no_survivor(tmp_path):
+    data, rescue = tmp_path / "data", str(tmp_path / "rescue")
+    save_layout(data, plan(ClusterSpec(port_base=free_port_base())))
+    cluster = cli.cluster.LocalCluster(data)
+    try:
+        cluster.start_one("broker-a-2")
+        cluster.wait(lambda status: status.groups[0].replicas[2].answers)
+    finally:
+        cluster.stop()
+    done = run_command("backup", rescue, f"--data={data}", "--survivor=broker-a-2", code=1)
+    assert b"is not a survivor" in done.stderr
+    run_command("restore", rescue, f"--data={tmp_path / 'new'}", code=2)
