@@ -270,6 +270,10 @@ def test_recover_one_broker_group_from_a_lost_majority(operator):
         running = ["kubectl", "-n", "dledger", "exec", f"broker-a-{number}", "--", "true"]
         eventually(lambda it=running: succeeds(*it), "a running pod")
     operator.check_refused(recover, "no replica's data", block=1, replace={"a-2": "a-0"})
+    assert not (operator.directory / "rescue.tar").exists()  # it could be of an earlier incident
+    (operator.directory / "rescue").mkdir()  # a download that ended early
+    run("tar", "-cf", "rescue.tar", "rescue", cwd=operator.directory)
+    operator.check_refused(recover, "holds no backup", block=2, replace={"{0,1,2}": "2"})
     operator.follow(recover, 1)
     operator.follow(recover, 2)
     check_served(load)
