@@ -83,8 +83,18 @@ def test_an_upgrade_from_the_previous_release_fails_no_send(
     assert not load.failed
     load.check()
 
-    compose("stop", "broker-a-2")
+    compose("stop", "broker-a-1")
     with pytest.raises(AssertionError, match="exited with 4"):
+        follow("Upgrade with Compose")
+
+
+def test_an_upgrade_does_not_drop_the_retention() -> None:
+    plan = Path("deploy/compose.toml")
+    plan.write_text(f'{plan.read_text()}\n[broker.store]\nretention_hours = "30d"\n')
+    start()
+    plan.unlink()  # as git replaces a file
+    shutil.copy(ROOT / plan, plan)
+    with pytest.raises(AssertionError, match=r"would change from \[retention_hours"):
         follow("Upgrade with Compose")
 
 
