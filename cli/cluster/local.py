@@ -37,6 +37,7 @@ from cli.cluster.local_files import (
     configured_data,
     decided_variables,
     follow_move,
+    is_log_locked,
     load_layout,
     locked,
     save_hosts,
@@ -49,6 +50,7 @@ from cli.cluster.processes import (
     broker_process,
     log_tail,
     nameserver_process,
+    servers_in,
 )
 from cli.cluster.status import (
     ClusterStatus,
@@ -64,6 +66,7 @@ from dledger.runtime.platforms import RUNS_SERVERS
 from dledger.runtime.start_progress import Progress, parse_progress
 
 START_TIMEOUT_S = 30.0
+_EXIT_S = 2.0  # a killed process keeps its locks for a moment after it has become invisible
 _POLL_S = 0.03
 _PROBE_TIMEOUT_S = 0.5
 
@@ -173,6 +176,28 @@ class LocalCluster(HostServers):
         existing = load_layout(self.directory)
         if existing is not None:
             self.layout, self.is_new = existing, False
+
+    def check_not_running_elsewhere(self) -> None:
+        """Check that no other container runs this cluster, whose files a start would rewrite.
+
+        Raises:
+            CommandError: A replica's log is locked, although no server is visible from here.
+        """
+        if self.is_new:
+            return
+        with locked(self.directory, self._clock):
+            if any(servers_in(self.directory)) or any(self.pid(each.name) for each in self.plans()):
+                return
+            deadline = self._clock.monotonic() + _EXIT_S
+            while any(
+                is_log_locked(self.directory / each.id) for _, each in self.layout.replicas()
+            ):
+                if self._clock.monotonic() >= deadline:
+                    raise CommandError(
+                        f"{self.directory} is in use by another process, such as a container with "
+                        "the same volume: stop that one first"
+                    )
+                time.sleep(_POLL_S)
 
     def expose(self, host: str | None) -> None:
         """Set the layout's `exposed_host` for the next start. None leaves a running cluster as is.

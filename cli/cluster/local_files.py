@@ -88,6 +88,15 @@ def locked(directory: Path, clock: Clock, wait_s: float = 0.0) -> Iterator[None]
         os.close(handle)
 
 
+def is_log_locked(home: Path) -> bool:
+    """Return whether a process has locked the log in a replica's directory. Writes nothing."""
+    try:
+        with (home / "log" / "LOCK").open("rb") as file:
+            return not try_lock(file.fileno())
+    except OSError:  # there is no log yet, or the replica's start reports the error
+        return False
+
+
 @contextmanager
 def _writing(directory: Path) -> Iterator[None]:
     """Create a data directory, and report a failure of the block to write to it."""

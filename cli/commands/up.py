@@ -159,6 +159,7 @@ def up(
     )
     began = time.monotonic()
     cluster = LocalCluster(data, spec)
+    cluster.check_not_running_elsewhere()
     cluster.expose(None if expose is None else _exposed_host(expose))
     web_console = BackgroundConsole(cluster.directory)
     with stop_signals(detach) as stopping:

@@ -8,6 +8,8 @@ from broker.config import load_broker_config
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec, plan, with_group
 from cli.cluster.local_files import save_layout
+from store.filesystem import OsFileSystem
+from store.log.commit_log import LOCK_NAME
 from tests.support.commands import run_command
 from tests.support.ports import free_port_base
 
@@ -69,3 +71,15 @@ def test_the_variables_shape_only_a_new_cluster(
         run_command(*up)
         run_command(*up, "--broker-groups=2", code=2)
     assert len(LocalCluster(tmp_path).layout.groups) == 1
+
+
+def test_a_cluster_that_runs_in_another_container_is_left_alone(tmp_path: Path) -> None:
+    save_layout(tmp_path, plan(ClusterSpec(replicas=1, port_base=free_port_base())))
+    (tmp_path / "broker-a-0/log").mkdir()
+    lock = OsFileSystem().lock(tmp_path / "broker-a-0/log" / LOCK_NAME)
+    try:
+        done = run_command("up", "--detach", f"--data={tmp_path}", "--expose=127.0.0.1", code=1)
+    finally:
+        lock.release()
+    assert b"same volume" in done.stderr
+    assert LocalCluster(tmp_path).layout.exposed_host is None
