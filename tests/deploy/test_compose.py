@@ -126,6 +126,8 @@ def test_a_backup_under_load_is_restored(image: str) -> None:
         load.wait_acknowledged()
     assert not load.failed
     follow("Back up and restore", 1)
+    assert not compose("ps", "--quiet")  # the operator reads the warnings first
+    follow("Back up and restore", 2)
     load.check(numbers=before_update)
     with pytest.raises(AssertionError, match="are lost"):  # those after the backup
         load.check()
