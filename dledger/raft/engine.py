@@ -204,6 +204,7 @@ class Engine(SyncObjAdapter):
         """Run the timeouts, advance the commit index, apply entries and send heartbeats."""
         self._freeze_time()
         if self.role == LEADER:
+            self.leader_seen_at = self._time.now
             self._commit()
             self._check_quorum()
             self._check_blocked()
@@ -595,8 +596,6 @@ class Engine(SyncObjAdapter):
 
     def _step_down(self, term: int) -> None:
         """Move to a higher term as a follower with no known leader (section 5.1)."""
-        if self.role == LEADER:
-            self.leader_seen_at = self._time.now
         self._set_term_and_vote(term, None)
         self._set_role(FOLLOWER)
         self.leader = None

@@ -451,7 +451,7 @@ class RaftNode(SnapshotHost):
 
     @property
     def leaderless_s(self) -> float:
-        """The time since this replica heard from a leader or handed over to one; 0 if it leads."""
+        """The time since this replica led or heard from a leader; 0 while it leads."""
         engine = self._engine
         return 0.0 if engine.role == LEADER else self._clock.monotonic() - engine.leader_seen_at
 
