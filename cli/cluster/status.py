@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
@@ -16,6 +17,7 @@ from dledger.model import Role
 
 _PROBES_MAX = 16
 _POLL_S = 0.2
+REGISTRATION_S = 8.0  # a replica tries to reach a restarted nameserver every 5 s
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -282,6 +284,22 @@ def wait_ready(
                 reported = reason
                 report(f"{replica.id}: {reason}")
             time.sleep(_POLL_S)
+
+
+def wait_registered(nameservers: Sequence[str], timeout_s: float) -> bool:
+    """Wait until the running nameservers know the same replicas. Return False at the timeout."""
+    deadline = time.monotonic() + timeout_s
+    while True:
+        known = []
+        for address in nameservers:
+            with suppress(*probe.AUTH_ERRORS):
+                if probe.nameserver_responds(address):
+                    known.append(probe.cluster_addresses(address))
+        if all(each == known[0] for each in known):
+            return True
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(_POLL_S)
 
 
 def _committed(table: dict[str, str]) -> int | None:

@@ -8,8 +8,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from cli.cluster import LocalCluster, probe
+from cli.cluster.layout import Layout
 from cli.cluster.local_files import load_layout
-from cli.cluster.status import ReplicaTarget, replica_targets, wait_ready
+from cli.cluster.status import (
+    REGISTRATION_S,
+    ReplicaTarget,
+    replica_targets,
+    wait_ready,
+    wait_registered,
+)
 from cli.commands.cluster import PlanOption, load
 from cli.errors import CommandError, UsageError
 from cli.options import (
@@ -115,12 +122,17 @@ def wait(
     """Wait until this host's replicas are up to date, before you restart the next host.
 
     A replica is up to date when it is a voter and has applied everything committed before this
-    command started. On a host that has only a nameserver, the command succeeds at once.
+    command started. The command then gives a restarted nameserver a few seconds to learn the
+    routes, also on a host that has no replica.
     """
-    targets = [each for each in _local_replicas(cluster, data) if replica in (None, each.id)]
+    layout, local = _local_replicas(cluster, data)
+    targets = [each for each in local if replica in (None, each.id)]
     if not targets and replica is not None:
         raise UsageError(f"no replica {replica} is on this host")
     wait_ready(targets, timeout, print_notice)
+    addresses = [each.address for each in layout.nameservers]
+    if not wait_registered(addresses, min(timeout, REGISTRATION_S)):
+        print_notice("the nameservers know different replicas: see `dledger doctor`")
     names = [entry.id for entry in targets]
     if json_output:
         print_json({"ready": names})
@@ -128,16 +140,17 @@ def wait(
         print_line(f"ready: {', '.join(names) or 'this host has no replica'}")
 
 
-def _local_replicas(cluster: Path | None, data: Path) -> list[ReplicaTarget]:
-    """Return this host's replicas, from a local cluster or a cluster plan."""
+def _local_replicas(cluster: Path | None, data: Path) -> tuple[Layout, list[ReplicaTarget]]:
+    """Return the layout and this host's replicas, from a local cluster or a cluster plan."""
     layout = None if cluster is not None else load_layout(data)
     if layout is not None:
-        return replica_targets(layout)
+        return layout, replica_targets(layout)
     from cli.cluster.plan_host import PlannedHost, hosts_here
 
     path, plan = load(cluster)
     host = PlannedHost(plan, path, hosts_here(plan, None))
-    return [each for each in replica_targets(host.layout) if each.id in host.replica_ids]
+    targets = replica_targets(host.layout)
+    return host.layout, [each for each in targets if each.id in host.replica_ids]
 
 
 def join_planned(

@@ -87,6 +87,7 @@ def upgrade(old_wheel: str) -> None:
         first, *others = leader_last()
         first.sh(UPGRADE)
         first.sh(UPGRADE.replace(WHEEL, old_wheel))  # a rollback
+        wait_healthy()  # `replica wait` of 0.2 does not wait for the restarted nameserver
         assert VERSION not in first.sh(CHECK_UPGRADE)
         # Another build that already has the new version number must be replaced too.
         first.sh(

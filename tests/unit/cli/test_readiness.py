@@ -7,6 +7,7 @@ import pytest
 from broker.cluster.peer_status import PeerStatusClient
 from broker.monitoring.readiness import Health
 from cli.cluster import probe, status
+from cli.cluster.status import wait_registered
 from cli.errors import CommandError
 from dledger.codes import ResponseCode
 
@@ -45,3 +46,15 @@ def test_a_replica_that_loses_its_leader_while_it_catches_up_is_not_ready(monkey
 def test_a_nameserver_that_waits_for_its_users_is_alive(monkeypatch, code, responds):
     monkeypatch.setattr(probe, "call", lambda *_, **__: SimpleNamespace(code=code))
     assert probe.nameserver_responds("127.0.0.1:1") is responds
+
+
+def test_a_restarted_nameserver_gets_time_to_learn_the_leader(monkeypatch):
+    whole, partial = {"g": {0: "a", 1: "b"}}, {"g": {1: "b"}}
+    restarted = [partial, None, partial, whole]
+    monkeypatch.setattr("cli.cluster.probe.nameserver_responds", lambda name: name != "down")
+    monkeypatch.setattr(
+        "cli.cluster.probe.cluster_addresses",
+        lambda name: restarted.pop(0) if name == "restarted" else whole,
+    )
+    assert not wait_registered(["old", "down", "restarted"], 0)
+    assert wait_registered(["old", "down", "restarted"], 60) and not restarted
