@@ -70,7 +70,7 @@ KEPT = {
     "disk/space_reclaimer.py:SpaceReclaimer": ("only limits its own copying", "_credit_bytes"),
     "cluster/registration.py:Registrar": (
         NOTIFIED,
-        "_body _tasks _topics_changed_ms _users_version",
+        "_body _sent_term _tasks _topics_changed_ms _users_version",
     ),
     "grpc/topic_locations.py:TopicLocator": (
         "what others say",
