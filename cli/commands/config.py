@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -183,7 +184,10 @@ def _from_plan(path: Path) -> dict[str, dict[str, str]]:
     from dledger.config import flatten_config
 
     _, plan = load(path)
-    return {each.id: dict(flatten_config(plan.config(each))) for each in plan.replicas()}
+    return {
+        each.id: dict(flatten_config(plan.config(each, environ=os.environ)))
+        for each in plan.replicas()
+    }
 
 
 def _from_file(path: Path) -> dict[str, str]:

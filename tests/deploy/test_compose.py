@@ -92,10 +92,12 @@ def test_an_upgrade_does_not_drop_the_retention() -> None:
     plan = Path("deploy/compose.toml")
     plan.write_text(f'{plan.read_text()}\n[broker.store]\nretention_hours = "30d"\n')
     start()
-    plan.unlink()  # as git replaces a file
-    shutil.copy(ROOT / plan, plan)
-    with pytest.raises(AssertionError, match=r"would change from \[retention_hours"):
+    shutil.copy(ROOT / plan, plan)  # in place, so the running containers see the new file too
+    with pytest.raises(AssertionError, match=r"retention_hours:720.0\] to "):
         follow("Upgrade with Compose")
+    variable = "  environment: {DLEDGER_BROKER__STORE__RETENTION_HOURS: 30d}\n  read_only:"
+    COMPOSE_FILE.write_text(COMPOSE_FILE.read_text().replace("  read_only:", variable))
+    follow("Upgrade with Compose")
 
 
 def test_a_lost_volume_is_rebuilt(image: str) -> None:
