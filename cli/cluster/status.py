@@ -286,16 +286,22 @@ def wait_ready(
             time.sleep(_POLL_S)
 
 
-def wait_registered(nameservers: Sequence[str], timeout_s: float) -> bool:
-    """Wait until the running nameservers know the same replicas. Return False at the timeout."""
+def wait_registered(
+    nameservers: Sequence[str], timeout_s: float, groups: Sequence[str] = ()
+) -> bool:
+    """Wait until the running nameservers know the same replicas, and the leaders of `groups`.
+
+    Return False at the timeout.
+    """
     deadline = time.monotonic() + timeout_s
     while True:
         known = []
         for address in nameservers:
             with suppress(*probe.AUTH_ERRORS):
                 if probe.nameserver_responds(address):
-                    known.append(probe.cluster_addresses(address))
-        if all(each == known[0] for each in known):
+                    known.append(probe.cluster_addresses(address) or {})
+        has_leaders = all(0 in each.get(group, {}) for each in known for group in groups)
+        if has_leaders and all(each == known[0] for each in known):
             return True
         if time.monotonic() >= deadline:
             return False

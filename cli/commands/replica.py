@@ -131,8 +131,9 @@ def wait(
         raise UsageError(f"no replica {replica} is on this host")
     wait_ready(targets, timeout, print_notice)
     addresses = [each.address for each in layout.nameservers]
-    if not wait_registered(addresses, min(timeout, REGISTRATION_S)):
-        print_notice("the nameservers know different replicas: see `dledger doctor`")
+    groups = [each.name for each in layout.groups]
+    if not wait_registered(addresses, min(timeout, REGISTRATION_S), groups):
+        print_notice("a nameserver does not know all replicas: see `dledger doctor`")
     names = [entry.id for entry in targets]
     if json_output:
         print_json({"ready": names})

@@ -58,3 +58,10 @@ def test_a_restarted_nameserver_gets_time_to_learn_the_leader(monkeypatch):
     )
     assert not wait_registered(["old", "down", "restarted"], 0)
     assert wait_registered(["old", "down", "restarted"], 60) and not restarted
+
+
+def test_the_only_nameserver_gets_time_to_learn_the_leader(monkeypatch):
+    routes = [None, {}, {"g": {1: "b"}}, {"g": {0: "a", 1: "b"}}]
+    monkeypatch.setattr("cli.cluster.probe.nameserver_responds", lambda _: True)
+    monkeypatch.setattr("cli.cluster.probe.cluster_addresses", lambda _: routes.pop(0))
+    assert wait_registered(["restarted"], 60, ["g"]) and not routes
