@@ -123,6 +123,7 @@ def add(
 
 def _start_group(cluster: LocalCluster, replicas: int | None, timeout_s: float) -> str:
     """Start a new local broker group, or the one whose addition was interrupted, with its users."""
+    cluster.check_not_running_elsewhere()
     name = cluster.layout.joining
     if name is None:
         name = cluster.add_group(3 if replicas is None else replicas)

@@ -79,7 +79,9 @@ def test_a_cluster_that_runs_in_another_container_is_left_alone(tmp_path: Path) 
     lock = OsFileSystem().lock(tmp_path / "broker-a-0/log" / LOCK_NAME)
     try:
         done = run_command("up", "--detach", f"--data={tmp_path}", "--expose=127.0.0.1", code=1)
+        added = run_command("broker-group", "add", f"--data={tmp_path}", "--timeout=1", code=1)
     finally:
         lock.release()
-    assert b"same volume" in done.stderr
+        LocalCluster(tmp_path).stop()
+    assert b"same volume" in done.stderr and b"same volume" in added.stderr
     assert LocalCluster(tmp_path).layout.exposed_host is None
