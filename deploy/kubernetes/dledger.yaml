@@ -44,7 +44,7 @@ metadata:
   namespace: "dledger"
   annotations: {helm.sh/resource-policy: keep}
 data:
-  "broker-a": ""
+  broker-a: ""
 ---
 # Source: dledger/templates/brokers.yaml
 apiVersion: v1

@@ -27,6 +27,7 @@ RESTIC = {
     "AWS_SECRET_ACCESS_KEY": "secret",
 }
 UPGRADE = "Upgrade or change values"
+NO_ROLLOUT = {"deploy/kubernetes/rollout.py": "exit"}
 
 
 def kubectl(*arguments, **options):
@@ -246,6 +247,9 @@ def test_the_retention_outlives_the_stateful_set_and_the_release(operator):
     operator.check_refused(UPGRADE, "sets retention_hours")
     operator.follow(UPGRADE, brokers=longer)
     uninstall = ["helm", "uninstall", "dledger", "-n", "dledger", "--cascade=foreground", "--wait"]
+    run(*uninstall)
+    operator.check_refused("Install", "sets retention_hours")
+    operator.follow("Install", replace=NO_ROLLOUT, brokerGroups=[{"name": "broker-b"}])
     run(*uninstall)
     operator.check_refused("Install", "sets retention_hours")
     operator.follow("Install", brokers=longer)

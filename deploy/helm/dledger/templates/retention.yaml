@@ -6,8 +6,10 @@ metadata:
   name: retention
   namespace: {{ quote .Release.Namespace }}
   annotations: {helm.sh/resource-policy: keep}
+{{- /* A broker group that the values lack may still have its claims, so its entry stays. */}}
+{{- $data := lookup "v1" "ConfigMap" .Release.Namespace "retention" | dig "data" dict }}
+{{- range include "dledger.groups" . | fromJsonArray }}
+  {{- $_ := set $data .name (include "dledger.retention" .settings) }}
+{{- end }}
 data:
-  {{- range include "dledger.groups" . | fromJsonArray }}
-  {{- $settings := include "dledger.settings" (list "" .settings) }}
-  {{ quote .name }}: {{ regexFindAll `store\.retention_.*` $settings -1 | join ", " | quote }}
-  {{- end }}
+  {{- toYaml $data | nindent 2 }}
