@@ -45,6 +45,7 @@ metadata:
   annotations: {helm.sh/resource-policy: keep}
 data:
   broker-a: ""
+  broker-a.own: ""
 ---
 # Source: dledger/templates/brokers.yaml
 apiVersion: v1

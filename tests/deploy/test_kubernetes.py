@@ -259,6 +259,18 @@ def test_the_retention_outlives_the_stateful_set_and_the_release(operator):
     operator.follow(UPGRADE)
 
 
+def test_a_broker_groups_own_retention_does_not_fall_back_to_the_common_one(operator):
+    common, own = ({"store": {"retention_hours": it}} for it in ("1d", "30d"))
+    operator.values["brokers"] |= {"replicas": 1, "settings": common}
+    groups = [{"name": "broker-a", "settings": own}]
+    operator.follow("Create the secrets")
+    operator.follow("Install", replace=NO_ROLLOUT, brokerGroups=groups)
+    operator.check_refused(UPGRADE, "has its own store.retention_hours", replace=NO_ROLLOUT)
+    groups[0]["settings"] = common
+    operator.follow(UPGRADE, replace=NO_ROLLOUT, brokerGroups=groups)
+    operator.follow(UPGRADE, replace=NO_ROLLOUT)
+
+
 def test_recover_one_broker_group_from_a_lost_majority(operator):
     recover = "Recover from a lost majority"
     operator.values["brokerGroups"] = [{"name": "broker-a"}, {"name": "broker-b", "replicas": 1}]

@@ -11,5 +11,8 @@ metadata:
 {{- range include "dledger.groups" . | fromJsonArray }}
   {{- $_ := set $data .name (include "dledger.retention" .settings) }}
 {{- end }}
+{{- range .Values.brokerGroups }}
+  {{- $_ := set $data (print .name ".own") (include "dledger.retention" .settings) }}
+{{- end }}
 data:
   {{- toYaml $data | nindent 2 }}
