@@ -340,7 +340,7 @@ def test_add_a_broker_group_back_up_to_s3_and_restore(operator, backup_values):
         "until": min(each["tags"][0] for each in newest.values()).removeprefix("until="),
     }
     (operator.directory / "restore.yaml").write_text(json.dumps({"restore": restore}))
-    operator.follow("Restore")
+    assert "broker-b-0: restored" in operator.follow("Restore")  # each has its own warnings
     kubectl("delete", "pod", "broker-a-2")  # its replacement keeps the restored data
     run(ROOT / "deploy/kubernetes/rollout.py")
     operator.follow("Restore", 1)
