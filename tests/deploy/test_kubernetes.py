@@ -291,6 +291,8 @@ def test_recover_one_broker_group_from_a_lost_majority(operator):
     run("tar", "-cf", "rescue.tar", "rescue", cwd=operator.directory)
     operator.check_refused(recover, "holds no backup", block=2, replace={"{0,1,2}": "2"})
     operator.follow(recover, 1)
+    locked = {"-- sh": "-- flock /tmp/paused sh"}
+    operator.check_refused(recover, "still running in broker-a-0", block=2, replace=locked)
     operator.follow(recover, 2)
     check_served(load)
     with Load(application) as later:
