@@ -22,7 +22,7 @@ from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.topic_groups import is_seeding
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, StoreError
-from dledger.group_origin import GroupOrigin, is_before_restore
+from dledger.group_origin import GroupOrigin
 from dledger.raft.engine import Engine
 from dledger.raft.member_configuration import Configuration, Member, bootstrap
 from dledger.raft.membership import has_applied_entries
@@ -107,7 +107,13 @@ def make_raft(
         ReplicaRemovedError: This replica was removed from its broker group.
     """
     joining = _own_joining(config)
-    _check_intact(config, log, joining)
+    if joining is not None and log.members is None:
+        _check_restored_log(config, joining, log.last_index)
+    if log.members and not (log.term or log.last_index) and has_applied_entries(log.members):
+        raise StoreError(
+            f"{config.data_directory} has lost its log and its vote, and with them acknowledged "
+            "messages: this replica must be rebuilt"
+        )
     configured = first_configuration(config)
     return RaftNode(
         replica_id=config.replica_id,
@@ -162,27 +168,16 @@ def _make_transport(
     )
 
 
-def _check_intact(config: BrokerConfig, log: CommitLog, joining: Joining | None) -> None:
-    """Raise `StoreError` for a partial loss of the data directory that peers might not notice."""
-    directory = config.data_directory
-    remedy = "this replica must be rebuilt, or restored again if it has never started"
-    if log.members is not None:
-        if not (log.term or log.last_index) and has_applied_entries(log.members):
-            raise StoreError(
-                f"{directory} has lost its log and its vote, and with them acknowledged "
-                "messages: this replica must be rebuilt"
-            )
-    elif joining is None:
-        if is_before_restore(log.last_term, log.term):
-            raise StoreError(f"{directory} was restored, but has lost its join file: {remedy}")
-    else:
-        own = joining.configuration.member(joining.replica_id)
-        is_restored = own is not None and own.is_voter  # all others join as learners
-        if is_restored and log.last_index < joining.configuration.index:
-            raise StoreError(
-                f"{directory} was restored up to entry {joining.configuration.index}, but its log "
-                f"ends with {log.last_index}: {remedy}"
-            )
+def _check_restored_log(config: BrokerConfig, joining: Joining, last_index: int) -> None:
+    """Refuse an emptied restored replica, which a peer that has never met it cannot recognize."""
+    own = joining.configuration.member(joining.replica_id)
+    is_restored = own is not None and own.is_voter  # all others join as learners
+    if is_restored and last_index < joining.configuration.index:
+        raise StoreError(
+            f"{config.data_directory} was restored up to entry {joining.configuration.index}, but "
+            f"its log ends with {last_index}: this replica must be rebuilt, or restored again if "
+            "it has never started"
+        )
 
 
 def _own_joining(config: BrokerConfig) -> Joining | None:

@@ -371,11 +371,3 @@ async def test_a_start_repairs_the_entry_of_the_last_membership_change(tmp_path)
         segment.write_bytes(damaged)
         await hosts.start(0)
         assert segment.read_bytes() == intact
-
-
-async def test_a_restored_replica_without_its_join_file_does_not_start(tmp_path):
-    async with backed_up(tmp_path) as hosts:
-        hosts.restore("late", 0)
-        (hosts.configs[0].data_directory / "join").unlink()
-        with pytest.raises(StoreError, match="lost its join file"):
-            await hosts.start(0)
