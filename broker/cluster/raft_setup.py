@@ -109,13 +109,14 @@ def make_raft(
     joining = _own_joining(config)
     if joining is not None and log.members is None:
         _check_restored_log(config, joining, log.last_index)
-    if log.members and not (log.term or log.last_index) and has_applied_entries(log.members):
+    is_empty = not log.last_index
+    if is_empty and log.members and has_applied_entries(log.members):
         raise StoreError(
-            f"{config.data_directory} has lost its log and its vote, and with them acknowledged "
-            "messages: this replica must be rebuilt"
+            f"{config.data_directory} has lost its log, and with it acknowledged messages: "
+            "this replica must be rebuilt"
         )
     configured = first_configuration(config)
-    return RaftNode(
+    node = RaftNode(
         replica_id=config.replica_id,
         bootstrap=configured if joining is None else _to_raft_configuration(joining.configuration),
         config=config.raft,
@@ -132,6 +133,9 @@ def make_raft(
         level=NEWEST,
         configured=configured,
     )
+    if is_empty and config.store.flush == "async":
+        log.sync()  # the node's first entry, so that a power loss cannot pass for a lost log
+    return node
 
 
 def make_repair_only_node(

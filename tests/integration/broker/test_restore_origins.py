@@ -371,3 +371,30 @@ async def test_a_start_repairs_the_entry_of_the_last_membership_change(tmp_path)
         segment.write_bytes(damaged)
         await hosts.start(0)
         assert segment.read_bytes() == intact
+
+
+async def test_a_replica_with_its_vote_but_no_log_does_not_start(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        directory = hosts.configs[0].data_directory
+        await hosts.start(0, 1, 2)
+        await until(lambda: any(directory.glob("log/needs-*")))
+        await hosts.stop()
+        shutil.rmtree(directory / "state")
+        for path in [*directory.glob("log/0*"), directory / "log" / "durable.mark"]:
+            path.unlink()
+        for _ in range(2):
+            with pytest.raises(StoreError, match="has lost its log"):
+                await hosts.start(0)
+            await hosts.stop(0)
+
+
+async def test_the_first_entry_is_synced_even_with_async_flush(tmp_path):
+    hosts = Hosts(tmp_path)
+    config = hosts.configs[0]
+    store = dataclasses.replace(config.store, flush="async")
+    hosts.configs[0] = dataclasses.replace(config, store=store)
+    try:
+        await hosts.start(0)
+        assert hosts.brokers[0].log.synced_index == 1
+    finally:
+        await hosts.stop()
