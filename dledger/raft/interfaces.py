@@ -213,6 +213,8 @@ class Identity(NamedTuple):
         origin: The origin of the replica's broker group; None if not reported or not known.
         to_incarnation: The incarnation that it expects of the receiver; None if not reported.
         last_term: The term of its last log entry; 0 if not reported.
+        to_directory_id: The directory ID that it has met for the receiver; empty if none.
+        met: The incarnation and directory ID of each peer that it has met. Never sent as a whole.
     """
 
     replica_id: str
@@ -225,6 +227,8 @@ class Identity(NamedTuple):
     origin: GroupOrigin | None = None
     to_incarnation: int | None = None
     last_term: int = 0
+    to_directory_id: str = ""
+    met: Mapping[str, tuple[int, str]] = {}
 
 
 class PeerEndpoint(NamedTuple):

@@ -151,6 +151,7 @@ class Membership:
             founders=_founders(stored.committed),
             address=address,
             origin=stored.origin,
+            met=stored.met,
         )
 
     @property
@@ -355,6 +356,13 @@ class Membership:
                 f"them, {HOW_TO_REBUILD}; otherwise see the runbook "
                 '"Replicas of different restores"'
             )
+        if self._is_of_other_group(peer):
+            prevails = has_leader and peer.incarnation < self.current.next_incarnation
+            raise (ForeignReplicaError if prevails else PeerRefusedError)(
+                f"replicas {peer.replica_id} and {self._stored.replica_id} do not belong to the "
+                "same broker group: one of them has started with an empty or a former data "
+                "directory. Check that each has the right volume, and stop former replicas"
+            )
         known = self.peers().get(peer.replica_id)
         committed = self._stored.committed
         if known is None or known.incarnation != peer.incarnation:
@@ -394,6 +402,25 @@ class Membership:
             peer, {self._stored.replica_id, *self.peers()}
         )
         return has_moved or known is None or known.incarnation != peer.incarnation
+
+    def _is_of_other_group(self, peer: Identity) -> bool:
+        """Return whether an unknown peer has met another directory under this replica's name.
+
+        Two broker groups that began empty have equal origins. Their replicas would fence each
+        other as replaced, whichever has the data.
+        """
+        stored = self._stored
+        met = stored.met.get(peer.replica_id)
+        if met == (peer.incarnation, peer.directory_id):
+            return False
+        if peer.to_directory_id in ("", stored.directory_id):
+            return False
+        if peer.incarnation >= self.current.next_incarnation and self._log.last_term:
+            return True  # once admitted, it would take the place of a member
+        if met is None:
+            return False
+        # If both incarnations differ, the peer may be a removed replica of this broker group.
+        return met[0] == peer.incarnation or peer.to_incarnation == stored.incarnation
 
     def _origin_conflict(self, peer: Identity) -> str | None:
         own, theirs = self._stored.origin, peer.origin

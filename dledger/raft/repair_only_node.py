@@ -16,6 +16,7 @@ class _MembersOnly:
     """The part of `LogStorage` that `Membership` uses. Changes stay in memory."""
 
     first_index = 1 << 63  # as if compacted, so that no configuration is looked up in the log
+    last_term = 1  # unknown, but the log is not empty
 
     def __init__(self, members: bytes) -> None:
         self.members = members

@@ -79,6 +79,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
     dialled: str = ""  # the address that the sender dialled
     origin: GroupOrigin | None = None
     last_term: int = 0
+    to_directory: Annotated[str, msgspec.Meta(max_length=DIRECTORY_ID_CHARS_MAX)] = ""
 
     def encode(self) -> bytes:
         """Return the encoded hello with its length prefix."""
@@ -98,6 +99,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
             self.origin,
             self.to_incarnation,
             self.last_term,
+            self.to_directory,
         )
 
     def check(self, cluster: str, group: str, receiver: str) -> None:
@@ -377,6 +379,7 @@ class TcpTransport:
 
     def _hello(self, peer_id: str, incarnation: int, dialled: str) -> bytes:
         config, own = self._config, self._require_receiver().identity
+        met_incarnation, met_directory = own.met.get(peer_id, (None, ""))
         hello = Hello(
             cluster=config.cluster_name,
             group=config.group_name,
@@ -392,6 +395,7 @@ class TcpTransport:
             dialled=dialled,
             origin=own.origin,
             last_term=own.last_term,
+            to_directory=met_directory if met_incarnation == incarnation else "",
         )
         return hello.encode()
 

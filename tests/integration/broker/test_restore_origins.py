@@ -398,3 +398,57 @@ async def test_the_first_entry_is_synced_even_with_async_flush(tmp_path):
         assert hosts.brokers[0].log.synced_index == 1
     finally:
         await hosts.stop()
+
+
+def has_refused(caplog, peer, own):
+    return f"replicas broker-a-{peer} and broker-a-{own} do not belong" in caplog.text
+
+
+async def test_a_former_host_does_not_fence_a_recreated_group(tmp_path, caplog):
+    async with backed_up(tmp_path) as hosts:
+        await hosts.start(1, 2)
+        await hosts.rebuild(0)
+        await until(lambda: len(hosts.brokers[0].raft.identity.met) == 2)
+        await hosts.stop()
+        new = hosts.replace(0)
+        try:
+            await new.start(0, 1, 2)
+            async with new.client() as client:
+                await client.create_topic("t", 1)
+            await new.send(0, 1)
+            await hosts.start(0)
+            await until(lambda: has_refused(caplog, 0, 1) and has_refused(caplog, 0, 2))
+            await new.send(1, 2)
+        finally:
+            await new.stop()
+
+
+async def test_a_replica_without_its_volume_does_not_fence_an_intact_one(tmp_path, caplog):
+    async with backed_up(tmp_path) as hosts:
+        empty = hosts.replace()
+        try:
+            await empty.start(0, 1)
+            await until(lambda: empty.brokers[1].raft.identity.met)
+            await empty.stop(0)
+            await hosts.start(0)
+            await until(lambda: has_refused(caplog, 0, 1))
+        finally:
+            await empty.stop()
+        await hosts.start(1)
+        await hosts.send(2, 3)
+
+
+async def test_a_group_without_its_volumes_does_not_fence_an_intact_replica(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        empty = hosts.replace()
+        try:
+            await empty.start(0, 1, 2)
+            await until(lambda: all(len(b.raft.identity.met) == 2 for b in empty.brokers.values()))
+            await until(lambda: all(b.log.last_term for b in empty.brokers.values()))
+            await empty.stop(0)
+            await hosts.start(0)
+            await hosts.expect_refusal(0, "the right volume")
+        finally:
+            await empty.stop()
+        await hosts.start(0, 1)
+        await hosts.send(2, 3)
