@@ -30,7 +30,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dledger.errors import Corruption, CorruptRecordError
+from dledger.errors import Corruption, CorruptRecordError, StoreError
 from store.durable_io import NO_SPACE_ERRNOS
 from store.filesystem import FileSystem
 from store.log.config import StoreConfig
@@ -75,6 +75,7 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
 
     Raises:
         CorruptRecordError: Synced data is damaged. No segment has been changed.
+        StoreError: The newest segment is missing, together with the mark.
         OSError: The disk failed.
 
     Durability: all records in the returned segments are synced.
@@ -82,6 +83,8 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
     remove_leftovers(fs, directory)
     if mark.start is not None:
         remove_segments_before(fs, directory, mark.start)
+    if mark.offset is None:
+        _check_newest_segment(fs, directory)
     found = scan_log(fs, directory, config, mark.offset)
     if found.cut_at is not None:
         logger.warning(
@@ -111,6 +114,17 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
         mark.raise_to(found.segments[-1].end)
         mark.sync()
     return found
+
+
+def _check_newest_segment(fs: FileSystem, directory: Path) -> None:
+    """Refuse a log that ends with a sealed segment. Without a mark, no repair knows the end."""
+    names = fs.list_directory(directory)
+    bases = [base for base in map(parse_segment_name, names) if base is not None]
+    if bases and segment_name(max(bases)) + SUFFIX in names:
+        raise StoreError(
+            f"{directory} has lost its newest segment and durable.mark, and with them "
+            "acknowledged messages: this replica must be rebuilt"
+        )
 
 
 def scan_log(

@@ -452,3 +452,21 @@ async def test_a_group_without_its_volumes_does_not_fence_an_intact_replica(tmp_
             await empty.stop()
         await hosts.start(0, 1)
         await hosts.send(2, 3)
+
+
+async def test_a_replica_without_its_newest_segment_and_mark_does_not_start(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        config = hosts.configs[0]
+        log = config.data_directory / "log"
+        await hosts.start(0, 1)
+        async with hosts.client() as client:
+            for _ in range(20):
+                await client.send("t", b"x" * (config.store.segment_bytes // 16))
+        await hosts.stop()
+        max(log.glob("0*[0-9]")).unlink()
+        (log / "durable.mark").unlink()
+        shutil.rmtree(config.data_directory / "state")
+        for _ in range(2):
+            with pytest.raises(StoreError, match="has lost its newest segment"):
+                await hosts.start(0)
+            await hosts.stop(0)
