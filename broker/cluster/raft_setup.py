@@ -106,8 +106,8 @@ def make_raft(
             cannot be written.
         ReplicaRemovedError: This replica was removed from its broker group.
     """
-    joining = _own_joining(config)
-    if joining is not None and log.members is None:
+    joining = _own_joining(config) if log.members is None else None
+    if joining is not None:
         _check_restored_log(config, joining, log.last_index)
     is_empty = not log.last_index
     if is_empty and log.members and has_applied_entries(log.members):
@@ -145,11 +145,11 @@ def make_repair_only_node(
     members: bytes,
 ) -> RepairOnlyNode:
     """Build the node of a replica whose log cannot be opened. Raises like `make_raft`."""
-    joining, configured = _own_joining(config), first_configuration(config)
+    configured = first_configuration(config)
     return RepairOnlyNode(
         replica_id=config.replica_id,
         members=members,
-        bootstrap=configured if joining is None else _to_raft_configuration(joining.configuration),
+        bootstrap=configured,
         configured=configured,
         transport=_make_transport(config, transport_class, random),
         level=NEWEST,

@@ -470,3 +470,13 @@ async def test_a_replica_without_its_newest_segment_and_mark_does_not_start(tmp_
             with pytest.raises(StoreError, match="has lost its newest segment"):
                 await hosts.start(0)
             await hosts.stop(0)
+
+
+async def test_a_damaged_join_file_has_no_effect_after_the_first_start(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        hosts.restore("late", 0, 1)
+        await hosts.start(0, 1)
+        await hosts.stop(0)
+        (hosts.configs[0].data_directory / "join").write_bytes(b"damaged")
+        await hosts.start(0)
+        await hosts.send(2, 3)
