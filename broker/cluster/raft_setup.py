@@ -14,7 +14,7 @@ from collections.abc import Callable
 import msgspec
 
 from broker.config import BrokerConfig, parse_address
-from broker.disk.join_marker import Joining, read_joining
+from broker.disk.join_marker import Joining, read_joining, record_start
 from broker.disk.snapshot_install import Installer
 from broker.replicated.commands import encode_raise_level
 from broker.replicated.feature_levels import NEWEST
@@ -109,6 +109,10 @@ def make_raft(
     joining = _own_joining(config) if log.members is None else None
     if joining is not None:
         _check_restored_log(config, joining, log.last_index)
+        if joining.has_started:  # a peer that has never met it would accept its vote
+            raise StoreError(
+                f"{config.data_directory} has lost log/members: this replica must be rebuilt"
+            )
     is_empty = not log.last_index
     if is_empty and log.members and has_applied_entries(log.members):
         raise StoreError(
@@ -135,6 +139,8 @@ def make_raft(
     )
     if is_empty and config.store.flush == "async":
         log.sync()  # the node's first entry, so that a power loss cannot pass for a lost log
+    with contextlib.suppress(StoreError, OSError):  # retried at the next start
+        record_start(config.data_directory)
     return node
 
 

@@ -33,6 +33,7 @@ class Joining(msgspec.Struct, frozen=True):
     replica_id: str
     incarnation: int
     configuration: GroupConfiguration
+    has_started: bool = False  # if so, the members file has replaced this one
 
 
 def read_joining(directory: Path) -> Joining | None:
@@ -79,3 +80,14 @@ def write_joining(directory: Path, joining: Joining) -> None:
         make_directory(directory)
         replace_file(directory / JOIN_FILE, msgspec.json.encode(joining))
         chown_to_parent(directory if is_new else directory / JOIN_FILE)
+
+
+def record_start(directory: Path) -> None:
+    """Record in the join file, if any, that it must not give its identity to another log.
+
+    Raises:
+        StoreError: The file is corrupt or cannot be written.
+    """
+    joining = read_joining(directory)
+    if joining is not None and not joining.has_started:
+        write_joining(directory, msgspec.structs.replace(joining, has_started=True))

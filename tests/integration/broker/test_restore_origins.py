@@ -480,3 +480,14 @@ async def test_a_damaged_join_file_has_no_effect_after_the_first_start(tmp_path)
         (hosts.configs[0].data_directory / "join").write_bytes(b"damaged")
         await hosts.start(0)
         await hosts.send(2, 3)
+
+
+async def test_a_rebuilt_replica_with_only_its_join_file_does_not_start(tmp_path):
+    async with backed_up(tmp_path) as hosts:
+        await hosts.start(1, 2)
+        await hosts.rebuild(0)
+        await hosts.stop()
+        for name in ("log", "state"):
+            shutil.rmtree(hosts.configs[0].data_directory / name)
+        with pytest.raises(StoreError, match="must be rebuilt"):
+            await hosts.start(0)
