@@ -69,6 +69,7 @@ class Log:
 class Raft:
     """Fake Raft node of one leader."""
 
+    leaderless_s = 0.0
     pending_bytes = 0
     durable_index = commit_index = 0
     is_log_full, full_replicas = False, ()
