@@ -22,7 +22,7 @@ from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.topic_groups import is_seeding
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, StoreError
-from dledger.group_origin import GroupOrigin
+from dledger.group_origin import GroupOrigin, is_before_restore
 from dledger.raft.engine import Engine
 from dledger.raft.member_configuration import Configuration, Member, bootstrap
 from dledger.raft.membership import has_applied_entries
@@ -107,18 +107,8 @@ def make_raft(
         ReplicaRemovedError: This replica was removed from its broker group.
     """
     joining = _own_joining(config) if log.members is None else None
-    if joining is not None:
-        _check_restored_log(config, joining, log.last_index)
-        if joining.has_started:  # a peer that has never met it would accept its vote
-            raise StoreError(
-                f"{config.data_directory} has lost log/members: this replica must be rebuilt"
-            )
+    _check_intact(config, log, joining)
     is_empty = not log.last_index
-    if is_empty and log.members and has_applied_entries(log.members):
-        raise StoreError(
-            f"{config.data_directory} has lost its log, and with it acknowledged messages: "
-            "this replica must be rebuilt"
-        )
     configured = first_configuration(config)
     node = RaftNode(
         replica_id=config.replica_id,
@@ -178,16 +168,29 @@ def _make_transport(
     )
 
 
-def _check_restored_log(config: BrokerConfig, joining: Joining, last_index: int) -> None:
-    """Refuse an emptied restored replica, which a peer that has never met it cannot recognize."""
-    own = joining.configuration.member(joining.replica_id)
-    is_restored = own is not None and own.is_voter  # all others join as learners
-    if is_restored and last_index < joining.configuration.index:
-        raise StoreError(
-            f"{config.data_directory} was restored up to entry {joining.configuration.index}, but "
-            f"its log ends with {last_index}: this replica must be rebuilt, or restored again if "
-            "it has never started"
-        )
+def _check_intact(config: BrokerConfig, log: CommitLog, joining: Joining | None) -> None:
+    """Raise `StoreError` for a partial loss of the data directory that peers might not notice."""
+    directory = config.data_directory
+    rebuild = "this replica must be rebuilt"
+    remedy = f"{rebuild}, or restored again if it has never started"
+    if log.members is not None:
+        if not log.last_index and has_applied_entries(log.members):
+            raise StoreError(
+                f"{directory} has lost its log, and with it acknowledged messages: {rebuild}"
+            )
+    elif joining is None:
+        if is_before_restore(log.last_term, log.term):
+            raise StoreError(f"{directory} was restored, but has lost its join file: {remedy}")
+    elif joining.has_started:
+        raise StoreError(f"{directory} has lost log/members: {rebuild}")
+    else:
+        own = joining.configuration.member(joining.replica_id)
+        is_restored = own is not None and own.is_voter  # all others join as learners
+        if is_restored and log.last_index < joining.configuration.index:
+            raise StoreError(
+                f"{directory} was restored up to entry {joining.configuration.index}, but its log "
+                f"ends with {log.last_index}: {remedy}"
+            )
 
 
 def _own_joining(config: BrokerConfig) -> Joining | None:

@@ -491,3 +491,14 @@ async def test_a_rebuilt_replica_with_only_its_join_file_does_not_start(tmp_path
             shutil.rmtree(hosts.configs[0].data_directory / name)
         with pytest.raises(StoreError, match="must be rebuilt"):
             await hosts.start(0)
+
+
+@pytest.mark.parametrize(
+    ("lost", "reason"), [("join", "lost its join file"), ("log", "ends with 0")]
+)
+async def test_a_restore_that_has_lost_files_does_not_start(tmp_path, lost, reason):
+    async with backed_up(tmp_path) as hosts:
+        hosts.restore("late", 0)
+        (hosts.configs[0].data_directory / lost).rename(tmp_path / lost)
+        with pytest.raises(StoreError, match=reason):
+            await hosts.start(0)
