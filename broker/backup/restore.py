@@ -38,7 +38,6 @@ from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, STAGING, Joining, wri
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.fence import SetFenced
-from dledger.clock import Clock, SystemClock
 from dledger.errors import CorruptRecordError
 from dledger.group_origin import GroupOrigin
 from dledger.remoting.bodies.membership import GroupConfiguration, GroupMember
@@ -64,7 +63,7 @@ def restore_replica(
     *,
     until_ms: int | None = None,
     is_forgotten: bool = False,
-    clock: Clock | None = None,
+    restored_ms: int = 0,
 ) -> Manifest:
     """Restore a backup into an empty data directory, and return the backup's manifest.
 
@@ -76,7 +75,7 @@ def restore_replica(
         config: The new replica's configuration.
         until_ms: Omit entries stored after this time. If None, restore the whole backup.
         is_forgotten: Whether to fence the broker group, because the others continued without it.
-        clock: Gives the time of the restore. Default: the system's clock.
+        restored_ms: The current time, which sets the first term. 0 continues the backup's terms.
 
     Raises:
         BackupError: There is no backup, the data directory is in use, or `until_ms` is too
@@ -104,7 +103,7 @@ def restore_replica(
         manifest = _stage(found, config, until_ms)
         if is_forgotten:
             _fence(config, manifest.taken_ms)
-        _publish(found[-1].manifest, config, _first_term(clock or SystemClock()), is_new=is_new)
+        _publish(found[-1].manifest, config, _first_term(restored_ms), is_new=is_new)
     except BaseException as error:
         discard_restored(config)
         if isinstance(error, CorruptRecordError):
@@ -247,14 +246,14 @@ def _open_log(config: BrokerConfig) -> CommitLog:
     return CommitLog.open(config.data_directory / STAGING / "log", log_config)
 
 
-def _first_term(clock: Clock) -> int:
+def _first_term(restored_ms: int) -> int:
     """Return a term that no earlier broker group of this name is likely to have reached.
 
     Nameservers route to the leader with the highest term, and the former broker group has held an
     unknown number of elections since the backup. It does not average one per second, so the term
     follows the time. The hosts need not agree: the highest term prevails, as always in Raft.
     """
-    return min(clock.wall_ms() // 1000 - _TERM_EPOCH_S, _FIRST_TERM_MAX)
+    return min(restored_ms // 1000 - _TERM_EPOCH_S, _FIRST_TERM_MAX)
 
 
 def _publish(manifest: Manifest, config: BrokerConfig, term: int, *, is_new: bool) -> None:

@@ -303,12 +303,17 @@ def _restore_all(
     from broker.backup.restore import discard_restored, restore_replica
 
     restored: list[BrokerConfig] = []
+    now_ms = int(time.time() * 1000)  # one for all, because a higher term deposes the first leader
     try:
         for settings in configs:
             name = settings.broker_name
             try:
                 restore_replica(
-                    source / name, settings, until_ms=until_ms, is_forgotten=name in forgotten
+                    source / name,
+                    settings,
+                    until_ms=until_ms,
+                    is_forgotten=name in forgotten,
+                    restored_ms=now_ms,
                 )
             except OutOfReachError as error:
                 raise OutOfReachError(f"{name}: {error}") from error

@@ -82,7 +82,12 @@ class Backup:
             host.disk.heal()  # a fault may have filled the old disk
             config = host.app.config()
             with unwatched():
-                restore_replica(self._directory / name, config, until_ms=until_ms, clock=host.clock)
+                restore_replica(
+                    self._directory / name,
+                    config,
+                    until_ms=until_ms,
+                    restored_ms=host.clock.wall_ms(),
+                )
                 _import(host, config.data_directory / "log")
             if (joining := read_joining(config.data_directory)) is not None:
                 last_index = joining.configuration.index

@@ -5,7 +5,6 @@ import contextlib
 import dataclasses
 import itertools
 import shutil
-from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -56,10 +55,10 @@ class Hosts:
     async def stop(self, *numbers):
         await asyncio.gather(*[self.brokers.pop(n).stop() for n in numbers or [*self.brokers]])
 
-    def restore(self, backup, *numbers, clock=None):
+    def restore(self, backup, *numbers, restored_ms=1_800_000_000_000):
         for number in numbers:
             move_aside(self.configs[number].data_directory, next(self._stamps))
-            restore_replica(self.directory / backup, self.configs[number], clock=clock)
+            restore_replica(self.directory / backup, self.configs[number], restored_ms=restored_ms)
 
     def replace(self, *numbers):
         """Return the hosts of a new plan, in which some replicas have other addresses."""
@@ -309,7 +308,7 @@ async def test_a_restored_leader_outranks_the_former_one_at_the_nameservers(tmp_
         # One correct clock is enough, and one that is centuries ahead overflows nothing.
         for wall_ms in (1_800_000_000_000, 10**14):
             for number, own_ms in enumerate((0, wall_ms)):
-                hosts.restore("late", number, clock=Mock(wall_ms=Mock(return_value=own_ms)))
+                hosts.restore("late", number, restored_ms=own_ms)
             await hosts.start(0, 1)
             await hosts.send(2, 3)
             term = (await serving_leader(hosts.brokers)).raft.term

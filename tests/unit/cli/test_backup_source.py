@@ -226,3 +226,13 @@ def test_a_run_without_a_cut_marks_a_group_that_was_retired_before_it(
     monkeypatch.setattr(backup_run, "was_retired", lambda *_: is_recorded)
     backup_run.back_up_groups(tmp_path, ["a"], "", manifests.get)
     assert manifests["b"].retired_ms == retired_ms
+
+
+def test_the_replicas_of_one_restore_get_the_same_time(monkeypatch, tmp_path):
+    times = []
+    monkeypatch.setattr(backup, "time", SimpleNamespace(time=iter([5, 9]).__next__))
+    monkeypatch.setattr(
+        restore, "restore_replica", lambda *_, **it: times.append(it["restored_ms"])
+    )
+    backup._restore_all(tmp_path, {"g": None}, [settings("a"), settings("b")], None, is_quiet=True)
+    assert times == [5000, 5000]
