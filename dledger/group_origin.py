@@ -33,6 +33,9 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
     restore_id: str = ""
     directories: dict[int, str] = {}
 
+    def __hash__(self) -> int:
+        return hash(self.restore_id)  # keeps the result of `Admin.replicas` hashable
+
     def for_new_directory(self, incarnation: int, directory_id: str) -> GroupOrigin:
         """Return the origin to store at a replica's first start."""
         # A replica that joins later has received the directories from its leader.
