@@ -258,7 +258,7 @@ class ReplicaReplacedError(ReplicationError):
 
 
 class ForeignReplicaError(ReplicationError):
-    """This replica's data is not from the same restore as the running broker group's."""
+    """This replica's data belongs to another restore or installation of its broker group."""
 
     definite = True
 

@@ -49,11 +49,10 @@ def load_file(
     data = read_file(fs, path, size_bytes)
     if data is None:
         return None
-    found = decode(data)
+    found, is_damaged = _decode_or_correct(data, decode)
     if isinstance(found, Corruption):
-        found = _correct_one_bit(data, decode)
-        if isinstance(found, Corruption):
-            raise CorruptRecordError(str(path), 0, found)
+        raise CorruptRecordError(str(path), 0, found)
+    if is_damaged:
         logger.warning("corrected a flipped bit; check this disk: file=%s", path)
         replace_file(fs, path, encode(found), size_bytes)
     return found
@@ -66,10 +65,18 @@ def peek_file(
     data = read_file(fs, path, size_bytes)
     if data is None:
         return None
+    found, _ = _decode_or_correct(data, decode)
+    return None if isinstance(found, Corruption) else found
+
+
+def _decode_or_correct(
+    data: bytes, decode: Callable[[bytes], T | Corruption]
+) -> tuple[T | Corruption, bool]:
+    """Return the content, corrected if possible, and whether `data` is damaged."""
     found = decode(data)
     if isinstance(found, Corruption):
-        found = _correct_one_bit(data, decode)
-    return None if isinstance(found, Corruption) else found
+        return _correct_one_bit(data, decode), True
+    return found, False
 
 
 def _correct_one_bit(data: bytes, decode: Callable[[bytes], T | Corruption]) -> T | Corruption:

@@ -88,6 +88,12 @@ class Hosts:
         assert isinstance(failure, ForeignReplicaError) and reason in str(failure)
         await self.stop(number)
 
+    async def expect_failed_starts(self, number, reason):
+        for _ in range(2):  # the first attempt must leave nothing that lets the second succeed
+            with pytest.raises(StoreError, match=reason):
+                await self.start(number)
+            await self.stop(number)
+
     async def rebuild(self, number, **changes):
         config, raft = self.configs[number], (await serving_leader(self.brokers)).raft
         name = config.replica_id
@@ -275,10 +281,7 @@ async def test_a_restored_replica_with_only_its_join_file_does_not_start(tmp_pat
         await hosts.stop()
         for name in ("log", "state", "snapshots"):
             shutil.rmtree(hosts.configs[0].data_directory / name)
-        for _ in range(2):
-            with pytest.raises(StoreError, match="must be rebuilt"):
-                await hosts.start(0)
-            await hosts.stop(0)
+        await hosts.expect_failed_starts(0, "must be rebuilt")
         await hosts.start(2, 1)
         await hosts.rebuild(0)
         await hosts.send(3, 4)
@@ -345,10 +348,7 @@ async def test_a_replica_with_only_its_members_file_does_not_start(tmp_path):
         shutil.rmtree(directory)
         (directory / "log").mkdir(parents=True)
         save_members(OsFileSystem(), directory / "log", members)
-        for _ in range(2):
-            with pytest.raises(StoreError, match="must be rebuilt"):
-                await hosts.start(0)
-            await hosts.stop(0)
+        await hosts.expect_failed_starts(0, "must be rebuilt")
 
 
 async def test_a_start_repairs_the_entry_of_the_last_membership_change(tmp_path):
@@ -381,10 +381,7 @@ async def test_a_replica_with_its_vote_but_no_log_does_not_start(tmp_path):
         shutil.rmtree(directory / "state")
         for path in [*directory.glob("log/0*"), directory / "log" / "durable.mark"]:
             path.unlink()
-        for _ in range(2):
-            with pytest.raises(StoreError, match="has lost its log"):
-                await hosts.start(0)
-            await hosts.stop(0)
+        await hosts.expect_failed_starts(0, "has lost its log")
 
 
 async def test_the_first_entry_is_synced_even_with_async_flush(tmp_path):
@@ -465,10 +462,7 @@ async def test_a_replica_without_its_newest_segment_and_mark_does_not_start(tmp_
         max(log.glob("0*[0-9]")).unlink()
         (log / "durable.mark").unlink()
         shutil.rmtree(config.data_directory / "state")
-        for _ in range(2):
-            with pytest.raises(StoreError, match="has lost its newest segment"):
-                await hosts.start(0)
-            await hosts.stop(0)
+        await hosts.expect_failed_starts(0, "has lost its newest segment")
 
 
 async def test_a_damaged_join_file_has_no_effect_after_the_first_start(tmp_path):
