@@ -158,6 +158,13 @@ class ReplicaConfig:
         parse_address(self.raft_address, "raft_address")
 
 
+class Omitted(float):
+    """The default of a setting, where it matters whether a user has written that number."""
+
+
+RETENTION_HOURS_DEFAULT = 72.0
+
+
 @dataclass(frozen=True, kw_only=True)
 class StoreSection:
     """Storage and retention.
@@ -174,6 +181,7 @@ class StoreSection:
             step by which the state grows.
         map_bytes: Initial size of the LMDB map, which grows automatically.
         retention_hours: *group*. Messages older than this may be deleted, one segment at a time.
+            If you remove a value above the default, the broker group keeps it.
         retention_bytes: *group*. If the log is larger, the oldest messages are deleted; 0: no
             limit.
         retention_free_bytes: If a majority of the replicas, or a leader without a successor, has
@@ -191,7 +199,7 @@ class StoreSection:
     tail_cache_bytes: int = 16 * 1024 * 1024
     disk_free_min_bytes: int = 16 * 1024 * 1024
     map_bytes: int = 1024 * 1024 * 1024
-    retention_hours: float = 72.0
+    retention_hours: float = field(default=Omitted(RETENTION_HOURS_DEFAULT))
     retention_bytes: int = 0
     retention_free_bytes: int = 64 * 1024 * 1024
     snapshot_interval_s: float = 300.0

@@ -12,6 +12,7 @@ from itertools import chain
 
 from broker.admin.deletion_guard import DeletionGuard
 from broker.admin.retention_schedule import RetentionSchedule
+from broker.admin.settings import record_retention
 from broker.cluster.leader_address import SharedAddress
 from broker.cluster.leadership import prefer_leader, transfer_before_stop
 from broker.cluster.peer_status import PeerStatusClient
@@ -691,6 +692,7 @@ class Broker:
         self._tasks.spawn(services.lite_sweeper.run(), "lite-sweeper")
         mark = partial(mark_level, self._fs, self.config.data_directory / "log")
         self._tasks.spawn(raise_level(services.raft, services.store, mark), "raise-level")
+        self._tasks.spawn(record_retention(services.context, services.live), "record-retention")
         interval_s = self.config.store.snapshot_interval_s
         self._tasks.spawn(snapshotter.run(interval_s, self._tasks.health), "snapshots")
         self._tasks.spawn(services.peer_groups.run(), "exchange-topic-groups")

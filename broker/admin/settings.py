@@ -1,7 +1,8 @@
-"""Handlers for GET_BROKER_CONFIG and UPDATE_BROKER_CONFIG."""
+"""The requests that show and change settings, and the leader's record of its retention."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 
 from msgspec.structs import replace
@@ -10,6 +11,7 @@ from broker.access.permissions import GET, UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry, encode_put_topic
+from broker.replicated.feature_levels import Level
 from broker.replicated.live_settings import LiveSettings, PutSettings, Scope, parse_properties
 from dledger.codes import AUTO_CREATE_TOPIC
 from dledger.codes import RequestCode as Code
@@ -22,6 +24,7 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 BODY_BYTES_MAX = 64 * 1024
+_RECORD_POLL_S = 1.0
 
 
 class SettingsHandlers:
@@ -82,3 +85,13 @@ class SettingsHandlers:
         if template is not None:
             changed = replace(template, read_queue_count=count, write_queue_count=count)
             await context.raft.submit(encode_put_topic(changed))
+
+
+async def record_retention(context: BrokerContext, live: LiveSettings) -> None:
+    """Replicate the retention in this replica's file whenever it leads. Runs forever."""
+    while True:
+        if context.raft.is_serving and context.store.level >= Level.DATA_IN_LOG:
+            with context.tasks.health.attempt("record-retention"):
+                if (put := live.retention_to_record()) is not None:
+                    await context.raft.submit(encode_entry(put))
+        await asyncio.sleep(_RECORD_POLL_S)

@@ -4,6 +4,10 @@ A replica-scoped setting is changed in memory and lasts until the replica stops.
 setting is replicated: it applies to every replica, survives failover and restarts, and overrides
 `broker.toml` until it is set to `default`.
 
+A settings file is easily lost or replaced, and falling back to the default retention would then
+delete messages. The leader therefore records a longer retention from its file. The record applies
+to each replica whose file omits the setting.
+
 Row in `settings`: name -> value, both as text.
 """
 
@@ -17,7 +21,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from broker.config import BrokerConfig
+from broker.config import RETENTION_HOURS_DEFAULT, BrokerConfig, Omitted
 from dledger.config import change_config
 from dledger.errors import ConfigError, InvalidParameterError
 from store.state.feature_tables import SETTINGS, RowChanges, RowReader
@@ -25,6 +29,8 @@ from store.state.feature_tables import SETTINGS, RowChanges, RowReader
 logger = logging.getLogger(__name__)
 
 DEFAULT: Final = "default"
+_RETENTION: Final = "store.retention_hours"
+_RECORDED_RETENTION: Final = "recorded.retention_hours"
 _TEXT_MAX: Final = 255
 _Text = Annotated[str, msgspec.Meta(min_length=1, max_length=_TEXT_MAX)]
 
@@ -86,7 +92,9 @@ def apply_settings(rows: RowChanges, command: PutSettings) -> int:
 
 def stored_settings(rows: RowReader) -> dict[str, str]:
     """Return the broker group's settings that were changed at run time."""
-    return {key.decode(): value.decode() for key, value in rows.scan(SETTINGS, b"")}
+    stored = {key.decode(): value.decode() for key, value in rows.scan(SETTINGS, b"")}
+    stored.pop(_RECORDED_RETENTION, None)
+    return stored
 
 
 class LiveSettings:
@@ -99,8 +107,10 @@ class LiveSettings:
 
     def current(self) -> BrokerConfig:
         """Return the effective configuration."""
-        config = self._base
-        for name, value in {**stored_settings(self._rows), **self._local}.items():
+        config, changes = self._base, stored_settings(self._rows) | self._local
+        if isinstance(config.store.retention_hours, Omitted):
+            changes.setdefault(_RETENTION, str(self._recorded_hours()))
+        for name, value in changes.items():
             try:
                 config = change_config(config, {name: value})
             except ConfigError as error:
@@ -109,6 +119,20 @@ class LiveSettings:
                     "ignoring an invalid setting that was changed at run time: reason=%s", error
                 )
         return config
+
+    def retention_to_record(self) -> PutSettings | None:
+        """Return the command that records the file's retention, or None if nothing changes."""
+        hours = self._base.store.retention_hours
+        if isinstance(hours, Omitted):
+            return None
+        hours = max(hours, RETENTION_HOURS_DEFAULT)
+        if hours == self._recorded_hours():
+            return None
+        return PutSettings([(_RECORDED_RETENTION, str(hours))])
+
+    def _recorded_hours(self) -> float:
+        recorded = self._rows.get(SETTINGS, _RECORDED_RETENTION.encode())
+        return RETENTION_HOURS_DEFAULT if recorded is None else float(recorded)
 
     def check(self, changes: Mapping[str, str]) -> Scope:
         """Validate a set of changes and return their common scope.

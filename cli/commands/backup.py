@@ -282,8 +282,7 @@ def _warn_of_shorter_retention(
         if hours < former_hours:
             print_notice(
                 f"{name} had store.retention_hours={former_hours:g}, but the new settings have "
-                f"{hours:g}: unless `dledger config set` had set it, raise it before the first "
-                "start, or older messages are deleted"
+                f"{hours:g}: raise it before the first start, or older messages may be deleted"
             )
 
 

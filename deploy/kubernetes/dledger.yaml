@@ -34,19 +34,6 @@ spec:
       app.kubernetes.io/name: dledger
       app.kubernetes.io/component: "nameserver"
 ---
-# Source: dledger/templates/retention.yaml
-# Records each broker group's retention settings for the chart's checks. No server reads it.
-# Like the data claims, it outlives the StatefulSets and `helm uninstall`.
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: retention
-  namespace: "dledger"
-  annotations: {helm.sh/resource-policy: keep}
-data:
-  broker-a: ""
-  broker-a.own: ""
----
 # Source: dledger/templates/brokers.yaml
 apiVersion: v1
 kind: Service

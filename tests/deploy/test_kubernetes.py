@@ -27,7 +27,6 @@ RESTIC = {
     "AWS_SECRET_ACCESS_KEY": "secret",
 }
 UPGRADE = "Upgrade or change values"
-NO_ROLLOUT = {"deploy/kubernetes/rollout.py": "exit"}
 
 
 def kubectl(*arguments, **options):
@@ -237,38 +236,22 @@ def test_lose_a_volume_change_the_replicas_and_renew_the_certificate(operator):
         assert b"dledger_broker_info" in response.read()
 
 
-def test_the_retention_outlives_the_stateful_set_and_the_release(operator):
+def test_the_retention_outlives_a_rollback_and_the_release(operator):
+    def retention():
+        (settings,) = json.loads(dledger("config", "show", "--json")).values()
+        return settings["store.retention_hours"]
+
     operator.values["security"] = {"stage": "none"}
-    operator.values["brokers"]["replicas"] = 1
     longer = operator.values["brokers"] | {"settings": {"store": {"retention_hours": "30d"}}}
     operator.follow("Create the secrets")
-    operator.follow("Install", brokers=longer)
-    kubectl("delete", "statefulset", "broker-a", "--cascade=orphan")
-    operator.check_refused(UPGRADE, "sets retention_hours")
-    operator.follow(UPGRADE, brokers=longer)
-    uninstall = ["helm", "uninstall", "dledger", "-n", "dledger", "--cascade=foreground", "--wait"]
-    run(*uninstall)
-    operator.check_refused("Install", "sets retention_hours")
-    operator.follow("Install", replace=NO_ROLLOUT, brokerGroups=[{"name": "broker-b"}])
-    run(*uninstall)
-    operator.check_refused("Install", "sets retention_hours")
-    operator.follow("Install", brokers=longer)
-    run(*uninstall)
-    kubectl("delete", "pvc", "--all")
     operator.follow("Install")
-    operator.follow(UPGRADE)
-
-
-def test_a_broker_groups_own_retention_does_not_fall_back_to_the_common_one(operator):
-    common, own = ({"store": {"retention_hours": it}} for it in ("1d", "30d"))
-    operator.values["brokers"] |= {"replicas": 1, "settings": common}
-    groups = [{"name": "broker-a", "settings": own}]
-    operator.follow("Create the secrets")
-    operator.follow("Install", replace=NO_ROLLOUT, brokerGroups=groups)
-    operator.check_refused(UPGRADE, "has its own store.retention_hours", replace=NO_ROLLOUT)
-    groups[0]["settings"] = common
-    operator.follow(UPGRADE, replace=NO_ROLLOUT, brokerGroups=groups)
-    operator.follow(UPGRADE, replace=NO_ROLLOUT)
+    operator.follow(UPGRADE, brokers=longer)
+    run("helm", "rollback", "dledger", "-n", "dledger")
+    run(ROOT / "deploy/kubernetes/rollout.py")
+    assert retention() == "720.0"
+    run("helm", "uninstall", "dledger", "-n", "dledger", "--cascade=foreground", "--wait")
+    operator.follow("Install")
+    assert retention() == "720.0"
 
 
 def test_recover_one_broker_group_from_a_lost_majority(operator):

@@ -20,6 +20,9 @@ class Rows:
     def __init__(self, **rows):
         self.rows = rows
 
+    def get(self, database, key):
+        return dict(self.scan(database, b"")).get(key)
+
     def scan(self, _database, _prefix):
         return [(name.encode(), value.encode()) for name, value in self.rows.items()]
 

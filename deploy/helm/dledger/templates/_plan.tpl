@@ -27,11 +27,6 @@
 {{- end }}
 {{- end }}
 
-{{/* The retention among some settings, on one line. Argument: settings. */}}
-{{- define "dledger.retention" -}}
-{{- regexFindAll `store\.retention_.*` (include "dledger.settings" (list "" .)) -1 | join ", " }}
-{{- end }}
-
 {{/*
 Arguments: root, role of the pod. Servers of neighboring security stages work together, in whichever
 order they restart. A nameserver with credentials refuses a broker without them, so the nameservers

@@ -63,32 +63,16 @@
     {{- end }}
   {{- end }}
 {{- end }}
-{{/* A retention setting that falls back to its default can delete messages. 0.2 has its plan in a ConfigMap. */}}
-{{- $claims := (lookup "v1" "PersistentVolumeClaim" $namespace "").items }}
-{{- $recorded := lookup "v1" "ConfigMap" $namespace "retention" | dig "data" dict }}
-{{- range $index, $group := include "dledger.groups" . | fromJsonArray }}
-  {{- $hasData := or (has $group.name $running) (hasKey $restore.snapshots $group.name) }}
-  {{- range $claims }}
-    {{- $hasData = or $hasData (regexMatch (printf "^data-%s-[0-9]$" $group.name) .metadata.name) }}
-  {{- end }}
-  {{- if $hasData }}
-    {{- $old := lookup "apps/v1" "StatefulSet" $namespace $group.name | dig "spec" "template" "metadata" "annotations" "dledger/plan" "" }}
-    {{- $old = $old | default (lookup "v1" "ConfigMap" $namespace "plan" | dig "data" "dledger.toml" "") | fromToml }}
-    {{- $sections := list $old.broker (get $recorded $group.name) }}
-    {{- range $old.groups }}
-      {{- if eq (.broker_name | default "broker-a") $group.name }}{{ $sections = append $sections . }}{{ end }}
-    {{- end }}
-    {{- $new := include "dledger.settings" (list "" $group.settings) }}
-    {{- range regexFindAll `\bretention_(hours|bytes|free_bytes)\b` (toJson $sections) -1 }}
-      {{- if not (contains (print "store." . " ") $new) }}
-        {{- fail (printf "the existing %s sets %s: copy it from the ConfigMap retention or the old plan to settings.store in its entry of brokerGroups, or give its new value there" $group.name .) }}
-      {{- end }}
-    {{- end }}
-    {{/* Nor may a broker group's own value fall back to another one in `brokers`. */}}
-    {{- $own := include "dledger.retention" (index $.Values.brokerGroups $index).settings }}
-    {{- range get $recorded (print $group.name ".own") | splitList ", " | compact }}
-      {{- if not (or (contains (splitList "=" . | first) $own) (has . (splitList "\n" $new))) }}
-        {{- fail (printf "the existing %s has its own %s: copy it to settings.store in its entry of brokerGroups, or give its new value there" $group.name .) }}
+{{/* 0.2 has its retention only in the ConfigMap `plan`. A fall back to the default can delete messages. */}}
+{{- $old := lookup "v1" "ConfigMap" $namespace "plan" | dig "data" "dledger.toml" "" | fromToml }}
+{{- range $group := include "dledger.groups" . | fromJsonArray }}
+  {{- $new := include "dledger.settings" (list "" $group.settings) }}
+  {{- range $old.groups }}
+    {{- if eq (.broker_name | default "broker-a") $group.name }}
+      {{- range regexFindAll `\bretention_(hours|bytes|free_bytes)\b` (list $old.broker . | toJson) -1 }}
+        {{- if not (contains (print "store." . " ") $new) }}
+          {{- fail (printf "the ConfigMap plan sets %s for %s: copy it to settings.store in its entry of brokerGroups, or give its new value there" . $group.name) }}
+        {{- end }}
       {{- end }}
     {{- end }}
   {{- end }}
