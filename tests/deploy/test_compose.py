@@ -11,8 +11,9 @@ import yaml
 
 from dledger.version import VERSION
 from tests.deploy import images
-from tests.deploy.containers import follow, inspect, on_loopback, python_in
+from tests.deploy.containers import PAGE, follow, inspect, on_loopback, python_in
 from tests.deploy.load import Load
+from tests.deploy.manual import blocks
 from tests.deploy.shell import ROOT, eventually, run
 
 BROKERS = ["broker-a-0", "broker-a-1", "broker-a-2"]
@@ -30,7 +31,7 @@ def checkout(image: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ite
     yield
     print(compose("logs", "--tail=30"))
     compose("down", "--volumes", "--timeout=0")
-    run("docker", "volume", "rm", "--force", "dledger-backup")
+    run("docker", "volume", "rm", "--force", "dledger-backup", "dledger-rescue")
 
 
 def compose(*arguments: str) -> str:
@@ -133,6 +134,22 @@ def test_a_backup_under_load_is_restored(image: str) -> None:
     load.check(numbers=before_update)
     with pytest.raises(AssertionError, match="are lost"):  # those after the backup
         load.check()
+
+
+def test_a_lost_majority_is_recovered_from_the_survivor(image: str) -> None:
+    start()
+    compose("exec", "broker-a-2", "dledger", "replica", "wait")
+    cli("broker-group", "transfer-leader", "broker-a", "broker-a-2")
+    with load_from(image) as load:
+        load.wait_acknowledged()
+    for name in BROKERS[:2]:
+        run("docker", "rm", "--force", f"dledger-{name}-1")
+        run("docker", "volume", "rm", f"dledger_{name}")
+    compose("up", "--detach")
+    follow("Recover from a lost majority")
+    for block in blocks(PAGE, "Back up and restore")[1:]:
+        run("bash", "-ec", block.replace("dledger-backup", "dledger-rescue"))
+    load.check()
 
 
 def test_a_client_outside_the_network_follows_the_leader() -> None:
