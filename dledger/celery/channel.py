@@ -512,23 +512,28 @@ class Channel(RoutingChannel):
         tags = list(self._unacked)
         return tags[: tags.index(delivery_tag) + 1] if delivery_tag in self._unacked else []
 
-    def _take(self, delivery_tag: str) -> Lease | PutBack | None:
-        """Stop tracking a delivered message, and record in its lease whether its task started."""
-        lease = self._unacked.pop(delivery_tag, None)
-        request = self._requests.pop(delivery_tag, None)
-        if request is not None and isinstance(lease, Lease):
-            lease.is_started = request.time_start is not None
-        return lease
+    def _take(self, delivery_tag: str) -> tuple[Lease | PutBack | None, Disposition | None]:
+        """Stop tracking a delivery. Return its lease, and the end that a failed send requires.
 
-    def _end(self, delivery_tag: str, disposition: Disposition) -> None:
-        request = self._requests.get(delivery_tag)
-        if request is not None and (required := follow_ups.take_marker(request)):
+        Of concurrent callers, the one that gets the lease must also get the task's marker.
+        """
+        lease = self._unacked.pop(delivery_tag, None)
+        if lease is None or (request := self._requests.pop(delivery_tag, None)) is None:
+            return lease, None
+        if isinstance(lease, Lease):
+            lease.is_started = request.time_start is not None
+        if required := follow_ups.take_marker(request):
             text = "task is %s because it could not send another task or its state: task=%s"
             logger.warning(text, required.value, request.id)
-            disposition = required
-            if isinstance(held := self._unacked.get(delivery_tag), Lease):
-                held.back_off()
-        lease = self._take(delivery_tag)
+        return lease, required
+
+    def _end(self, delivery_tag: str, disposition: Disposition) -> None:
+        lease, required = self._take(delivery_tag)
+        if required and isinstance(lease, Lease):
+            lease.back_off()
+        self._end_lease(lease, required or disposition)
+
+    def _end_lease(self, lease: Lease | PutBack | None, disposition: Disposition) -> None:
         try:
             if isinstance(lease, Lease):
                 self._prefetch.end(lease, disposition)
@@ -547,10 +552,9 @@ class Channel(RoutingChannel):
         super().close()
         queues, self._queues = list(self._queues.values()), {}
         for tag in list(self._unacked):
-            request = self._requests.get(tag)
-            if request is not None and follow_ups.take_marker(request) is Disposition.DEAD_LETTER:
-                self._end(tag, Disposition.DEAD_LETTER)
-            self._take(tag)
+            lease, required = self._take(tag)
+            if required is Disposition.DEAD_LETTER:
+                self._end_lease(lease, required)
         try:
             self.cluster_client.run(self._close(queues))
         except DLedgerError as error:

@@ -17,7 +17,14 @@ from dledger.celery.inbox import Inbox
 from dledger.celery.mailboxes import Mailbox, open_mailbox
 from dledger.celery.options import PORT, Cluster, Options, nameservers, read_options, read_tls
 from dledger.celery.routing import Binding, Names, is_for_replies, is_process_private
-from dledger.errors import ClientError, ConfigError, DLedgerError, ReplicationError, RequestError
+from dledger.errors import (
+    ClientError,
+    ConfigError,
+    ConnectFailedError,
+    DLedgerError,
+    ReplicationError,
+    RequestError,
+)
 from dledger.version import VERSION
 
 logger = logging.getLogger(__name__)
@@ -76,7 +83,9 @@ class Transport(virtual.Transport):
                 await self.cluster_client.queues.admin.cluster()
         except TimeoutError:
             servers = ", ".join(self.cluster_client.cluster.nameservers)
-            raise ConnectionError(f"no response from a nameserver at {servers}") from None
+            text = f"no response from a nameserver at {servers}"
+            # The cause lets a worker tell this from the connection errors of other libraries.
+            raise ConnectionError(text) from ConnectFailedError(text)
 
     def verify_connection(self, connection: Transport) -> bool:
         """Return whether the connection is usable."""

@@ -200,6 +200,8 @@ def shop(cluster, tmp_path, monkeypatch):
         share = type(cluster._hosts["broker-a-0"]._broker._services.context.gate.kept)
         monkeypatch.setattr(share, "accepts", lambda _, name, **__: name not in shop.refused)
         yield shop
+    if (log := tmp_path / "log").exists():
+        print(log.read_text())  # shown if the test has failed
 
 
 def test_chains_drain_a_queue_that_is_at_its_limit(shop):

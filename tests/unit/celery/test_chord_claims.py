@@ -1,6 +1,7 @@
 """Tests for chords whose body is claimed in Redis, and for delayed requeues."""
 
 import json
+import socket
 import weakref
 from types import SimpleNamespace
 from unittest import mock
@@ -11,6 +12,7 @@ from celery import Celery, signals
 from celery.app.task import Context, Task
 from celery.app.trace import build_tracer
 from celery.exceptions import SoftTimeLimitExceeded
+from kombu import Connection
 
 from dledger.celery import follow_ups, worker
 from dledger.celery.channel import Channel
@@ -57,6 +59,12 @@ def start(task):
     return request, follow_ups.Run(task, marker)
 
 
+def channel_with(held, request):
+    channel = Channel.__new__(Channel)
+    channel._unacked, channel._requests, channel._prefetch = {"tag": held}, {"tag": request}, Mock()
+    return channel
+
+
 def lease(deliveries):
     return Lease(Mock(), Mock(reconsume_times=deliveries), 0)
 
@@ -96,8 +104,36 @@ def test_a_redelivered_header_task_waits_for_the_claim(task, monkeypatch, claim,
 def test_a_requeue_after_a_failed_send_backs_off(monkeypatch, deliveries, delay_s):
     monkeypatch.setattr(follow_ups, "take_marker", lambda _: Disposition.REQUEUE)
     held = lease(deliveries)
-    Channel._end(Mock(_unacked={"tag": held}), "tag", Disposition.ACK)
+    channel_with(held, Mock())._end("tag", Disposition.ACK)
     assert held.requeue_delay_s == delay_s
+
+
+def test_a_concurrent_ack_does_not_overtake_the_requeue_of_a_task(task, monkeypatch):
+    request, run = start(task)
+    with pytest.raises(ConnectionError):
+        run.reply(Mock(side_effect=ConnectionError), "STARTED")
+    held, take_marker = lease(0), follow_ups.take_marker
+    channel = channel_with(held, request)
+
+    def take_and_switch_threads(request):
+        if required := take_marker(request):
+            channel._end("tag", Disposition.ACK)
+        return required
+
+    monkeypatch.setattr(follow_ups, "take_marker", take_and_switch_threads)
+    channel._end("tag", Disposition.REQUEUE)
+    channel._prefetch.end.assert_called_once_with(held, Disposition.REQUEUE)
+
+
+def test_silent_nameservers_count_as_a_failed_send():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"dledger://127.0.0.1:{silent.getsockname()[1]}"
+        with (
+            Connection(url, connect_timeout=0.1) as connection,
+            pytest.raises(ConnectionError) as raised,
+        ):
+            connection.connect()
+    assert worker._is_failed_send(raised.value)
 
 
 def test_a_process_that_is_terminated_keeps_the_chord_open(task):
