@@ -75,7 +75,7 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
 
     Raises:
         CorruptRecordError: Synced data is damaged. No segment has been changed.
-        StoreError: The newest segment is missing, together with the mark.
+        StoreError: The newest segment is missing or empty, together with the mark.
         OSError: The disk failed.
 
     Durability: all records in the returned segments are synced.
@@ -84,8 +84,10 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
     if mark.start is not None:
         remove_segments_before(fs, directory, mark.start)
     if mark.offset is None:
-        _check_newest_segment(fs, directory)
+        _check_newest_segment(fs, directory, list_segments(fs, directory, config))
     found = scan_log(fs, directory, config, mark.offset)
+    if mark.offset is None:  # the file may be left without its records
+        _check_newest_segment(fs, directory, [each for each in found.segments if each.count])
     if found.cut_at is not None:
         logger.warning(
             "recovery cut an incomplete write off the end of the commit log, as is normal "
@@ -116,11 +118,9 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
     return found
 
 
-def _check_newest_segment(fs: FileSystem, directory: Path) -> None:
+def _check_newest_segment(fs: FileSystem, directory: Path, segments: list[Segment]) -> None:
     """Refuse a log that ends with a sealed segment. Without a mark, no repair knows the end."""
-    names = fs.list_directory(directory)
-    bases = [base for base in map(parse_segment_name, names) if base is not None]
-    if bases and segment_name(max(bases)) + SUFFIX in names:
+    if segments and segments[-1].path.name + SUFFIX in fs.list_directory(directory):
         raise StoreError(
             f"{directory} has lost its newest segment and durable.mark, and with them "
             "acknowledged messages: this replica must be rebuilt"

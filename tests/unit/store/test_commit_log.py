@@ -19,6 +19,7 @@ from dledger.errors import (
     OffsetOutOfRangeError,
     RemoteProtocolError,
     StoreClosedError,
+    StoreError,
 )
 from store.filesystem import OsFileSystem
 from store.log.commit_log import LOCK_NAME, CommitLog
@@ -424,3 +425,15 @@ def test_an_unreadable_sector_is_a_disk_failure_that_names_the_file(
     with pytest.raises(DiskFailureError, match=f"cannot read {tmp_path}/0+ at physical offset 0"):
         log.read_entries(1, 1, 1)
     log.close()
+
+
+@pytest.mark.parametrize("size_bytes", [0, 64 * KIB])
+def test_an_emptied_newest_segment_and_mark_are_refused(tmp_path: Path, size_bytes: int) -> None:
+    log = CommitLog.open(tmp_path, SMALL, sync_worker=InlineSyncWorker())
+    fill(log, 1, 100)
+    log.close()
+    max(tmp_path.glob("0*[0-9]")).write_bytes(bytes(size_bytes))
+    (tmp_path / "durable.mark").write_bytes(b"")
+    for _ in range(2):
+        with pytest.raises(StoreError, match="has lost its newest segment"):
+            CommitLog.open(tmp_path, SMALL)
