@@ -87,6 +87,8 @@ def load_index(
         return None
     try:
         data = fs.read(file, 0, fs.size(file))
+    except OSError:  # a bad sector; the segment has the same information
+        return None
     finally:
         fs.close(file)
     if len(data) < HEADER_BYTES:

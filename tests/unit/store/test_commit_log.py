@@ -437,3 +437,23 @@ def test_an_emptied_newest_segment_and_mark_are_refused(tmp_path: Path, size_byt
     for _ in range(2):
         with pytest.raises(StoreError, match="has lost its newest segment"):
             CommitLog.open(tmp_path, SMALL)
+
+
+def test_an_unreadable_index_file_is_rebuilt(tmp_path: Path) -> None:
+    class BadSector(OsFileSystem):
+        def read(self, file: int, position: int, size_bytes: int) -> bytes:
+            if os.path.sameopenfile(file, bad.fileno()):
+                raise OSError(errno.EIO, "Input/output error")
+            return super().read(file, position, size_bytes)
+
+    log = CommitLog.open(tmp_path, COLD, sync_worker=InlineSyncWorker())
+    fill(log, 1, 200)
+    expected = contents(log)
+    log.close()
+    with min(tmp_path.glob("*.index")).open("rb") as bad:
+        log = CommitLog.open(tmp_path, COLD, BadSector(), sync_worker=InlineSyncWorker())
+        try:
+            assert contents(log) == expected
+        finally:
+            log.close()
+        assert os.fstat(bad.fileno()).st_nlink == 0
