@@ -412,6 +412,7 @@ class CommitLog:
                 changed.
             DiskFullError: There is no space for the metadata files.
             DiskFailureError: The disk failed, or the directory is unusable.
+            StoreError: A Raft member's log has lost its durable mark, so its end is unknown.
 
         Durability: every entry in the returned log is synced.
 
@@ -435,6 +436,12 @@ class CommitLog:
                 fs.sync_directory(directory)
                 stored = load_vote(fs, directory)
                 members = load_members(fs, directory)
+                if members is not None and mark.offset is None:
+                    raise StoreError(
+                        f"{directory} has lost durable.mark, so it may lack acknowledged messages: "
+                        "this replica must be rebuilt, or see the runbook "
+                        '"A majority is permanently lost" if no other replica can lead'
+                    )
                 found = recovery.open_log(fs, directory, config, mark)
                 vote = recover_vote(fs, directory, stored, found.last_term)
                 # Give a new log a valid mark. Without one, recovery would report a torn first write

@@ -9,8 +9,8 @@ valid record.
 * `p >= M`: the tail is torn and is truncated at `p`, even if valid records follow. Unsynced
   pages reach the disk in any order, and this replica confirms only synced records. (With
   flush="async" it confirms earlier, and accepts this loss.)
-* No valid mark: the log is truncated only if no valid record follows `p`. Otherwise recovery
-  reports corruption.
+* No valid mark, as in a copy from a backup: the log is truncated only if no valid record follows
+  `p`. Otherwise recovery reports corruption.
 
 Records that are kept above the mark are rewritten, because they may never have reached the disk.
 After a failed sync, Linux marks the pages as clean, keeps serving them to readers, and reports
@@ -30,7 +30,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dledger.errors import Corruption, CorruptRecordError, StoreError
+from dledger.errors import Corruption, CorruptRecordError
 from store.durable_io import NO_SPACE_ERRNOS
 from store.filesystem import FileSystem
 from store.log.config import StoreConfig
@@ -75,7 +75,6 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
 
     Raises:
         CorruptRecordError: Synced data is damaged. No segment has been changed.
-        StoreError: The newest segment is missing or empty, together with the mark.
         OSError: The disk failed.
 
     Durability: all records in the returned segments are synced.
@@ -83,11 +82,7 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
     remove_leftovers(fs, directory)
     if mark.start is not None:
         remove_segments_before(fs, directory, mark.start)
-    if mark.offset is None:
-        _check_newest_segment(fs, directory, list_segments(fs, directory, config))
     found = scan_log(fs, directory, config, mark.offset)
-    if mark.offset is None:  # the file may be left without its records
-        _check_newest_segment(fs, directory, [each for each in found.segments if each.count])
     if found.cut_at is not None:
         logger.warning(
             "recovery cut an incomplete write off the end of the commit log, as is normal "
@@ -116,15 +111,6 @@ def open_log(fs: FileSystem, directory: Path, config: StoreConfig, mark: Durable
         mark.raise_to(found.segments[-1].end)
         mark.sync()
     return found
-
-
-def _check_newest_segment(fs: FileSystem, directory: Path, segments: list[Segment]) -> None:
-    """Refuse a log that ends with a sealed segment. Without a mark, no repair knows the end."""
-    if segments and segments[-1].path.name + SUFFIX in fs.list_directory(directory):
-        raise StoreError(
-            f"{directory} has lost its newest segment and durable.mark, and with them "
-            "acknowledged messages: this replica must be rebuilt"
-        )
 
 
 def scan_log(

@@ -18,6 +18,7 @@ from dledger.codes import RequestCode
 from dledger.errors import ForeignReplicaError, ReplicationError, StoreError
 from dledger.remoting.bodies.membership import decode_group_configuration
 from store.filesystem import OsFileSystem
+from store.log.durable_mark import encode_slot
 from store.log.members_file import load_members, save_members
 from tests.integration.broker.test_backup import back_up, bodies, send
 from tests.support.brokers import (
@@ -97,6 +98,8 @@ class Hosts:
     async def rebuild(self, number, **changes):
         config, raft = self.configs[number], (await serving_leader(self.brokers)).raft
         name = config.replica_id
+        peers = {it.config.replica_id for it in self.brokers.values()} - {name, raft.replica_id}
+        await until(lambda: all(raft.peer_progress()[peer]["connected"] for peer in peers))
         await raft.changes.remove(name)
         await raft.changes.add(name, config.replica.address, config.replica.raft_address)
         async with self.client() as client:
@@ -379,8 +382,9 @@ async def test_a_replica_with_its_vote_but_no_log_does_not_start(tmp_path):
         await until(lambda: any(directory.glob("log/needs-*")))
         await hosts.stop()
         shutil.rmtree(directory / "state")
-        for path in [*directory.glob("log/0*"), directory / "log" / "durable.mark"]:
+        for path in directory.glob("log/0*"):
             path.unlink()
+        (directory / "log" / "durable.mark").write_bytes(encode_slot(1, 0))
         await hosts.expect_failed_starts(0, "has lost its log")
 
 
@@ -462,7 +466,7 @@ async def test_a_replica_without_its_newest_segment_and_mark_does_not_start(tmp_
         max(log.glob("0*[0-9]")).unlink()
         (log / "durable.mark").unlink()
         shutil.rmtree(config.data_directory / "state")
-        await hosts.expect_failed_starts(0, "has lost its newest segment")
+        await hosts.expect_failed_starts(0, "has lost durable.mark")
 
 
 async def test_a_damaged_join_file_has_no_effect_after_the_first_start(tmp_path):

@@ -179,7 +179,9 @@ def test_a_leader_with_an_unnoticed_loss_stops_instead_of_deleting(group: Group)
     snapshot(group, victim)
     cluster.stop(victim)
     segments(group, victim)[0].unlink()
-    (group.log(victim) / durable_mark.FILE_NAME).unlink()  # and with it the log's start
+    mark = group.log(victim) / durable_mark.FILE_NAME
+    slot = durable_mark.decode_slot(mark.read_bytes())
+    mark.write_bytes(durable_mark.encode_slot(*slot))  # without the log's start, as in 0.2
     cluster.restart(victim)
     cluster.wait_until_serving()
     with Admin(nameserver=cluster.nameserver) as admin, contextlib.suppress(DLedgerError):

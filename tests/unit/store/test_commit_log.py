@@ -427,15 +427,16 @@ def test_an_unreadable_sector_is_a_disk_failure_that_names_the_file(
     log.close()
 
 
-@pytest.mark.parametrize("size_bytes", [0, 64 * KIB])
-def test_an_emptied_newest_segment_and_mark_are_refused(tmp_path: Path, size_bytes: int) -> None:
+@pytest.mark.parametrize("size_bytes", [0, 2 * KIB, 64 * KIB])
+def test_a_member_without_its_mark_is_refused(tmp_path: Path, size_bytes: int) -> None:
     log = CommitLog.open(tmp_path, SMALL, sync_worker=InlineSyncWorker())
+    log.save_members(b"members")
     fill(log, 1, 100)
     log.close()
-    max(tmp_path.glob("0*[0-9]")).write_bytes(bytes(size_bytes))
+    os.truncate(max(tmp_path.glob("0*[0-9]")), size_bytes)
     (tmp_path / "durable.mark").write_bytes(b"")
     for _ in range(2):
-        with pytest.raises(StoreError, match="has lost its newest segment"):
+        with pytest.raises(StoreError, match=r"has lost durable\.mark"):
             CommitLog.open(tmp_path, SMALL)
 
 
