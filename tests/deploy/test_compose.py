@@ -137,7 +137,16 @@ def test_a_backup_under_load_is_restored(image: str) -> None:
 
 
 def test_a_lost_majority_is_recovered_from_the_survivor(image: str) -> None:
+    file = yaml.safe_load(COMPOSE_FILE.read_text())
+    file["services"]["database"] = file["services"]["nameserver-1"] | {
+        "hostname": "database",
+        "volumes": ["database:/var/lib/dledger"],
+    }
+    file["volumes"]["database"] = None
+    COMPOSE_FILE.write_text(yaml.safe_dump(file))
     start()
+    compose("exec", "database", "touch", "orders")
+    cli("topic", "order", "load", "--queues", "broker-a:2")
     compose("exec", "broker-a-2", "dledger", "replica", "wait")
     cli("broker-group", "transfer-leader", "broker-a", "broker-a-2")
     with load_from(image) as load:
@@ -150,6 +159,8 @@ def test_a_lost_majority_is_recovered_from_the_survivor(image: str) -> None:
     for block in blocks(PAGE, "Back up and restore")[1:]:
         run("bash", "-ec", block.replace("dledger-backup", "dledger-rescue"))
     load.check()
+    assert "orders" in compose("exec", "database", "ls")
+    assert "2 of broker-a" in cli("topic", "order", "load")
 
 
 def test_a_client_outside_the_network_follows_the_leader() -> None:
