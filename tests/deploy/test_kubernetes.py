@@ -246,6 +246,7 @@ def test_the_retention_outlives_a_rollback_and_the_release(operator):
     operator.follow("Create the secrets")
     operator.follow("Install")
     operator.follow(UPGRADE, brokers=longer)
+    operator.check_refused(UPGRADE, "sets retention_hours")
     run("helm", "rollback", "dledger", "-n", "dledger")
     run(ROOT / "deploy/kubernetes/rollout.py")
     assert retention() == "720.0"

@@ -137,6 +137,11 @@ def test_settings_keep_their_types_and_a_broker_group_overrides_them():
     assert configs[1].replica.address == "broker-b-2.broker-b.mq.svc.cluster.local:10911"
 
 
+def test_a_setting_of_null_is_omitted():
+    group = {"name": "broker-a", "settings": {"store": {"retention_hours": None}}}
+    assert "store" not in plan_of(pods(brokerGroups=[group])["broker-a"]).groups[0]
+
+
 def test_the_default_requires_tls_and_users():
     found = pods()
     plan = plan_of(found["broker-a"])
@@ -201,6 +206,7 @@ def test_an_alert_fires_for_a_backup_that_is_overdue_or_never_succeeded(tmp_path
         ({"security": {"stage": "on"}}, "stage"),
         ({"brokerGroups": [GROUPS[0]] * 2}, "broker-a is already in use"),
         ({"brokers": {"settings": {"data_directory": "/x"}}}, "the chart sets data_directory"),
+        ({"brokers": {"settings": {"a.b": 1, "a": {"b": 2}}}}, "the settings are invalid"),
         ({"backup": {"schedule": "@daily"}}, "backup.repository is required"),
         ({"backup": BACKUP | {"replica": 3}}, "there is no replica broker-a-3"),
         ({"backup": BACKUP, "restore": {"snapshots": {"broker-a": "latest"}}}, "snapshots"),

@@ -21,7 +21,7 @@
 {{- range $key, $value := index . 1 }}
 {{- if kindIs "map" $value }}
 {{- include "dledger.settings" (list (print $prefix $key ".") $value) }}
-{{- else }}
+{{- else if not (kindIs "invalid" $value) }}
 {{ $prefix }}{{ $key }} = {{ toJson $value }}
 {{- end }}
 {{- end }}

@@ -6,6 +6,9 @@
     {{- fail (printf "brokerGroups is invalid: the name %s is already in use" .name) }}
   {{- end }}
   {{- $_ := set $replicas .name .replicas }}
+  {{- with include "dledger.settings" (list "" .settings) | fromToml | dig "Error" "" }}
+    {{- fail (printf "the settings are invalid: %s" .) }}
+  {{- end }}
   {{- $owned := `(?m)^(data_directory|metrics_port|grpc_port|metrics_token_file|tls\.(mode|ca|certificate|key)|access\.(credentials|report_only)) ` }}
   {{- with include "dledger.settings" (list "" .settings) | regexFind $owned }}
     {{- fail (printf "the chart sets %s itself: remove it from settings" (trim .)) }}
@@ -63,15 +66,16 @@
     {{- end }}
   {{- end }}
 {{- end }}
-{{/* 0.2 has its retention only in the ConfigMap `plan`. A fall back to the default can delete messages. */}}
-{{- $old := lookup "v1" "ConfigMap" $namespace "plan" | dig "data" "dledger.toml" "" | fromToml }}
+{{/* The brokers record only retention_hours, and 0.2 records nothing. It has its plan in a ConfigMap. */}}
 {{- range $group := include "dledger.groups" . | fromJsonArray }}
+  {{- $old := lookup "apps/v1" "StatefulSet" $namespace $group.name | dig "spec" "template" "metadata" "annotations" "dledger/plan" "" }}
+  {{- $old = $old | default (lookup "v1" "ConfigMap" $namespace "plan" | dig "data" "dledger.toml" "") | fromToml }}
   {{- $new := include "dledger.settings" (list "" $group.settings) }}
   {{- range $old.groups }}
     {{- if eq (.broker_name | default "broker-a") $group.name }}
       {{- range regexFindAll `\bretention_(hours|bytes|free_bytes)\b` (list $old.broker . | toJson) -1 }}
         {{- if not (contains (print "store." . " ") $new) }}
-          {{- fail (printf "the ConfigMap plan sets %s for %s: copy it to settings.store in its entry of brokerGroups, or give its new value there" . $group.name) }}
+          {{- fail (printf "the current plan sets %s for %s: copy it to settings.store in its entry of brokerGroups, or give its new value there" . $group.name) }}
         {{- end }}
       {{- end }}
     {{- end }}
