@@ -445,8 +445,9 @@ class CommitLog:
                 found = recovery.open_log(fs, directory, config, mark)
                 vote = recover_vote(fs, directory, stored, found.last_term)
                 # Give a new log a valid mark. Without one, recovery would report a torn first write
-                # as corruption if a later record happened to reach the disk.
-                if mark.offset is None:
+                # as corruption if a later record happened to reach the disk. A mark of 0 may be
+                # one that the previous process has not synced.
+                if not mark.offset:
                     mark.lower_to(0)
             except OSError as error:
                 raise open_error(directory, error) from error

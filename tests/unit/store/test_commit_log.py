@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -21,9 +22,11 @@ from dledger.errors import (
     StoreClosedError,
     StoreError,
 )
+from jepsen_tests.simulated_files import SimulatedFileSystem
 from store.filesystem import OsFileSystem
 from store.log.commit_log import LOCK_NAME, CommitLog
 from store.log.config import KIB, StoreConfig
+from store.log.durable_mark import DurableMark
 from store.log.record import HEADER_BYTES, decode_records, encode_record
 from tests.support.workers import InlineSyncWorker, ManualSyncWorker
 
@@ -458,3 +461,14 @@ def test_an_unreadable_index_file_is_rebuilt(tmp_path: Path) -> None:
         finally:
             log.close()
         assert os.fstat(bad.fileno()).st_nlink == 0
+
+
+def test_a_mark_that_a_killed_first_start_has_left_is_synced() -> None:
+    fs, directory = SimulatedFileSystem(), Path("/log")
+    fs.make_directory(directory)
+    DurableMark.open(fs, directory).raise_to(0)
+    fs = fs.process_death()
+    CommitLog.open(directory, SMALL, fs, sync_worker=InlineSyncWorker()).save_members(b"members")
+    for seed in range(20):
+        after = fs.power_loss(Random(seed))
+        CommitLog.open(directory, SMALL, after, sync_worker=InlineSyncWorker()).close()
