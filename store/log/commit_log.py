@@ -1042,12 +1042,13 @@ class CommitLog:
         return segment.base
 
     def repair_small_files(self) -> None:
-        """Rewrite the vote and members files if they differ from memory. Raises like `save_vote`.
+        """Restore the vote and members files, and a lost durable mark. Raises like `save_vote`.
 
         They are otherwise read only at startup, by when the damage may be too much to correct.
         """
         self._health.check()
         with self._health.replacing():
+            self._mark.recreate_if_lost(self._directory)
             if self._vote.term:
                 repair_vote(self._fs, self._directory, self._vote)
             if self._members is not None:
@@ -1093,6 +1094,7 @@ class CommitLog:
                 self._sync_now()
                 with contextlib.suppress(OSError):
                     self._mark.sync()
+                    self._mark.recreate_if_lost(self._directory)
         finally:
             self._health.is_closed = True
             self._group.close()

@@ -17,6 +17,7 @@ synced before any segment is deleted, so a log that begins later has lost its ol
 
 from __future__ import annotations
 
+import logging
 import struct
 import threading
 import zlib
@@ -24,6 +25,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from store.filesystem import FileSystem
+
+logger = logging.getLogger(__name__)
 
 FILE_NAME = "durable.mark"
 SYNC_INTERVAL_S = 0.2
@@ -74,12 +77,13 @@ class DurableMark:
     """The open file that records the physical offset up to which the log is synced.
 
     Concurrency: the sync worker calls `raise_to` and `sync`. The event loop may use the mark only
-    while the worker is idle, except that it may call `set_start` at any time.
+    while the worker is idle, except for `set_start` and `recreate_if_lost`.
     """
 
     def __init__(self, fs: FileSystem, file: int) -> None:
         self._fs = fs
         self._file = file
+        self._lost_files: list[int] = []  # stay open, because the worker may be syncing one
         self._sequence = 0
         self.offset: int | None = None
         self.start: int | None = None
@@ -142,6 +146,18 @@ class DurableMark:
             self._write(self.offset or 0)
             self._write(self.offset or 0)
 
+    def recreate_if_lost(self, directory: Path) -> None:
+        """Write the file again if it has been deleted. Durability: synced on return."""
+        if FILE_NAME in self._fs.list_directory(directory):
+            return
+        logger.warning("the durable mark has vanished, writing it again: directory=%s", directory)
+        file = self._fs.create(directory / FILE_NAME, 2 * _SLOT_DISTANCE)
+        with self._writing:
+            self._lost_files.append(self._file)
+            self._file = file
+            self.lower_to(self.offset or 0)
+        self._fs.sync_directory(directory)
+
     def sync(self) -> None:
         """Sync the file, which makes the recorded offset durable."""
         self._fs.sync(self._file)
@@ -149,7 +165,8 @@ class DurableMark:
 
     def close(self) -> None:
         """Close the file."""
-        self._fs.close(self._file)
+        for file in (self._file, *self._lost_files):
+            self._fs.close(file)
 
     def _write(self, offset: int) -> None:
         self._sequence += 1

@@ -472,3 +472,24 @@ def test_a_mark_that_a_killed_first_start_has_left_is_synced() -> None:
     for seed in range(20):
         after = fs.power_loss(Random(seed))
         CommitLog.open(directory, SMALL, after, sync_worker=InlineSyncWorker()).close()
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_mark_that_is_deleted_under_an_open_log_is_recreated(is_closed: bool) -> None:
+    fs, directory = SimulatedFileSystem(), Path("/log")
+    log = CommitLog.open(directory, SMALL, fs, sync_worker=InlineSyncWorker())
+    log.save_members(b"members")
+    log.record_start(0)
+    fill(log, 1, 10)
+    fs.remove(directory / "durable.mark")
+    fs.sync_directory(directory)
+    if is_closed:
+        log.close()
+    else:
+        log.repair_small_files()
+        fill(log, 11, 20)
+    assert DurableMark.peek(fs, directory) == log.offset_end
+    assert DurableMark.peek_start(fs, directory) == 0
+    after = fs.power_loss(Random(2))
+    reopened = CommitLog.open(directory, SMALL, after, sync_worker=InlineSyncWorker())
+    assert reopened.last_index == log.last_index
