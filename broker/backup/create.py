@@ -106,6 +106,7 @@ def take_backup(
     taken_ms: int,
     commit_index: int = 0,
     commit_term: int = 0,
+    earlier_index: int = 0,
     is_retention_known: bool = True,
     progress: Progress | None = None,
 ) -> Manifest:
@@ -118,6 +119,8 @@ def take_backup(
         taken_ms: The time after which acknowledged entries may be missing.
         commit_index: An entry that the backup must include.
         commit_term: That entry's term.
+        earlier_index: An entry that was committed before `taken_ms`. A restore to that time
+            includes it, whatever the times in the log say.
         is_retention_known: Whether `config` has the retention in force. If not, nothing expires.
         progress: Called after each segment.
 
@@ -192,6 +195,7 @@ def take_backup(
         if cut is not None and loses_cut:
             cut = msgspec.structs.replace(cut, is_archived=True)
         earlier = previous.cut_indexes() if previous and is_continued else {}
+        earlier = {taken_ms: earlier_index} | earlier
         earlier = {at_ms: index for at_ms, index in earlier.items() if index >= log.first_index}
         manifest = msgspec.structs.replace(manifest, cut=cut, earlier_cuts=earlier)
         with store_errors(target):

@@ -77,7 +77,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         segments: The source file of each segment, by segment name.
         snapshots: The snapshots, by applied index. Released versions did not list them.
         cut: From the latest complete run, if that has copied all broker groups of the cluster.
-        earlier_cuts: The index of each earlier cut within this log, by its time.
+        earlier_cuts: The commit index at each earlier cut and each copy within this log, by time.
         known_groups, known_ms: The cluster's broker groups at the latest finished run; its time.
         retired_ms: The time of the first backup of the cluster that records this one's retirement.
         retentions: The cluster's recent retentions, each with the latest time it may have applied.

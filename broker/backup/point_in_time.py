@@ -7,7 +7,8 @@ outputs may be messages in another broker group, and the leader's periodic readi
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from itertools import chain
 from typing import NamedTuple
 
 from broker.backup.files import BackupError
@@ -128,15 +129,28 @@ def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:
                     yield command.encode(0)
 
 
+def is_misdated(log: CommitLog, index: int, cuts: Mapping[int, int], skew_ms: int) -> bool:
+    """Return whether a later entry or cut has an earlier time than the next dated entry."""
+    times = _times(log, index)
+    index, first_ms = next(times, (index, 0))
+    of_cuts = (at_ms for at_ms, last in cuts.items() if last >= index)
+    later = chain(of_cuts, (at_ms for _, at_ms in times))
+    return any(at_ms < first_ms - skew_ms for at_ms in later)
+
+
 def _stored_ms(log: CommitLog, index: int) -> int | None:
     """Return the time of the first dated entry at or after an index, or None."""
+    return next((at_ms for _, at_ms in _times(log, index)), None)
+
+
+def _times(log: CommitLog, index: int) -> Iterator[tuple[int, int]]:
+    """Yield the index and the time of each dated entry at or after an index."""
     while index <= log.last_index:
         entries = log.read_entries(index, _NEAR_ENTRIES, _NEAR_BYTES)
         for entry in entries:
             messages = messages_of(entry.body) if entry.body[0] >= 0x10 else None
             if messages is not None:
-                return int(HEAD.unpack_from(messages)[6])
-            if entry.body[0] in _WITH_WALL_MS and (wall_ms := decode_entry(entry.body).wall_ms):
-                return int(wall_ms)
+                yield entry.index, HEAD.unpack_from(messages)[6]
+            elif entry.body[0] in _WITH_WALL_MS and (wall_ms := decode_entry(entry.body).wall_ms):
+                yield entry.index, wall_ms
         index += len(entries)
-    return None

@@ -19,6 +19,7 @@ from broker.backup.files import (
     BackupError,
     copy_file,
     copy_snapshot,
+    moment_text,
     read_facts,
     read_first_index,
 )
@@ -30,6 +31,7 @@ from broker.backup.point_in_time import (
     departures_from,
     index_after,
     is_dated_from,
+    is_misdated,
     is_undated,
 )
 from broker.backup.replay import replaying
@@ -174,10 +176,7 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
         if until_ms is not None:
-            # Undated entries before a cut are known to precede its time.
-            cuts = manifest.cut_indexes().items()
-            after_cuts = [index + 1 for at_ms, index in cuts if at_ms <= until_ms]
-            low = max([index_after(log, until_ms), *after_cuts])
+            low = _first_after(manifest, log, until_ms)
         else:
             low = (exact.index if exact else log.last_index) + 1
         departures = departures_from(log, low)
@@ -204,6 +203,21 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
     if is_forgotten:
         _fence(config, manifest.taken_ms)
     return has_later
+
+
+def _first_after(manifest: Manifest, log: CommitLog, until_ms: int) -> int:
+    """Return the first entry that a restore to a time drops. Warn if the clocks disagree on it."""
+    cuts = manifest.cut_indexes()
+    after_cuts = [index + 1 for at_ms, index in cuts.items() if at_ms <= until_ms]
+    low = max([index_after(log, until_ms), *after_cuts])
+    if is_misdated(log, low, cuts, forwarded_outputs.SKEW_MAX_MS):
+        logger.warning(
+            "a clock was wrong, so messages from before the requested time may be missing; to be "
+            "sure, restore to a later time that `dledger backup` has printed: broker=%s times=%s",
+            manifest.broker_name,
+            ", ".join([moment_text(at_ms) for at_ms in sorted(cuts) if at_ms > until_ms][:3]),
+        )
+    return low
 
 
 def _fence(config: BrokerConfig, fence_id: int) -> None:

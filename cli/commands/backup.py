@@ -128,8 +128,11 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
     from dledger.client.sync.admin import Admin
 
     earlier = newest_manifest(target)
-    taken_ms = int(time.time() * 1000)  # before the commit index is read, which must cover it
-    settings, leader = _source(name, replicas, "" if earlier is None else earlier.replica_id)
+    preferred = "" if earlier is None else earlier.replica_id
+    # The commit index at `taken_ms` lies between the two that are read around it.
+    earlier_index = int(_source(name, replicas, preferred)[1]["commitIndex"])
+    taken_ms = int(time.time() * 1000)
+    settings, leader = _source(name, replicas, preferred)
     commit_index = int(leader["commitIndex"])
     with Admin(nameserver=";".join(settings.nameservers)) as admin:
         members = admin.replicas(name)
@@ -143,6 +146,7 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
         taken_ms=taken_ms,
         commit_index=commit_index,
         commit_term=int(leader["raftTerm"]),  # a serving leader has committed an entry of its term
+        earlier_index=earlier_index,
         is_retention_known=live is not None,
         progress=_Progress(name),
     )
@@ -282,7 +286,8 @@ def _warn_of_shorter_retention(
         if hours < former_hours:
             print_notice(
                 f"{name} had store.retention_hours={former_hours:g}, but the new settings have "
-                f"{hours:g}: raise it before the first start, or older messages may be deleted"
+                f"{hours:g}: state the former value before the first start; otherwise older "
+                "messages stay only if the setting is omitted and the backup records it"
             )
 
 

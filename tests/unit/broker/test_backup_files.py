@@ -586,3 +586,13 @@ def test_a_stale_copy_with_a_long_uncommitted_tail_is_refused(replica, target):
     replica.append(40)
     with pytest.raises(BackupError, match="before the committed entry 30 of term 9"):
         replica.back_up(target, commit_index=30, commit_term=9)
+
+
+def test_a_backup_is_restored_to_its_own_time_despite_undated_entries(replica, target):
+    replica.append(60)
+    segments(replica.log)[0].unlink()
+    replica.snapshot(50)
+    replica.back_up(target, taken_ms=9000, earlier_index=58)
+    assert restored_last_index(target, until_ms=9000) == 58
+    with pytest.raises(BackupError, match="does not go back"):
+        restored_last_index(target, until_ms=8999)

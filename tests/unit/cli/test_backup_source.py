@@ -129,18 +129,18 @@ def back_up(monkeypatch, tmp_path):
     return run
 
 
-def test_the_reported_time_precedes_the_commit_index(running, back_up, monkeypatch):
-    now = [1000.0]
+def test_the_reported_time_lies_between_two_commit_indexes(running, back_up, monkeypatch):
+    def time():
+        for table in running.values():
+            table["commitIndex"] = "7"
+        return 1000.0
 
-    def runtime(address):
-        now[0] += 1
-        return running[address]
-
-    monkeypatch.setattr(backup.probe, "broker_runtime", runtime)
-    monkeypatch.setattr(backup, "time", SimpleNamespace(time=lambda: now[0], monotonic=lambda: 0))
+    for table in running.values():
+        table["commitIndex"] = "6"
+    monkeypatch.setattr(backup, "time", SimpleNamespace(time=time, monotonic=lambda: 0))
     taken = back_up()
     assert taken["taken_ms"] == 1_000_000
-    assert (taken["commit_index"], taken["commit_term"]) == (7, 1)
+    assert (taken["earlier_index"], taken["commit_index"], taken["commit_term"]) == (6, 7, 1)
 
 
 @pytest.mark.parametrize("sign", [{"commitIndex": "5"}, {"raftLeader": ""}])
