@@ -195,9 +195,14 @@ def take_backup(
         if cut is not None and loses_cut:
             cut = msgspec.structs.replace(cut, is_archived=True)
         earlier = previous.cut_indexes() if previous and is_continued else {}
-        earlier = {taken_ms: earlier_index} | earlier
-        earlier = {at_ms: index for at_ms, index in earlier.items() if index >= log.first_index}
-        manifest = msgspec.structs.replace(manifest, cut=cut, earlier_cuts=earlier)
+        copies = previous.copy_indexes if previous and is_continued else {}
+        earlier, copies = (
+            {at_ms: index for at_ms, index in each.items() if index >= log.first_index}
+            for each in (earlier, {taken_ms: earlier_index} | copies)
+        )
+        manifest = msgspec.structs.replace(
+            manifest, cut=cut, earlier_cuts=earlier, copy_indexes=copies
+        )
         with store_errors(target):
             if previous is not None and (loses_cut or not is_continued):
                 generations.archive(target, previous)

@@ -77,7 +77,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         segments: The source file of each segment, by segment name.
         snapshots: The snapshots, by applied index. Released versions did not list them.
         cut: From the latest complete run, if that has copied all broker groups of the cluster.
-        earlier_cuts: The commit index at each earlier cut and each copy within this log, by time.
+        earlier_cuts: The index of each earlier cut within this log, by its time.
+        copy_indexes: An entry that was committed before each copy within this log, by its time.
         known_groups, known_ms: The cluster's broker groups at the latest finished run; its time.
         retired_ms: The time of the first backup of the cluster that records this one's retirement.
         retentions: The cluster's recent retentions, each with the latest time it may have applied.
@@ -97,6 +98,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     snapshots: dict[int, SnapshotFacts] = {}
     cut: Cut | None = None
     earlier_cuts: dict[int, int] = {}
+    copy_indexes: dict[int, int] = {}
     known_groups: list[str] = []
     known_ms: int = 0
     retired_ms: int | None = None
@@ -121,6 +123,12 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
             return self.earlier_cuts
         return self.earlier_cuts | {self.cut.taken_ms: self.cut.index}
 
+    def cut_index_at(self, time_ms: int | None) -> int | None:
+        """Return the index of any cut at exactly this time, or without a time the latest cut's."""
+        if time_ms is None:
+            return None if self.cut is None else self.cut.index
+        return self.cut_indexes().get(time_ms)
+
     def ends_at_cut(self, until_ms: int) -> bool:
         """Return whether a restore to a time ends at the cut, as the other broker groups' do.
 
@@ -128,6 +136,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.cut is None or not self.cut.groups or self.retired_ms is not None:
             return False
+        if until_ms in self.earlier_cuts:  # the clock may have gone back since
+            return until_ms == self.cut.taken_ms
         return until_ms >= self.cut.taken_ms
 
     def reaches(self, index: int, earlier: Manifest) -> bool:

@@ -152,8 +152,8 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
         Whether the generation has a dated entry from after `until_ms`.
     """
     (backup, manifest), staging = generation, config.data_directory / STAGING
-    exact = manifest.cut if until_ms is None else None
-    last_usable = exact.index if exact else forwarded_outputs.last_usable_index(manifest, until_ms)
+    exact = manifest.cut_index_at(until_ms)
+    last_usable = exact or forwarded_outputs.last_usable_index(manifest, until_ms)
     with store_errors(config.data_directory):
         shutil.rmtree(staging, ignore_errors=True)
         snapshots = _copy_snapshots(backup, staging)
@@ -175,10 +175,10 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
     with contextlib.closing(log):
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
-        if until_ms is not None:
+        if until_ms is not None and not exact:
             low = _first_after(manifest, log, until_ms)
         else:
-            low = (exact.index if exact else log.last_index) + 1
+            low = (exact or log.last_index) + 1
         departures = departures_from(log, low)
         low = _after_retirements(generation.root, log, departures.retired, low, until_ms)
         has_later = is_dated_from(log, low)
@@ -207,7 +207,7 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
 
 def _first_after(manifest: Manifest, log: CommitLog, until_ms: int) -> int:
     """Return the first entry that a restore to a time drops. Warn if the clocks disagree on it."""
-    cuts = manifest.cut_indexes()
+    cuts = manifest.copy_indexes | manifest.cut_indexes()
     after_cuts = [index + 1 for at_ms, index in cuts.items() if at_ms <= until_ms]
     low = max([index_after(log, until_ms), *after_cuts])
     if is_misdated(log, low, cuts, forwarded_outputs.SKEW_MAX_MS):
