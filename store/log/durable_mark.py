@@ -180,7 +180,10 @@ class DurableMark:
 
 def sync_mark(fs: FileSystem, directory: Path) -> None:
     """Sync the mark file through a descriptor of its own. May be called on any thread."""
-    file = fs.open(directory / FILE_NAME)
+    try:
+        file = fs.open(directory / FILE_NAME)
+    except FileNotFoundError:
+        return  # `recreate_if_lost` writes the current values, and no start succeeds until then
     try:
         fs.sync(file)
     finally:

@@ -493,3 +493,15 @@ def test_a_mark_that_is_deleted_under_an_open_log_is_recreated(is_closed: bool) 
     after = fs.power_loss(Random(2))
     reopened = CommitLog.open(directory, SMALL, after, sync_worker=InlineSyncWorker())
     assert reopened.last_index == log.last_index
+
+
+def test_retention_continues_while_the_mark_is_deleted() -> None:
+    fs, directory = SimulatedFileSystem(), Path("/log")
+    log = CommitLog.open(directory, SMALL, fs, sync_worker=InlineSyncWorker())
+    fill(log, 1, 500)
+    fs.remove(directory / "durable.mark")
+    deletion = log.detach_old_segments(log.offset_end, log.last_index)
+    assert deletion is not None
+    deletion.run()
+    log.repair_small_files()
+    assert DurableMark.peek_start(fs, directory) == log.offset_min > 0
