@@ -209,11 +209,14 @@ def _first_after(manifest: Manifest, log: CommitLog, until_ms: int) -> int:
     """Return the first entry that a restore to a time drops. Warn if the clocks disagree on it."""
     cuts = manifest.copy_indexes | manifest.cut_indexes()
     after_cuts = [index + 1 for at_ms, index in cuts.items() if at_ms <= until_ms]
-    low = max([index_after(log, until_ms), *after_cuts])
-    if is_misdated(log, low, cuts, forwarded_outputs.SKEW_MAX_MS):
+    by_log = index_after(log, until_ms)
+    low = max([by_log, *after_cuts])
+    checked = {low} if until_ms in cuts else {low, by_log}  # a backup's clock may be the wrong one
+    if any(is_misdated(log, index, cuts, forwarded_outputs.SKEW_MAX_MS) for index in checked):
         logger.warning(
-            "a clock was wrong, so messages from before the requested time may be missing; to be "
-            "sure, restore to a later time that `dledger backup` has printed: broker=%s times=%s",
+            "a clock was wrong, so messages from before the requested time may be missing, or "
+            "later changes included; to be sure, restore to a time that `dledger backup` has "
+            "printed: broker=%s later_times=%s",
             manifest.broker_name,
             ", ".join([moment_text(at_ms) for at_ms in sorted(cuts) if at_ms > until_ms][:3]),
         )

@@ -33,6 +33,11 @@ def test_the_backups_own_time_is_complete_and_an_earlier_one_warns(tmp_path, cap
                 is_complete = admin.offset_max(admin.queues("t")[0]) == 20
             assert is_complete or "a clock was wrong" in caplog.text
         assert is_complete and "a clock was wrong" not in caplog.text
+        # At any other time, the backup's clock may as well have been behind.
+        cluster.stop("broker-a-0")
+        move_aside(config.data_directory, "last")
+        restore_replica(tmp_path, config, until_ms=taken_ms + 1)
+        assert "later changes included" in caplog.text
 
 
 @pytest.mark.parametrize("later_skew_ms", [600_000, -600_000])
