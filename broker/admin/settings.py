@@ -13,6 +13,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry, encode_put_topic
 from broker.replicated.feature_levels import Level
 from broker.replicated.live_settings import LiveSettings, PutSettings, Scope, parse_properties
+from broker.service import Service
 from dledger.codes import AUTO_CREATE_TOPIC
 from dledger.codes import RequestCode as Code
 from dledger.config import flatten_config
@@ -24,7 +25,7 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 BODY_BYTES_MAX = 64 * 1024
-_RECORD_POLL_S = 1.0
+_RECORD_RETRY_S = 1.0
 
 
 class SettingsHandlers:
@@ -87,11 +88,33 @@ class SettingsHandlers:
             await context.raft.submit(encode_put_topic(changed))
 
 
+class _Elections(Service):
+    """A listener whose event is set when this replica starts to serve."""
+
+    def __init__(self) -> None:
+        self.is_won = asyncio.Event()
+
+    def on_serving(self, term: int) -> None:
+        self.is_won.set()
+
+
 async def record_retention(context: BrokerContext, live: LiveSettings) -> None:
-    """Replicate the retention in this replica's file whenever it leads. Runs forever."""
+    """Replicate the retention in this replica's file once per term that it leads. Runs forever."""
+    elections = _Elections()
+    context.raft.add_listener(elections)
     while True:
-        if context.raft.is_serving and context.store.level >= Level.DATA_IN_LOG:
-            with context.tasks.health.attempt("record-retention"):
-                if (put := live.retention_to_record()) is not None:
-                    await context.raft.submit(encode_entry(put))
-        await asyncio.sleep(_RECORD_POLL_S)
+        elections.is_won.clear()
+        if not context.raft.is_serving or await _try_to_record(context, live):
+            await elections.is_won.wait()
+        else:
+            await asyncio.sleep(_RECORD_RETRY_S)
+
+
+async def _try_to_record(context: BrokerContext, live: LiveSettings) -> bool:
+    """Record the retention if the feature level allows it. Return whether it is recorded."""
+    if context.store.level >= Level.DATA_IN_LOG:
+        with context.tasks.health.attempt("record-retention"):
+            if (put := live.retention_to_record()) is not None:
+                await context.raft.submit(encode_entry(put))
+            return True
+    return False
