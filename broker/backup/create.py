@@ -38,6 +38,7 @@ from broker.backup.files import (
 )
 from broker.backup.manifest import (
     NAME,
+    CommitRange,
     Cut,
     Manifest,
     SnapshotFacts,
@@ -117,7 +118,8 @@ def take_backup(
         target: The broker group's backup directory. It may hold a backup of the same replica.
         configuration: The members of the broker group.
         taken_ms: The time after which acknowledged entries may be missing.
-        commit_index: An entry that the backup must include.
+        commit_index: An entry that the backup must include. With `earlier_index`, the commit
+            index after `taken_ms`: a restore to that time includes no later entry.
         commit_term: That entry's term.
         earlier_index: An entry that was committed before `taken_ms`. A restore to that time
             includes it, whatever the times in the log say.
@@ -195,13 +197,14 @@ def take_backup(
         if cut is not None and loses_cut:
             cut = msgspec.structs.replace(cut, is_archived=True)
         earlier = previous.cut_indexes() if previous and is_continued else {}
-        copies = previous.copy_indexes if previous and is_continued else {}
-        earlier, copies = (
-            {at_ms: index for at_ms, index in each.items() if index >= log.first_index}
-            for each in (earlier, {taken_ms: earlier_index} | copies)
-        )
+        copies = previous.copies if previous and is_continued else {}
+        committed = CommitRange(earlier_index, max(earlier_index, commit_index))
+        copies = {taken_ms: committed} | copies
         manifest = msgspec.structs.replace(
-            manifest, cut=cut, earlier_cuts=earlier, copy_indexes=copies
+            manifest,
+            cut=cut,
+            earlier_cuts={at_ms: at for at_ms, at in earlier.items() if at >= log.first_index},
+            copies={at_ms: at for at_ms, at in copies.items() if at.low >= log.first_index},
         )
         with store_errors(target):
             if previous is not None and (loses_cut or not is_continued):

@@ -12,7 +12,7 @@ BACKUP/.GROUP.lock           locked during a whole run, which may copy a broker 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -48,6 +48,13 @@ class SnapshotFacts(msgspec.Struct, frozen=True):
     forwarded_ms: int = 0
 
 
+class CommitRange(NamedTuple):
+    """The commit indexes that were read just before and just after an instant."""
+
+    low: int
+    high: int
+
+
 class Cut(msgspec.Struct, frozen=True):
     """The entry at which a restore ends by default; see `broker.backup.consistent_cut`.
 
@@ -78,7 +85,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         snapshots: The snapshots, by applied index. Released versions did not list them.
         cut: From the latest complete run, if that has copied all broker groups of the cluster.
         earlier_cuts: The index of each earlier cut within this log, by its time.
-        copy_indexes: An entry that was committed before each copy within this log, by its time.
+        copies: The commit index at the start of each copy within this log, by its time. A run
+            that ends at a cut records only the cut.
         known_groups, known_ms: The cluster's broker groups at the latest finished run; its time.
         retired_ms: The time of the first backup of the cluster that records this one's retirement.
         retentions: The cluster's recent retentions, each with the latest time it may have applied.
@@ -98,7 +106,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     snapshots: dict[int, SnapshotFacts] = {}
     cut: Cut | None = None
     earlier_cuts: dict[int, int] = {}
-    copy_indexes: dict[int, int] = {}
+    copies: dict[int, CommitRange] = {}
     known_groups: list[str] = []
     known_ms: int = 0
     retired_ms: int | None = None
@@ -116,6 +124,16 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         A survivor may be copied long after the others have continued without it.
         """
         return self.known_ms if self.is_of_survivor else self.taken_ms
+
+    @property
+    def copy_indexes(self) -> dict[int, int]:
+        """An entry that was committed before each copy within this log, by its time."""
+        return {at_ms: each.low for at_ms, each in self.copies.items()}
+
+    def commit_ranges(self) -> dict[int, CommitRange]:
+        """Return the commit index at the time of each copy and each cut within this log."""
+        cuts = {at_ms: CommitRange(index, index) for at_ms, index in self.cut_indexes().items()}
+        return self.copies | cuts
 
     def cut_indexes(self) -> dict[int, int]:
         """Return the index of each cut within this log by its time, the latest cut included."""
@@ -136,7 +154,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.cut is None or not self.cut.groups or self.retired_ms is not None:
             return False
-        if until_ms in self.earlier_cuts:  # the clock may have gone back since
+        recorded = self.commit_ranges().get(until_ms)
+        if recorded is not None and recorded.low < self.cut.index:  # the clock has gone back since
             return until_ms == self.cut.taken_ms
         return until_ms >= self.cut.taken_ms
 

@@ -23,7 +23,7 @@ from dledger.message import stored_physical_offset
 from store.log.commit_log import CommitLog
 from store.state.snapshots import Snapshots
 
-_NEAR_ENTRIES, _NEAR_BYTES = 1000, 16 * 1024 * 1024
+_NEAR_ENTRIES = 1000
 _WITH_WALL_MS = (CommandType.COMPLETE_INPUT, CommandType.OUTPUTS_FORWARDED, CommandType.TIME_SEEN)
 
 
@@ -103,17 +103,24 @@ def cut(log: CommitLog, snapshots: Snapshots, low: int) -> bool:
     return True
 
 
-def index_after(log: CommitLog, until_ms: int) -> int:
-    """Return the index after the last dated entry up to a time. Assumes little clock skew."""
-    low, high = log.first_index, log.last_index + 1
-    while low < high:
-        middle = (low + high) // 2
-        stored_ms = _stored_ms(log, middle)
-        if stored_ms is None or stored_ms > until_ms:
-            high = middle
-        else:
-            low = middle + 1
-    return low
+def index_after(log: CommitLog, until_ms: int, first: int = 0, last: int | None = None) -> int:
+    """Return the index after the last entry from `first` to `last` that is dated up to a time.
+
+    Without such an entry, return `first`, or the log's first index if that is greater.
+    """
+    found = max(first, log.first_index)
+    for index, at_ms in dated_entries(log, first, last):
+        if at_ms <= until_ms:
+            found = index + 1
+    return found
+
+
+def last_dated_index(log: CommitLog, last: int) -> int | None:
+    """Return the index of the last dated entry at or before an index, or None."""
+    for end in range(min(last, log.last_index), log.first_index - 1, -_NEAR_ENTRIES):
+        if dated := [*dated_entries(log, end - _NEAR_ENTRIES + 1, end)]:
+            return dated[-1][0]
+    return None
 
 
 def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:
@@ -131,7 +138,7 @@ def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:
 
 def is_misdated(log: CommitLog, index: int, cuts: Mapping[int, int], skew_ms: int) -> bool:
     """Return whether a later entry or cut has an earlier time than the next dated entry."""
-    times = _times(log, index)
+    times = dated_entries(log, index)
     index, first_ms = next(times, (index, 0))
     of_cuts = (at_ms for at_ms, last in cuts.items() if last >= index)
     later = chain(of_cuts, (at_ms for _, at_ms in times))
@@ -140,17 +147,16 @@ def is_misdated(log: CommitLog, index: int, cuts: Mapping[int, int], skew_ms: in
 
 def _stored_ms(log: CommitLog, index: int) -> int | None:
     """Return the time of the first dated entry at or after an index, or None."""
-    return next((at_ms for _, at_ms in _times(log, index)), None)
+    return next((at_ms for _, at_ms in dated_entries(log, index)), None)
 
 
-def _times(log: CommitLog, index: int) -> Iterator[tuple[int, int]]:
-    """Yield the index and the time of each dated entry at or after an index."""
-    while index <= log.last_index:
-        entries = log.read_entries(index, _NEAR_ENTRIES, _NEAR_BYTES)
+def dated_entries(log: CommitLog, first: int, last: int | None = None) -> Iterator[tuple[int, int]]:
+    """Yield the index and the time of each dated entry from `first` to `last`, inclusive."""
+    last = log.last_index if last is None else min(last, log.last_index)
+    for entries in batches(log, max(first, log.first_index), last):
         for entry in entries:
             messages = messages_of(entry.body) if entry.body[0] >= 0x10 else None
             if messages is not None:
                 yield entry.index, HEAD.unpack_from(messages)[6]
             elif entry.body[0] in _WITH_WALL_MS and (wall_ms := decode_entry(entry.body).wall_ms):
                 yield entry.index, wall_ms
-        index += len(entries)

@@ -1,0 +1,94 @@
+"""The entry at which a restore to a point in time ends.
+
+Two kinds of evidence place a time in the log. Each backup records the commit index of its own
+time, which is right whatever the clocks said. Between two backups, only the times of the dated
+entries remain. They decide unless the time goes back anywhere from one backup to the next: one
+clock was wrong then, and nothing shows which.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import merge
+from typing import NamedTuple
+
+from broker.backup.files import BackupError, moment_text
+from broker.backup.forwarded_outputs import SKEW_MAX_MS
+from broker.backup.manifest import CommitRange, Manifest
+from broker.backup.point_in_time import dated_entries, index_after, last_dated_index
+from store.log.commit_log import CommitLog
+
+
+class WrongClockError(BackupError):
+    """A clock was wrong, so the requested time has no certain place in the log."""
+
+
+class _Record(NamedTuple):
+    """The time of a backup, and the commit index at that time."""
+
+    time_ms: int
+    committed: CommitRange
+
+
+def first_dropped(
+    manifest: Manifest, log: CommitLog, until_ms: int, *, ignores_clock_errors: bool = False
+) -> int:
+    """Return the index of the first entry that a restore to a time drops.
+
+    Raises:
+        WrongClockError: The times around `until_ms` contradict each other. A backup's own time is
+            never refused.
+    """
+    ranges = manifest.commit_ranges()
+    if (exact := ranges.get(until_ms)) is not None:
+        return index_after(log, until_ms, exact.low + 1, exact.high)
+    records = [_Record(*each) for each in ranges.items() if each[1].low <= log.last_index]
+    before = max((each for each in records if each.time_ms < until_ms), key=_order, default=None)
+    after = min((each for each in records if each.time_ms > until_ms), key=_order, default=None)
+    low = 0 if before is None else before.committed.low
+    high = log.last_index if after is None else after.committed.high
+    around = [each for each in (before, after) if each is not None]
+    if not ignores_clock_errors:
+        error_ms, newest_ms = _setback(_timeline(log, around, min(low, high), max(low, high)))
+        is_after_all = max(newest_ms, manifest.taken_ms) <= until_ms
+        if low > high or (error_ms > SKEW_MAX_MS and not is_after_all):
+            raise WrongClockError(_refusal(manifest.broker_name, error_ms, around))
+    return index_after(log, until_ms, min(low, high) + 1, high)
+
+
+def _order(record: _Record) -> tuple[CommitRange, int]:
+    return record.committed, record.time_ms
+
+
+def _timeline(log: CommitLog, records: list[_Record], low: int, high: int) -> Iterator[int]:
+    """Yield the times of backups and of the dated entries that span two indexes, in log order."""
+
+    def entries() -> Iterator[tuple[int, bool, int]]:
+        for index, at_ms in dated_entries(log, last_dated_index(log, low) or low):
+            # An entry within a backup's range may precede or follow that backup's time.
+            if not any(each.committed.low < index <= each.committed.high for each in records):
+                yield index, False, at_ms
+            if index > high:
+                return
+
+    backups = sorted((each.committed.low, True, each.time_ms) for each in records)
+    return (at_ms for _, _, at_ms in merge(entries(), backups))
+
+
+def _setback(times: Iterator[int]) -> tuple[int, int]:
+    """Return how far the times go back at most, and the greatest of them."""
+    setback_ms = newest_ms = 0
+    for at_ms in times:
+        newest_ms = max(newest_ms, at_ms)
+        setback_ms = max(setback_ms, newest_ms - at_ms)
+    return setback_ms, newest_ms
+
+
+def _refusal(broker_name: str, error_ms: int, around: list[_Record]) -> str:
+    times = " or ".join(moment_text(each.time_ms) for each in around)
+    remedy = f"restore to the time of a backup, {times}" if around else "omit --until"
+    return (
+        f"a clock of {broker_name} or of its backups was wrong by at least {error_ms / 1000:.1f} s "
+        "around the requested time, so the restore could lack earlier messages or include later "
+        f"deletions: {remedy}, or accept that with --ignore-clock-errors"
+    )
