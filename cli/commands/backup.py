@@ -130,7 +130,7 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
     earlier = newest_manifest(target)
     preferred = "" if earlier is None else earlier.replica_id
     # The commit index at `taken_ms` lies between the two that are read around it.
-    earlier_index = int(_source(name, replicas, preferred)[1]["commitIndex"])
+    earlier_index = _committed_index(replicas)
     taken_ms = int(time.time() * 1000)
     settings, leader = _source(name, replicas, preferred)
     commit_index = int(leader["commitIndex"])
@@ -462,6 +462,19 @@ def _by_group(configs: Iterator[BrokerConfig]) -> dict[str, list[BrokerConfig]]:
     for settings in configs:
         found.setdefault(settings.broker_name, []).append(settings)
     return found
+
+
+def _committed_index(here: list[BrokerConfig]) -> int:
+    """Return the commit index of the leader that a local replica follows, or else its own, or 0."""
+    for settings in here:
+        if (own := probe.broker_runtime(settings.replica.address)) is not None:
+            leader_id = own.get("raftLeader", "")
+            addresses = {entry.id: entry.address for entry in settings.replicas}
+            address = (addresses | probe.member_addresses(own)).get(leader_id)
+            if address is not None and leader_id != settings.replica_id:
+                return int((probe.broker_runtime(address) or own).get("commitIndex", 0))
+            return int(own.get("commitIndex", 0))
+    return 0
 
 
 def _source(

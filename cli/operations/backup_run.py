@@ -45,18 +45,27 @@ def _run(
 ) -> dict[str, Manifest]:
     # A broker group that is retired during the copies may have messages that they lack.
     known = run_admin(nameserver, _known_groups, needs=())
-    manifests = {name: copy(name) for name in names}
+    times: dict[str, set[int]] = {name: set() for name in names}
+
+    def copy_timed(name: str) -> Manifest:
+        manifest = copy(name)
+        times[name].add(manifest.taken_ms)
+        return manifest
+
+    manifests = {name: copy_timed(name) for name in names}
     known |= run_admin(nameserver, _known_groups, needs=())
     cuts: dict[str, Cut] = {}
     if others := sorted(known.difference(names)):
         print_notice(f"this backup does not cover {', '.join(others)}")
     else:
-        cuts = _end_at_cut(manifests, nameserver, copy)
+        cuts = _end_at_cut(manifests, nameserver, copy_timed)
     for name, manifest in manifests.items():
+        unprinted = times[name] if cuts else set()  # the cut stands for all copies of its run
         manifests[name] = amend_manifest(
             target / name,
             manifest,
             cut=cuts.get(name),
+            copies={at_ms: at for at_ms, at in manifest.copies.items() if at_ms not in unprinted},
             known_groups=sorted(known.union(names)),
             known_ms=manifest.taken_ms,
         )

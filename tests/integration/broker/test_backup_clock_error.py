@@ -68,3 +68,16 @@ def test_the_time_of_an_earlier_cut_includes_nothing_later(tmp_path, monkeypatch
         cluster.mend()
         with Admin(nameserver=nameserver) as admin:
             assert admin.offset_max(admin.queues("t")[0]) == 1
+
+
+def test_a_run_that_ends_at_a_cut_records_only_the_cut(tmp_path):
+    with LocalCluster(1) as cluster:
+        config = cluster._host("broker-a-0").config
+        alone_ms = _back_up_group("broker-a", [config], tmp_path / "broker-a").taken_ms
+        [manifest] = backup_run.back_up_groups(
+            tmp_path,
+            ["broker-a"],
+            cluster.nameserver,
+            lambda name: _back_up_group(name, [config], tmp_path / name),
+        ).values()
+    assert manifest.commit_ranges().keys() == {alone_ms, manifest.cut.taken_ms}

@@ -114,7 +114,7 @@ def back_up(monkeypatch, tmp_path):
 
         def take_backup(*_, **options):
             taken.update(options)
-            return SimpleNamespace(replica_id="b", last_index=7, cut=None, taken_ms=0)
+            return SimpleNamespace(replica_id="b", last_index=7, cut=None, taken_ms=0, copies={})
 
         client = SimpleNamespace(replicas=lambda _: None)
         monkeypatch.setattr(admin, "Admin", lambda **_: nullcontext(client))
@@ -141,6 +141,15 @@ def test_the_reported_time_lies_between_two_commit_indexes(running, back_up, mon
     taken = back_up()
     assert taken["taken_ms"] == 1_000_000
     assert (taken["earlier_index"], taken["commit_index"], taken["commit_term"]) == (6, 7, 1)
+
+
+def test_the_earlier_commit_index_is_asked_of_the_leader_alone(running, monkeypatch):
+    asked = []
+    running["b"]["commitIndex"] = "5"
+    monkeypatch.setattr(backup.probe, "broker_runtime", lambda n: asked.append(n) or running.get(n))
+    assert (backup._committed_index([settings("b")]), asked) == (7, ["b", "a"])
+    del running["a"]
+    assert backup._committed_index([settings("a"), settings("b")]) == 5
 
 
 @pytest.mark.parametrize("sign", [{"commitIndex": "5"}, {"raftLeader": ""}])
@@ -213,7 +222,9 @@ def test_a_run_without_a_cut_marks_a_group_that_was_retired_before_it(
     monkeypatch, tmp_path, known_before, is_recorded, retired_ms
 ):
     (tmp_path / "b" / "log").mkdir(parents=True)
-    manifests = {name: SimpleNamespace(taken_ms=7, cut=None, retired_ms=None) for name in "ab"}
+    manifests = {
+        name: SimpleNamespace(taken_ms=7, cut=None, retired_ms=None, copies={}) for name in "ab"
+    }
     responses = iter([known_before, {"a"}, {}])
 
     def amend(_, manifest, **changes):
