@@ -125,11 +125,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         """
         return self.known_ms if self.is_of_survivor else self.taken_ms
 
-    @property
-    def copy_indexes(self) -> dict[int, int]:
-        """An entry that was committed before each copy within this log, by its time."""
-        return {at_ms: each.low for at_ms, each in self.copies.items()}
-
     def commit_ranges(self) -> dict[int, CommitRange]:
         """Return the commit index at the time of each copy and each cut within this log."""
         cuts = {at_ms: CommitRange(index, index) for at_ms, index in self.cut_indexes().items()}

@@ -7,8 +7,7 @@ outputs may be messages in another broker group, and the leader's periodic readi
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator, Mapping
-from itertools import chain
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from broker.backup.files import BackupError
@@ -103,7 +102,7 @@ def cut(log: CommitLog, snapshots: Snapshots, low: int) -> bool:
     return True
 
 
-def index_after(log: CommitLog, until_ms: int, first: int = 0, last: int | None = None) -> int:
+def index_after(log: CommitLog, until_ms: int, first: int, last: int) -> int:
     """Return the index after the last entry from `first` to `last` that is dated up to a time.
 
     Without such an entry, return `first`, or the log's first index if that is greater.
@@ -134,15 +133,6 @@ def _moves_from(log: CommitLog, first: int) -> Iterator[bytes]:
                         command.add(message)
                 if command.count:
                     yield command.encode(0)
-
-
-def is_misdated(log: CommitLog, index: int, cuts: Mapping[int, int], skew_ms: int) -> bool:
-    """Return whether a later entry or cut has an earlier time than the next dated entry."""
-    times = dated_entries(log, index)
-    index, first_ms = next(times, (index, 0))
-    of_cuts = (at_ms for at_ms, last in cuts.items() if last >= index)
-    later = chain(of_cuts, (at_ms for _, at_ms in times))
-    return any(at_ms < first_ms - skew_ms for at_ms in later)
 
 
 def _stored_ms(log: CommitLog, index: int) -> int | None:

@@ -19,7 +19,6 @@ from broker.backup.files import (
     BackupError,
     copy_file,
     copy_snapshot,
-    moment_text,
     read_facts,
     read_first_index,
 )
@@ -29,12 +28,11 @@ from broker.backup.point_in_time import (
     OutOfReachError,
     cut,
     departures_from,
-    index_after,
     is_dated_from,
-    is_misdated,
     is_undated,
 )
 from broker.backup.replay import replaying
+from broker.backup.restore_point import first_dropped
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, STAGING, Joining, write_joining
 from broker.replicated.commands import encode_entry
@@ -64,6 +62,7 @@ def restore_replica(
     config: BrokerConfig,
     *,
     until_ms: int | None = None,
+    ignores_clock_errors: bool = False,
     is_forgotten: bool = False,
     restored_ms: int = 0,
 ) -> Manifest:
@@ -76,12 +75,13 @@ def restore_replica(
         backup: The broker group's backup directory.
         config: The new replica's configuration.
         until_ms: Omit entries stored after this time. If None, restore the whole backup.
+        ignores_clock_errors: Whether to use `until_ms` even if a clock was wrong around it.
         is_forgotten: Whether to fence the broker group, because the others continued without it.
         restored_ms: The current time, which sets the first term. 0 continues the backup's terms.
 
     Raises:
         BackupError: There is no backup, the data directory is in use, or `until_ms` is too
-            early or is needed.
+            early, is needed, or lies where a clock was wrong.
         StoreError: The backup is corrupt, or a disk is full or has failed.
 
     Durability: synced on return. After an error the directory holds no data. The log is moved into
@@ -102,7 +102,7 @@ def restore_replica(
         raise BackupError(f"{directory} already holds data ({', '.join(held)}): move it away first")
     is_new = not directory.exists()
     try:
-        manifest = _stage(found, config, until_ms)
+        manifest = _stage(found, config, until_ms, ignores_clock_errors)
         if is_forgotten:
             _fence(config, manifest.taken_ms)
         _publish(found[-1].manifest, config, _first_term(restored_ms), is_new=is_new)
@@ -124,17 +124,22 @@ def discard_restored(config: BrokerConfig) -> None:
         (config.data_directory / JOIN_FILE).unlink()
 
 
-def _stage(found: list[Generation], config: BrokerConfig, until_ms: int | None) -> Manifest:
+def _stage(
+    found: list[Generation], config: BrokerConfig, until_ms: int | None, ignores_clock_errors: bool
+) -> Manifest:
     """Stage the generation that covers a time, or else the newest, and return its manifest."""
     finished = last_finished(found)
     if until_ms is None or finished.manifest.ends_at_cut(until_ms):
         _stage_generation(finished, config, None)
+        if until_ms is not None and not ignores_clock_errors:
+            with contextlib.closing(_open_log(config)) as log:
+                first_dropped(finished.manifest, log, until_ms)  # refuses a cut dated too early
         return finished.manifest
     later = (at for at, each in enumerate(found) if each.manifest.taken_ms >= until_ms)
     errors = []
     for generation in reversed(found[: next(later, len(found)) + 1]):
         try:
-            has_later = _stage_generation(generation, config, until_ms)
+            has_later = _stage_generation(generation, config, until_ms, ignores_clock_errors)
         except OutOfReachError as error:
             errors.append(error)
             continue
@@ -145,7 +150,12 @@ def _stage(found: list[Generation], config: BrokerConfig, until_ms: int | None) 
     raise errors[-1]
 
 
-def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: int | None) -> bool:
+def _stage_generation(
+    generation: Generation,
+    config: BrokerConfig,
+    until_ms: int | None,
+    ignores_clock_errors: bool = False,
+) -> bool:
     """Copy a generation to the staging directory and check it.
 
     Returns:
@@ -176,7 +186,7 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
         if until_ms is not None and not exact:
-            low = _first_after(manifest, log, until_ms)
+            low = first_dropped(manifest, log, until_ms, ignores_clock_errors=ignores_clock_errors)
         else:
             low = (exact or log.last_index) + 1
         departures = departures_from(log, low)
@@ -203,24 +213,6 @@ def _stage_generation(generation: Generation, config: BrokerConfig, until_ms: in
     if is_forgotten:
         _fence(config, manifest.taken_ms)
     return has_later
-
-
-def _first_after(manifest: Manifest, log: CommitLog, until_ms: int) -> int:
-    """Return the first entry that a restore to a time drops. Warn if the clocks disagree on it."""
-    cuts = manifest.copy_indexes | manifest.cut_indexes()
-    after_cuts = [index + 1 for at_ms, index in cuts.items() if at_ms <= until_ms]
-    by_log = index_after(log, until_ms)
-    low = max([by_log, *after_cuts])
-    checked = {low} if until_ms in cuts else {low, by_log}  # a backup's clock may be the wrong one
-    if any(is_misdated(log, index, cuts, forwarded_outputs.SKEW_MAX_MS) for index in checked):
-        logger.warning(
-            "a clock was wrong, so messages from before the requested time may be missing, or "
-            "later changes included; to be sure, restore to a time that `dledger backup` has "
-            "printed: broker=%s later_times=%s",
-            manifest.broker_name,
-            ", ".join([moment_text(at_ms) for at_ms in sorted(cuts) if at_ms > until_ms][:3]),
-        )
-    return low
 
 
 def _fence(config: BrokerConfig, fence_id: int) -> None:

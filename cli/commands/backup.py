@@ -181,6 +181,16 @@ Until = Annotated[
         ),
     ),
 ]
+IgnoreClockErrors = Annotated[
+    bool,
+    typer.Option(
+        "--ignore-clock-errors",
+        help=(
+            "With --until: restore even if a clock was wrong around that time. Earlier messages "
+            "may be missing, and later deletions included."
+        ),
+    ),
+]
 PortBase = Annotated[
     int | None, typer.Option("--port-base", help="With --data: the nameserver's port.")
 ]
@@ -196,6 +206,7 @@ def restore(
     replicas: Annotated[int, typer.Option(help="With --data: replicas per broker group.")] = 3,
     port_base: PortBase = None,
     json_output: JsonOption = False,
+    ignores_clock_errors: IgnoreClockErrors = False,
 ) -> None:
     """Create the data of a new cluster from a backup.
 
@@ -213,7 +224,7 @@ def restore(
     groups = [*manifests]
     if not groups:
         raise UsageError(f"{source} holds no backup")
-    until_ms = None if until is None else _moment_ms(until)
+    until_ms = _until_ms(until, ignores_clock_errors)
     if until_ms is not None and data is None:
         print_notice(f"restoring to {moment_text(until_ms)}: every replica needs the same instant")
     unfinished = [path for path in folders if path.name not in groups]
@@ -246,7 +257,13 @@ def restore(
             _check_not_running(settings)
         try:
             _restore_all(
-                source, manifests, configs, until_ms, is_quiet=json_output, forgotten=forgotten
+                source,
+                manifests,
+                configs,
+                until_ms,
+                is_quiet=json_output,
+                forgotten=forgotten,
+                ignores_clock_errors=ignores_clock_errors,
             )
         except UnknownCopyTimeError as error:
             raise CommandError(f"{error}: give all the same time, as in `{common}`") from error
@@ -299,6 +316,7 @@ def _restore_all(
     *,
     is_quiet: bool,
     forgotten: Collection[str] = (),
+    ignores_clock_errors: bool = False,
 ) -> None:
     """Restore the replicas. If one fails, none remains: all need the same backup and time."""
     from broker.backup.files import BackupError
@@ -316,6 +334,7 @@ def _restore_all(
                     source / name,
                     settings,
                     until_ms=until_ms,
+                    ignores_clock_errors=ignores_clock_errors,
                     is_forgotten=name in forgotten,
                     restored_ms=now_ms,
                 )
@@ -580,6 +599,12 @@ def _plan_local(
     for group in layout.groups:
         _check_in_backup(source, groups, group.name)
     return layout
+
+
+def _until_ms(until: str | None, ignores_clock_errors: bool) -> int | None:
+    if ignores_clock_errors and until is None:
+        raise UsageError("--ignore-clock-errors requires --until")
+    return None if until is None else _moment_ms(until)
 
 
 def _moment_ms(text: str) -> int:

@@ -1,43 +1,91 @@
 """A restore to a point in time, after a clock was wrong."""
 
+import shutil
 import time
 from types import SimpleNamespace
 
 import pytest
 
 from broker.backup.restore import restore_replica
+from broker.backup.restore_point import WrongClockError
 from broker.disk.join_marker import move_aside
 from cli.commands.backup import _back_up_group
 from cli.operations import backup_run
 from dledger import Admin, Message, Producer
 from dledger.testing import LocalCluster
 
+HOUR_MS = 3_600_000
 
-def test_the_backups_own_time_is_complete_and_an_earlier_one_warns(tmp_path, caplog):
+
+def restored_count(cluster, backup, until_ms, **options):
+    """Restore the cluster's replica to a time, and return the number of messages in its topic."""
+    config = cluster._host("broker-a-0").config
+    cluster.stop("broker-a-0")
+    shutil.rmtree(config.data_directory)
+    try:
+        restore_replica(backup, config, until_ms=until_ms, **options)
+    finally:
+        cluster.mend()
+    with Admin(nameserver=cluster.nameserver) as admin:
+        return admin.offset_max(admin.queues("t")[0])
+
+
+def test_a_clock_that_was_ahead_leaves_only_the_backups_own_time(tmp_path):
     with LocalCluster(1) as cluster:
         config = cluster._host("broker-a-0").config
         cluster.create_topic("t", queue_count=1)
         with Producer("p", nameserver=cluster.nameserver) as producer:
             for number in range(20):
-                cluster._clock.skipped_ms = 8 * 3_600_000 * (number == 5)
+                cluster._clock.skipped_ms = 8 * HOUR_MS * (number == 5)
                 producer.send(Message("t", b"x"))
-        earlier_ms = int(time.time() * 1000) - 1
         taken_ms = _back_up_group("broker-a", [config], tmp_path).taken_ms
-        for until_ms in (earlier_ms, taken_ms):
-            cluster.stop("broker-a-0")
-            move_aside(config.data_directory, str(until_ms))
-            caplog.clear()
-            restore_replica(tmp_path, config, until_ms=until_ms)
-            cluster.mend()
-            with Admin(nameserver=cluster.nameserver) as admin:
-                is_complete = admin.offset_max(admin.queues("t")[0]) == 20
-            assert is_complete or "a clock was wrong" in caplog.text
-        assert is_complete and "a clock was wrong" not in caplog.text
-        # At any other time, the backup's clock may as well have been behind.
-        cluster.stop("broker-a-0")
-        move_aside(config.data_directory, "last")
-        restore_replica(tmp_path, config, until_ms=taken_ms + 1)
-        assert "later changes included" in caplog.text
+        assert restored_count(cluster, tmp_path, taken_ms) == 20
+        with pytest.raises(WrongClockError):
+            restored_count(cluster, tmp_path, taken_ms - 1)
+        assert restored_count(cluster, tmp_path, taken_ms - 1, ignores_clock_errors=True) >= 5
+
+
+def test_a_clock_that_was_behind_adds_no_later_deletion(tmp_path, monkeypatch):
+    clock = SimpleNamespace(
+        time=lambda: time.time() + 3600, monotonic=time.monotonic, sleep=time.sleep
+    )
+    monkeypatch.setattr("cli.commands.backup.time", clock)
+    with LocalCluster(1) as cluster:
+        config, nameserver = cluster._host("broker-a-0").config, cluster.nameserver
+        cluster.create_topic("t", queue_count=1)
+        cluster.create_topic("other", queue_count=1)
+        with (
+            Producer("p", nameserver=nameserver) as producer,
+            Admin(nameserver=nameserver) as admin,
+        ):
+            producer.send(Message("t", b"kept"))
+            taken_ms = _back_up_group("broker-a", [config], tmp_path).taken_ms
+            admin.delete_topic("t")
+            producer.send(Message("other", b"dates the deletion"))
+        _back_up_group("broker-a", [config], tmp_path)
+        assert restored_count(cluster, tmp_path, taken_ms) == 1
+        with pytest.raises(WrongClockError):
+            restored_count(cluster, tmp_path, taken_ms + 1)
+
+
+def test_a_cut_that_is_dated_too_early_does_not_stand_for_later_times(tmp_path, monkeypatch):
+    cut_ms = int(time.time() * 1000) - HOUR_MS
+    monkeypatch.setattr(backup_run, "SystemClock", lambda: SimpleNamespace(wall_ms=lambda: cut_ms))
+    with LocalCluster(1) as cluster:
+        config, backup = cluster._host("broker-a-0").config, tmp_path / "broker-a"
+        cluster.create_topic("t", queue_count=1)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"x"))
+        backup_run.back_up_groups(
+            tmp_path,
+            ["broker-a"],
+            cluster.nameserver,
+            lambda name: _back_up_group(name, [config], backup),
+        )
+        with pytest.raises(WrongClockError):
+            restored_count(cluster, backup, cut_ms + 1)
+        for until_ms in (cut_ms, cut_ms + 2 * HOUR_MS):
+            assert restored_count(cluster, backup, until_ms) == 1
 
 
 @pytest.mark.parametrize("later_skew_ms", [600_000, -600_000])

@@ -8,7 +8,7 @@ import pytest
 from broker.backup import create, generations, restore
 from broker.backup.files import BackupError
 from cli.commands import backup
-from cli.errors import CommandError
+from cli.errors import CommandError, UsageError
 from cli.operations import backup_run
 from dledger.client.sync import admin
 from dledger.errors import NotPermittedError
@@ -19,6 +19,7 @@ def settings(name):
         replica_id=name,
         broker_name="g",
         nameservers=[],
+        data_directory=name,
         replica=SimpleNamespace(address=name),
         replicas=[SimpleNamespace(id=n, address=n) for n in "abc"],
     )
@@ -247,3 +248,22 @@ def test_the_replicas_of_one_restore_get_the_same_time(monkeypatch, tmp_path):
     )
     backup._restore_all(tmp_path, {"g": None}, [settings("a"), settings("b")], None, is_quiet=True)
     assert times == [5000, 5000]
+
+
+def test_clock_errors_are_ignored_only_on_request_and_with_a_time(monkeypatch, tmp_path):
+    (tmp_path / "g" / "log").mkdir(parents=True)
+    manifest = SimpleNamespace(retired_ms=None, taken_ms=1, member_ms=0, known_ms=0, cut=None)
+    found = []
+    monkeypatch.setattr(generations, "newest_manifest", lambda _: manifest)
+    monkeypatch.setattr(backup, "_configs", lambda *_: [settings("a")])
+    monkeypatch.setattr(backup, "_check_not_running", lambda _: None)
+    monkeypatch.setattr(backup, "_warn_of_shorter_retention", lambda *_: None)
+    monkeypatch.setattr(
+        restore, "restore_replica", lambda *_, **it: found.append(it["ignores_clock_errors"])
+    )
+    monkeypatch.setattr(backup, "print_json", lambda _: None)
+    backup.restore(tmp_path, until="2026-01-31T12:00Z", json_output=True)
+    backup.restore(tmp_path, until="2026-01-31T12:00Z", json_output=True, ignores_clock_errors=True)
+    assert found == [False, True]
+    with pytest.raises(UsageError, match="requires --until"):
+        backup.restore(tmp_path, ignores_clock_errors=True)
