@@ -42,6 +42,7 @@ from dledger.errors import (
     ForeignReplicaError,
     ReplicaRemovedError,
     ReplicaReplacedError,
+    ReplicaSupersededError,
 )
 from dledger.net.descriptors import raise_limit
 from dledger.runtime.logs import limit_repeated_lines, log_to_standard_error
@@ -129,8 +130,18 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
-    broker = make_broker(config)
     manager = ServiceManager()
+    while True:
+        broker = make_broker(config)
+        code = await _run_broker(broker, manager, stopping)
+        if stopping.is_set() or not isinstance(broker.failure, ReplicaSupersededError):
+            return code
+        gc.unfreeze()  # the next start exports the lost messages and rejoins the broker group
+
+
+async def _run_broker(broker: Broker, manager: ServiceManager, stopping: asyncio.Event) -> int:
+    """Run a broker until it fails or `stopping` is set, and return the exit code."""
+    config = broker.config
     # A start can wait for peers to repair the log, so a signal must be able to end it.
     starting = asyncio.ensure_future(broker.start())
     stopped = asyncio.ensure_future(stopping.wait())
@@ -160,7 +171,8 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
     await asyncio.wait({stopped, failed}, return_when=asyncio.FIRST_COMPLETED)
     stopped.cancel()
     failed.cancel()
-    manager.stopping()
+    if not isinstance(broker.failure, ReplicaSupersededError):
+        manager.stopping()
     try:
         await broker.stop()
     except DLedgerError as error:

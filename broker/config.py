@@ -145,17 +145,31 @@ class ReplicaConfig:
         id: Name of the replica. Unique in the broker group; in a cluster plan, in the cluster.
         address: Address for clients.
         raft_address: Address for Raft traffic from the other replicas.
+        site: Name of the replica's data centre or zone: see [sites](../operations/sites.md).
+        standby: Whether the replica begins as a standby, which follows the log without a vote. It
+            needs a `site` whose replicas are all standbys. A switch overrides this setting.
     """
 
     id: str
     address: str
     raft_address: str
+    site: str = ""
+    standby: bool = False
 
     def __post_init__(self) -> None:
         if not REPLICA_ID.fullmatch(self.id):
             raise ConfigError("id", self.id, "must be 1 to 127 letters, digits, '.', '_' or '-'")
         parse_address(self.address, "address")
         parse_address(self.raft_address, "raft_address")
+        check_site(self.site)
+        if self.standby and not self.site:
+            raise ConfigError("site", self.site, f"must be set, because {self.id} is a standby")
+
+
+def check_site(site: str) -> None:
+    """Raise `ConfigError` unless the name of a site is valid or empty."""
+    if site and not REPLICA_ID.fullmatch(site):
+        raise ConfigError("site", site, "must be 1 to 127 letters, digits, '.', '_' or '-'")
 
 
 class Omitted(float):
@@ -496,6 +510,7 @@ class BrokerConfig:
                 raise ConfigError(name, getattr(self, name), rule)
         self._check_directory()
         self._check_replicas()
+        self._check_sites()
         for name in ("listen_port", "grpc_port", "metrics_port"):
             port = getattr(self, name)
             if port is not None and not 0 <= port <= 65_535:
@@ -570,6 +585,19 @@ class BrokerConfig:
                     "no PROXY header"
                 )
                 raise ConfigError("balancers", self.balancers, rule)
+
+    def _check_sites(self) -> None:
+        standby_sites = {replica.site for replica in self.replicas if replica.standby}
+        voters = [replica for replica in self.replicas if not replica.standby]
+        if not voters:
+            raise ConfigError("standby", True, "must be false for at least one replica")
+        for replica in voters:
+            if replica.site in standby_sites:
+                rule = f"must be true for {replica.id}, like for the others in site {replica.site}"
+                raise ConfigError("standby", False, rule)
+            if standby_sites and not replica.site:
+                rule = f"must be set for {replica.id}, so that a switch can return to it"
+                raise ConfigError("site", replica.site, rule)
 
     @property
     def replica(self) -> ReplicaConfig:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Sized
+from collections.abc import Awaitable, Callable, Iterable, Sized
 from dataclasses import dataclass, field
 
 from broker.access.authorizer import Authorizer, principal_of
@@ -21,6 +21,7 @@ from broker.runtime.fence import Fence, RetiredError
 from broker.runtime.message_ages import MessageAges
 from broker.runtime.quotas import Quotas
 from broker.runtime.recent_releases import RecentReleases
+from broker.runtime.rewinds import Rewinds
 from broker.runtime.statistics import Counters, Statistics
 from broker.runtime.team_usage import TeamUsage
 from broker.runtime.timer_bodies import TimerBodies
@@ -37,6 +38,10 @@ from dledger.raft.member_configuration import Member
 from dledger.remoting.commands import Command
 from dledger.teams import TeamDirectory
 from store.state.state_store import StateStore
+
+
+async def _none_is_short(_replica_ids: Iterable[str]) -> list[str]:
+    return []
 
 
 @dataclass(slots=True, kw_only=True)
@@ -75,6 +80,8 @@ class BrokerContext:
         shared_host: Returns the packed `shared_address` while this replica listens on it.
         client_addresses: Returns the `host:port` of each open connection, by protocol.
         state_repairs: Returns the number of replaced files of the state, by kind.
+        short_replicas: Returns those of some replicas whose disks are too small to vote.
+        rewinds: The check of consumers' positions after a forced switch.
         message_ages: The ages of stored messages, for their time to live.
         timer_bodies: The messages of pending timers.
         fence: Whether the broker group refuses sends, because it was forgotten.
@@ -112,6 +119,8 @@ class BrokerContext:
     shared_host: Callable[[], bytes] = bytes
     client_addresses: Callable[[], dict[str, list[str]]] = dict
     state_repairs: Callable[[], dict[str, int]] = dict
+    short_replicas: Callable[[Iterable[str]], Awaitable[list[str]]] = _none_is_short
+    rewinds: Rewinds = field(init=False)
     message_ages: MessageAges = field(init=False)
     timer_bodies: TimerBodies = field(init=False)
     fence: Fence = field(init=False)
@@ -120,6 +129,7 @@ class BrokerContext:
     quotas: Quotas = field(init=False)
 
     def __post_init__(self) -> None:
+        self.rewinds = Rewinds(self.store, lambda: self.group_clock.now_ms())
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
         self.fence = Fence(self.store.rows)
@@ -213,6 +223,12 @@ class BrokerContext:
     def member(self) -> Member | None:
         """This replica's entry in the Raft configuration; None if it is not a member."""
         return self.raft.configuration.member(self.config.replica_id)
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether this replica is a standby, which serves no clients."""
+        member = self.member
+        return member is not None and member.is_standby and not member.is_voter
 
     @property
     def follower_broker_id(self) -> int:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol
 
 from dledger.errors import DLedgerError
+from dledger.group_origin import GroupOrigin, LogPosition
 from dledger.model import Role
 from dledger.raft.interfaces import Identity, LogEntry, RaftListener
 from dledger.raft.member_configuration import Configuration
@@ -47,6 +48,8 @@ class RaftView(Protocol):
     @property
     def identity(self) -> Identity: ...  # noqa: D102
     @property
+    def position(self) -> LogPosition: ...  # noqa: D102
+    @property
     def levels(self) -> dict[str, int]: ...  # noqa: D102
 
     def add_listener(self, listener: RaftListener) -> None:
@@ -81,6 +84,16 @@ class RaftView(Protocol):
         self, target: str | None = None, *, timeout_s: float = ...
     ) -> str | None:
         """Transfer leadership to another replica."""
+        ...
+
+    def force_switch(
+        self, active: Collection[str], voters: Collection[str], command: Callable[[int], bytes]
+    ) -> None:
+        """Continue the broker group from this replica's log, as a new generation."""
+        ...
+
+    def on_routed(self, origin: GroupOrigin) -> None:
+        """Handle a nameserver's refusal, which names a greater generation of the broker group."""
         ...
 
     def apply_deferred(self) -> None:
@@ -135,6 +148,10 @@ class LogView(Protocol):
 
     def locate(self, physical_offset: int) -> tuple[int, int] | None:
         """Return the index and term of the entry that contains a physical offset."""
+        ...
+
+    def offset_of(self, index: int) -> int:
+        """Return the physical offset of an entry that is in the log."""
         ...
 
     def read(self, physical_offset: int, size_bytes: int) -> memoryview:

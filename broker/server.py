@@ -22,6 +22,7 @@ from broker.context import BrokerContext
 from broker.disk.disk_budget import DiskBudget
 from broker.disk.id_indexer import IdIndexer
 from broker.disk.indexer import Indexer
+from broker.disk.join_marker import begin_rejoining, finish_rejoining
 from broker.disk.maintenance_thread import Maintenance, MaintenanceThread
 from broker.disk.retention import Retention
 from broker.disk.snapshot_install import Installer
@@ -44,6 +45,8 @@ from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.teams import read_teams
 from broker.runtime.statistics import Counters
+from broker.sites.export import stamp_of
+from broker.sites.rejoin import export_lost, readmission
 from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.time_skipping import TimeSkipper
@@ -69,6 +72,7 @@ from dledger.errors import (
 )
 from dledger.message import UniqueKeyGenerator
 from dledger.raft.engine import Engine
+from dledger.raft.membership import stored_supersession
 from dledger.raft.node import RaftNode
 from dledger.raft.transport import TcpTransport
 from dledger.remoting.client import ClientConnection, RemotingClient
@@ -95,7 +99,7 @@ class Broker:
     Implements `remoting.server.Handler` and `RaftListener`.
 
     Attributes:
-        is_repairing: Whether `start` is waiting for peers to repair the log.
+        is_repairing: Whether `start` is waiting for peers, to repair the log or to rejoin them.
     """
 
     def __init__(
@@ -226,8 +230,9 @@ class Broker:
     async def start(self) -> None:
         """Open the log and state, listen for clients and join the Raft group.
 
-        If the log is damaged, first wait until a peer has repaired it. On failure or cancellation,
-        everything opened so far is closed.
+        If the log is damaged, first wait until a peer has repaired it. If a forced switch has
+        superseded this replica, first export the lost messages and wait to be admitted again. On
+        failure or cancellation, everything opened so far is closed.
 
         Raises:
             ConfigError: An address cannot be bound or resolved.
@@ -236,7 +241,7 @@ class Broker:
             StoreError: The data directory cannot be used.
         """
         config = self.config
-        stores, repair_count = await self._open_repaired_stores()
+        stores, repair_count = await self._open_current_stores()
         try:
             # Bind before starting Raft: a replica that clients cannot reach must not lead.
             await self._server.start(config.listen_host, config.port)
@@ -284,6 +289,7 @@ class Broker:
         self._tasks.spawn(indexer.run(), "indexer")
         peers = PeerStatusClient(services.client, services.context.address_of)
         budget = DiskBudget(services.context, services.stores, self._fs, peers.disk_report)
+        services.context.short_replicas = budget.short_replicas
         self._spawn_housekeeping(services, budget, snapshotter)
         self._spawn_leadership(services, budget)
         self._tasks.spawn(services.transactions.run(), "transactions")
@@ -402,6 +408,45 @@ class Broker:
             if self._services is not None and isinstance(error, DiskFailureError):
                 self._services.store.distrust()
 
+    async def _open_current_stores(self) -> tuple[Stores, int]:
+        """Open the stores like `_open_repaired_stores`, but empty ones if they are superseded."""
+        config = self.config
+        self._finish_rejoining()
+        stores, count = await self._open_repaired_stores()
+        members = stores.log.members
+        if members is None or (superseded := stored_supersession(members)) is None:
+            return stores, count
+        self.is_repairing, client = True, self._make_client()
+        try:
+            with contextlib.ExitStack() as stack:
+                stack.callback(stores.close, clean=False)
+                await export_lost(config, stores.log, superseded, self._clock.wall_ms())
+                joining = await readmission(config, superseded, client)
+                begin_rejoining(config.data_directory, joining)
+        finally:
+            await client.close()
+            self.is_repairing = False
+        self._finish_rejoining()
+        return await self._open_repaired_stores()
+
+    def _finish_rejoining(self) -> None:
+        aside = finish_rejoining(self.config.data_directory, stamp_of(self._clock.wall_ms()))
+        if aside is not None:
+            logger.warning(
+                "rejoining after a forced switch; delete the former data once you have sent the "
+                "exported messages: directory=%s",
+                aside,
+            )
+
+    def _make_client(self) -> RemotingClient:
+        config, own = self.config, self.config.access.credentials
+        return RemotingClient(
+            on_connection_lost=self._on_client_connection_lost,
+            tls=config.tls.for_dialing(),
+            plain_too=config.tls.mode != "enforcing",
+            credentials=None if own is None else partial(read_credentials, own),
+        )
+
     async def _open_repaired_stores(self) -> tuple[Stores, int]:
         """Open the stores. Return them and the number of repairs that the log needed first."""
         config, count = self.config, 0
@@ -474,13 +519,7 @@ class Broker:
     def _connect(
         self, context: BrokerContext, raft: RaftNode, stores: Stores, installer: Installer
     ) -> Services:
-        config, own = self.config, self.config.access.credentials
-        client = RemotingClient(
-            on_connection_lost=self._on_client_connection_lost,
-            tls=config.tls.for_dialing(),
-            plain_too=config.tls.mode != "enforcing",
-            credentials=None if own is None else partial(read_credentials, own),
-        )
+        config, client = self.config, self._make_client()
         catalog = Catalog(
             lambda: context.config,
             stores.store,

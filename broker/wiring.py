@@ -101,6 +101,7 @@ from broker.send.reply import ReplyHandlers
 from broker.send.resource_limits import limit_of
 from broker.send.send_back import SendBackHandlers
 from broker.service import Service
+from broker.sites.handlers import SiteHandlers
 from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.teams.handlers import TeamHandlers
@@ -396,6 +397,7 @@ def make_services(
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
     deliveries = DeliveryServices(reader, lock_clock, exchanges, output_forwarder)
     registrar = Registrar(context, catalog, client, config.nameservers, shared_address)
+    raft.on_members_changed = registrar.members_changed
     findings = FindingsHandlers(
         context,
         [
@@ -410,6 +412,7 @@ def make_services(
     listeners = (
         context.usage,
         context.team_usage,
+        context.rewinds,
         peers,
         admission,
         ids,
@@ -457,6 +460,7 @@ def make_services(
         QueryHandlers(context, reader),
         InfoHandlers(context, forwarder),
         ReplicaHandlers(context),
+        SiteHandlers(context),
         LockHandlers(context, lock_clock),
         TransactionHandlers(context, transactions),
         resets,

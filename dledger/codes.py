@@ -134,6 +134,10 @@ class RequestCode(IntEnum):
     REMOVE_REPLICA = 30_003
     GET_REPLICAS = 30_004
     HOLD_COMMITS = 30_005
+    GET_REPLICA_STATE = 30_006
+    SWITCH_SITE = 30_007
+    FORCE_SWITCH = 30_008
+    REJOIN_REPLICA = 30_009
     GET_SUBSCRIPTION_DIFFERENCES = 30_060
     LOCATE_MESSAGE = 30_061
     PASS_TO_PRODUCER = 30_062
@@ -340,6 +344,7 @@ EXT_COPY = "dlCopy"
 EXT_KEPT = "dlKept"
 EXT_CLAIM = "dlClaim"  # a push consumer queries an offset because it now owns the queue
 EXT_OFFSET_EPOCH = "dlOffsetEpoch"
+EXT_ORIGIN = "dlOrigin"  # a broker group's origin, in a registration and in its refusal
 EXT_WALL_MS = "dlWallMs"
 EXT_LINGER_MS = "dlPatienceMs"
 # In a pop: an ID. In POLLING_INFO: ends the connection's waiting pop with that ID. In the response
@@ -404,6 +409,7 @@ TASK_DUE_PROPERTY = "DL_TASK_DUE_MS"
 ORDER_TOPIC_NAMESPACE = "ORDER_TOPIC_CONFIG"
 BROKER_GROUPS_NAMESPACE = "DLEDGER_BROKER_GROUPS"
 FORGOTTEN_GROUPS_NAMESPACE = "DLEDGER_FORGOTTEN_BROKER_GROUPS"
+GROUP_ORIGINS_NAMESPACE = "DLEDGER_GROUP_ORIGINS"
 WRITE_WIPED_NAMESPACE = "DLEDGER_WRITE_WIPED"
 FENCED = "fenced"  # the value there of a broker group that was forgotten, and registered again
 RETIRED = "retired"  # the value there once `retire` has succeeded

@@ -263,6 +263,15 @@ class ForeignReplicaError(ReplicationError):
     definite = True
 
 
+class ReplicaSupersededError(ReplicationError):
+    """A forced switch has continued the broker group without a part of this replica's log.
+
+    At its next start, the replica exports the messages in that part and rejoins the broker group.
+    """
+
+    definite = True
+
+
 class LeadershipLostError(ReplicationError):
     """Leadership was lost while the proposal was in flight. It may still be committed."""
 

@@ -1,4 +1,8 @@
-"""The origin of a broker group, which tells its replicas from those of another restore. No I/O.
+"""The origin of a broker group: the restore and the forced switches that led to its log. No I/O.
+
+Both start a new *generation* of the broker group, which continues from a part of the former one's
+log. The former generation may keep its majority and reach any Raft term, so replicas and
+nameservers compare generations before terms.
 
 Each host restores a backup on its own, so the hosts cannot agree on a random group ID, and two
 restores can assign the same names and incarnations. Restores of different logs differ in their
@@ -8,39 +12,116 @@ any two majorities share an initial member, and each knows another directory for
 
 from __future__ import annotations
 
+from collections.abc import Set
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-# A restore sets the term from the clock, one per second. Elections rarely open so wide a gap.
-RESTORE_TERM_GAP: Final = 60
+SWITCHES_MAX: Final = 8  # an origin must fit into a Raft hello
 
 
-def is_before_restore(term: int, later_term: int) -> bool:
-    """Return whether a restore is likely to lie between two terms. Term 0 means unknown."""
-    return 0 < term <= later_term - RESTORE_TERM_GAP
+class LogPosition(msgspec.Struct, frozen=True, order=True, rename="camel"):
+    """The end of a replica's log. Of two logs in one generation, the greater is more up to date.
+
+    Attributes:
+        term, index: Those of the last entry.
+        commit_index: The highest index known to be committed. It exceeds `index` while the log is
+            catching up with a snapshot or with the configuration that added the replica.
+    """
+
+    term: int
+    index: int
+    commit_index: int
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the replica knows of committed entries that its log lacks."""
+        return self.commit_index > self.index
+
+    def covers(self, other: LogPosition) -> bool:
+        """Return whether this log is sure to have every entry that another has committed."""
+        if other.is_catching_up:
+            return False
+        if other.term == self.term:
+            return other.index <= self.index
+        return other.term < self.term and other.commit_index <= self.commit_index
+
+
+class ForcedSwitch(msgspec.Struct, frozen=True, rename="camel"):
+    """A forced switch, which continued a broker group from the log of one replica.
+
+    Attributes:
+        at_ms: The time of the switch, but later than any earlier switch of the same origin.
+        kept: The end of that replica's log.
+        physical_offset: The physical offset after its last entry.
+        directories: The directory IDs that the replica knew. They tell this broker group from one
+            that was created again under the same name.
+    """
+
+    at_ms: int
+    kept: LogPosition
+    physical_offset: int
+    directories: tuple[str, ...]
 
 
 class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
-    """The restore that created a broker group.
+    """The restore that created a broker group, and its forced switches since.
 
     Attributes:
         restore_id: A digest of the restored log and members. Empty if the broker group began with
             an empty log, or was restored by version 0.2 or older.
         directories: The known directory IDs of the restored replicas, by incarnation.
+        restored_ms: The latest known time at which one of these replicas was restored.
+        restored_term: The term of the last restored entry.
+        switches: The latest `SWITCHES_MAX` forced switches, oldest first.
     """
 
     restore_id: str = ""
     directories: dict[int, str] = {}
+    restored_ms: int = 0
+    restored_term: int = 0
+    switches: tuple[ForcedSwitch, ...] = ()
 
     def __hash__(self) -> int:
         return hash(self.restore_id)  # keeps the result of `Admin.replicas` hashable
+
+    @property
+    def switched_ms(self) -> int:
+        """The time of the latest forced switch, or 0."""
+        return self.switches[-1].at_ms if self.switches else 0
+
+    @property
+    def generation(self) -> tuple[int, int]:
+        """The rank among broker groups of the same name. The greatest one prevails."""
+        return self.restored_ms, self.switched_ms
+
+    def with_switch(self, switch: ForcedSwitch) -> GroupOrigin:
+        """Return the origin after a forced switch."""
+        switch = replace(switch, at_ms=max(switch.at_ms, self.switched_ms + 1))
+        return replace(self, switches=(*self.switches, switch)[-SWITCHES_MAX:])
+
+    def has_switched_from(self, own: GroupOrigin, directories: Set[str]) -> bool:
+        """Return whether a replica of the same broker group has missed one of these switches.
+
+        Args:
+            own: The replica's origin.
+            directories: Its own directory ID, and those of the peers that it has met.
+        """
+        is_known = any(not directories.isdisjoint(each.directories) for each in self.switches)
+        return is_known and self.switched_ms > own.switched_ms and not self.conflict(own)
+
+    def switches_apart(self, earlier: GroupOrigin) -> list[ForcedSwitch]:
+        """Return the forced switches that only one of two origins has. Their logs part there."""
+        dropped_ms = self.switches[0].at_ms if len(self.switches) == SWITCHES_MAX else 0
+        apart = {*self.switches} ^ {*earlier.switches}
+        return sorted((it for it in apart if it.at_ms >= dropped_ms), key=lambda it: it.at_ms)
 
     def for_new_directory(self, incarnation: int, directory_id: str) -> GroupOrigin:
         """Return the origin to store at a replica's first start."""
         # A replica that joins later has received the directories from its leader.
         is_restored = self.restore_id and not self.directories
-        return GroupOrigin(self.restore_id, {incarnation: directory_id}) if is_restored else self
+        return replace(self, directories={incarnation: directory_id}) if is_restored else self
 
     def conflict(self, other: GroupOrigin) -> str | None:
         """Return why two replicas cannot belong to one broker group, or None."""
@@ -58,6 +139,24 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         return is_restored and self.directories.keys().isdisjoint(other.directories)
 
     def merged(self, other: GroupOrigin) -> GroupOrigin:
-        """Return what two replicas of one broker group know together."""
-        directories = self.directories | other.directories
-        return GroupOrigin(self.restore_id or other.restore_id, directories)
+        """Return this origin with what another replica knows about the same restore."""
+        return replace(
+            self,
+            restore_id=self.restore_id or other.restore_id,
+            directories=self.directories | other.directories,
+            restored_ms=max(self.restored_ms, other.restored_ms),
+            restored_term=max(self.restored_term, other.restored_term),
+        )
+
+
+def encode_origin(origin: GroupOrigin) -> str:
+    """Encode an origin as one line of JSON."""
+    return msgspec.json.encode(origin).decode()
+
+
+def decode_origin(text: str | None) -> GroupOrigin | None:
+    """Decode the output of `encode_origin`. Return None if the text is missing or malformed."""
+    try:
+        return msgspec.json.decode(text, type=GroupOrigin) if text else None
+    except msgspec.DecodeError:
+        return None

@@ -13,13 +13,14 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 
 from dledger.clock import Clock
-from dledger.codes import EXT_RETIRED, LANGUAGE, RequestCode, ResponseCode
+from dledger.codes import EXT_ORIGIN, EXT_RETIRED, LANGUAGE, RequestCode, ResponseCode
 from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
     PermissionDeniedError,
     TopicNotFoundError,
 )
+from dledger.group_origin import GroupOrigin, decode_origin, encode_origin
 from dledger.model import TopicConfig
 from dledger.remoting import nameserver_headers as headers
 from dledger.remoting.bodies import config_tables
@@ -42,7 +43,14 @@ from nameserver.authorizer import Authorizer, UndecidedError
 from nameserver.kv_handlers import DONE, KeyValueHandlers, Reply
 from nameserver.kv_store import KeyValueFile
 from nameserver.read_access import UNRESTRICTED, principal_of
-from nameserver.route_records import LEADER_ID, DataVersion, GroupRoute, Member, Registration
+from nameserver.route_records import (
+    LEADER_ID,
+    DataVersion,
+    FormerGenerationError,
+    GroupRoute,
+    Member,
+    Registration,
+)
 from nameserver.route_table import RouteTable, address_is_valid
 
 logger = logging.getLogger(__name__)
@@ -193,6 +201,11 @@ class NameserverHandlers:
             ext, body = handler(connection, command)
         except UndecidedError:
             raise
+        except FormerGenerationError as error:
+            connection.reply(
+                command, ResponseCode.SYSTEM_ERROR, {EXT_ORIGIN: error.origin}, str(error)
+            )
+            return
         except DLedgerError as error:
             connection.reply_error(command, error)
             return
@@ -233,6 +246,8 @@ class NameserverHandlers:
                 "bodyCrc32 does not match the body of the broker's registration; register again"
             )
         body = decode_register_broker(command.body, compressed=header.compressed)
+        origin = decode_origin(header.origin)
+        generation = self._check_generation(header.broker_name, origin or GroupOrigin())
         outcome = self._routes.register(
             Registration(
                 cluster=header.cluster_name,
@@ -241,6 +256,7 @@ class NameserverHandlers:
                 address=header.broker_address,
                 ha_address=header.ha_server_address,
                 term=header.term,
+                generation=generation,
                 shared_address=header.shared_address,
                 incarnation=header.incarnation,
                 number=header.number,
@@ -253,7 +269,7 @@ class NameserverHandlers:
             ),
             self._now_ms(),
         )
-        tombstone = self._remember_group(header)
+        tombstone = self._remember_group(header, origin)
         if header.broker_id == LEADER_ID and header.incarnation:
             self._leaders[header.broker_name] = connection
         if outcome.is_new_member or outcome.is_new_leader:
@@ -275,8 +291,17 @@ class NameserverHandlers:
             response.ha_server_address = outcome.leader_ha_address
         return to_ext(response), self._key_values.order_topics()
 
-    def _remember_group(self, header: headers.RegisterBrokerHeader) -> str | None:
-        """Store a broker group's name and fence, and return its tombstone."""
+    def _check_generation(self, broker_name: str, origin: GroupOrigin) -> tuple[int, int]:
+        """Return a replica's generation, unless a greater one has had a leader."""
+        known = self._key_values.origin(broker_name)
+        if origin.generation < known.generation:
+            raise FormerGenerationError(broker_name, encode_origin(known))
+        return origin.generation
+
+    def _remember_group(
+        self, header: headers.RegisterBrokerHeader, origin: GroupOrigin | None
+    ) -> str | None:
+        """Store a broker group's name, generation and fence, and return its tombstone."""
         name, key_values, fence_id = header.broker_name, self._key_values, str(header.fence_id)
         tombstone = fence_id if header.is_fenced else key_values.tombstone(name)
         if header.is_fenced is False and tombstone == fence_id:
@@ -290,7 +315,8 @@ class NameserverHandlers:
                 "`dledger broker-group add`: broker_name=%s",
                 name,
             )
-        key_values.remember_group(name, header.cluster_name, tombstone, header.is_retired)
+        origin = origin if header.broker_id == LEADER_ID else None
+        key_values.remember_group(name, header.cluster_name, tombstone, header.is_retired, origin)
         return tombstone
 
     def _unregister(self, connection: Connection, command: Command) -> Reply:

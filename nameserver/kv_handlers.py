@@ -12,11 +12,13 @@ from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
     FENCED,
     FORGOTTEN_GROUPS_NAMESPACE,
+    GROUP_ORIGINS_NAMESPACE,
     ORDER_TOPIC_NAMESPACE,
     RETIRED,
     WRITE_WIPED_NAMESPACE,
 )
 from dledger.errors import DLedgerError, NotFoundError
+from dledger.group_origin import GroupOrigin, decode_origin, encode_origin
 from dledger.remoting import nameserver_headers as headers
 from dledger.remoting.bodies.lists import encode_kv_table
 from dledger.remoting.broker_groups import forgotten_ms_of, new_tombstone
@@ -79,7 +81,8 @@ class KeyValueHandlers:
         """Handle DELETE_KV_CONFIG.
 
         A broker group leaves a tombstone. By that, brokers tell `forget` from a lost table, and the
-        broker group learns that it must fence itself.
+        broker group learns that it must fence itself. Its generation is forgotten, so that a new
+        broker group can take its name.
         """
         header = command.header(headers.DeleteKvConfigHeader)
         is_group = header.namespace == BROKER_GROUPS_NAMESPACE
@@ -87,6 +90,7 @@ class KeyValueHandlers:
             earlier = self._table.find(FORGOTTEN_GROUPS_NAMESPACE, header.key)
             at_ms = self._clock.wall_ms() if earlier is None else forgotten_ms_of(earlier)
             self._table.put(FORGOTTEN_GROUPS_NAMESPACE, header.key, new_tombstone(at_ms))
+            self._table.delete(GROUP_ORIGINS_NAMESPACE, header.key)
         if self._table.delete(header.namespace, header.key) or is_group:
             self._save()
         return DONE
@@ -172,16 +176,29 @@ class KeyValueHandlers:
         """Return whether a broker group is stored as read-only because it was forgotten."""
         return self._table.find(WRITE_WIPED_NAMESPACE, broker_name) == FENCED
 
+    def origin(self, broker_name: str) -> GroupOrigin:
+        """Return the origin of the greatest generation in which a broker group has had a leader."""
+        return (
+            decode_origin(self._table.find(GROUP_ORIGINS_NAMESPACE, broker_name)) or GroupOrigin()
+        )
+
     def remember_group(
-        self, broker_name: str, cluster: str, tombstone: str | None, is_retired: bool | None
+        self,
+        broker_name: str,
+        cluster: str,
+        tombstone: str | None,
+        is_retired: bool | None,
+        origin: GroupOrigin | None = None,
     ) -> None:
         """Persist a broker group's name, so that tools can find it while the group is down.
 
-        With a tombstone, it is stored as fenced. A failure is only logged, because it must not fail
-        the registration.
+        With a tombstone, it is stored as fenced. `origin` is that of its leader. A failure is only
+        logged, because it must not fail the registration.
         """
         table = self._table
         wanted = {BROKER_GROUPS_NAMESPACE: cluster, FORGOTTEN_GROUPS_NAMESPACE: tombstone}
+        if origin is not None:
+            wanted[GROUP_ORIGINS_NAMESPACE] = encode_origin(origin)
         if tombstone is not None or self.is_fenced(broker_name):
             wanted[WRITE_WIPED_NAMESPACE] = None if tombstone is None else FENCED
         elif is_retired is False and table.find(WRITE_WIPED_NAMESPACE, broker_name) == RETIRED:

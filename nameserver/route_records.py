@@ -26,6 +26,17 @@ class SupersededRegistrationError(RequestError):
     """A registration arrived after a newer registration of the same replica."""
 
 
+class FormerGenerationError(RequestError):
+    """A registration is from before a restore or a forced switch. `origin` is the current one."""
+
+    def __init__(self, broker_name: str, origin: str) -> None:
+        super().__init__(
+            f"{broker_name}: registration refused, because the broker group was restored or "
+            "switched by force without this replica"
+        )
+        self.origin = origin
+
+
 class StaleRegistrationError(RequestError):
     """A registration conflicts with a leader of the same or a higher term."""
 
@@ -75,6 +86,7 @@ class Registration:
     Attributes:
         broker_id: 0 for the leader, otherwise the follower's number + 1.
         term: The Raft term in which the replica took this role, or 0 if it sends none.
+        generation: The generation of its broker group, which outranks the term.
         shared_address: An address that moves from leader to leader, or "".
         incarnation: The replica's incarnation, which changes on every start, or 0 if it sends none.
         number: The sequence number of this registration within the incarnation.
@@ -92,6 +104,7 @@ class Registration:
     address: str
     ha_address: str = ""
     term: int = 0
+    generation: tuple[int, int] = (0, 0)
     shared_address: str = ""
     incarnation: int = 0
     number: int = 0
@@ -149,6 +162,7 @@ class MemberRow:
     address: str
     ha_address: str
     term: int
+    generation: tuple[int, int]
     incarnation: int
     number: int
     connection_id: int
@@ -167,6 +181,7 @@ class GroupRow:
     topics: dict[str, TopicConfig] = field(default_factory=dict)
     topics_version: tuple[int, DataVersion] | None = None
     is_edited: bool = False  # a registered topic was deleted from this nameserver
+    generation: tuple[int, int] = (0, 0)  # of `leader_term`
     leader_term: int = 0  # highest leader term registered; reset only if the group is recreated
     term_seen_ms: int = 0  # last contact with a replica that knows `leader_term`
     leader_address: str = ""  # leader of `leader_term`; kept after it is removed

@@ -8,9 +8,9 @@ Because dledger brokers elect their leader, five rules differ from Apache Rocket
 
 * Broker id 0 belongs to the registration with the highest Raft term. A deposed leader that is
   still running, or that returns, cannot take the route back (RocketMQ #1464).
-* A follower whose term is far below the leader's stays out of the routes until it has caught up.
-  It may be from before a restore, and would direct clients to the former broker group's leader.
-* As an exception, a lower term wins once all replicas that know the higher term have gone
+* A leader of a greater generation (`dledger.group_origin`) removes the replicas of earlier ones,
+  whatever their terms. The handlers refuse their further registrations.
+* A lower term also wins once all replicas that know the higher term have gone
   silent. The broker group is then assumed to have been recreated.
 * A broker group without a leader keeps its last known topics while any replica is registered, so
   that consumers still find the followers during an election.
@@ -30,7 +30,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from dledger.errors import FlowControlError, TopicNotFoundError
-from dledger.group_origin import is_before_restore
 from dledger.model import TopicConfig
 from dledger.net.addresses import split_address
 from nameserver.route_records import (
@@ -75,8 +74,7 @@ class RouteTable:
 
         Raises:
             StaleRegistrationError: Another replica has broker id 0 in the same or a higher term,
-                this address has since registered in a higher term, or a follower's term is far
-                below the leader's. The table is unchanged.
+                or this address has since registered in a higher term. The table is unchanged.
             SupersededRegistrationError: A newer registration of this replica has arrived. The
                 table is unchanged.
             FullRegistrationRequiredError: The incremental update does not apply. No route changed.
@@ -85,10 +83,10 @@ class RouteTable:
         group = self._groups.get(registration.broker_name)
         self._check_order(group, registration)
         self._check_limits(group, registration)
-        is_recreated = group is not None and self._is_recreated(group, registration, now_ms)
-        self._check_changes(None if is_recreated else group, registration)
-        if group is not None and is_recreated:
-            group = self._forget_lost(group, registration.term)
+        former = None if group is None else self._former_members(group, registration, now_ms)
+        self._check_changes(group if former is None else None, registration)
+        if group is not None and former is not None:
+            group = self._forget_former(group, former)
         if group is None:
             group = GroupRow(cluster=registration.cluster, broker_name=registration.broker_name)
             group.is_write_wiped = registration.broker_name in self._write_wiped
@@ -105,13 +103,10 @@ class RouteTable:
         if registration.broker_id == LEADER_ID:
             is_new_leader = replaced is None or replaced.address != registration.address
             group.cluster = registration.cluster
-            group.leader_term = registration.term
+            group.generation, group.leader_term = registration.generation, registration.term
             group.leader_address = registration.address
             group.shared_address = registration.shared_address
             topics_changed = self._take_topics(group, registration)
-            for member in list(group.members.values()):
-                if is_before_restore(member.term, registration.term):
-                    self._remove(group, member)
         if registration.term >= group.leader_term:
             group.term_seen_ms = now_ms
         leader = group.members.get(LEADER_ID)
@@ -309,6 +304,7 @@ class RouteTable:
             address=registration.address,
             ha_address=registration.ha_address,
             term=registration.term,
+            generation=registration.generation,
             incarnation=registration.incarnation,
             number=registration.number,
             connection_id=registration.connection_id,
@@ -368,6 +364,17 @@ class RouteTable:
                 f"{registration.broker_name}: register again with all topics"
             )
 
+    def _former_members(
+        self, group: GroupRow, registration: Registration, now_ms: int
+    ) -> list[MemberRow] | None:
+        """Return the replicas that a leader replaces with their terms, or None if terms decide."""
+        members = group.members.values()
+        if registration.broker_id == LEADER_ID and registration.generation > group.generation:
+            return [member for member in members if member.generation < registration.generation]
+        if self._is_recreated(group, registration, now_ms):
+            return [member for member in members if member.term > registration.term]
+        return None
+
     def _is_recreated(self, group: GroupRow, registration: Registration, now_ms: int) -> bool:
         """Return whether a leader with a lower term belongs to a recreated broker group.
 
@@ -377,22 +384,17 @@ class RouteTable:
         is_lower = registration.broker_id == LEADER_ID and 0 < registration.term < group.leader_term
         return is_lower and group.term_seen_ms + self._limits.expiry_ms // SILENCE_DIVISOR <= now_ms
 
-    def _forget_lost(self, group: GroupRow, term: int) -> GroupRow | None:
-        """Remove the replicas left over from before a broker group was recreated.
-
-        These are the replicas whose Raft term is higher than `term`, the new leader's term.
-        """
-        for member in [member for member in group.members.values() if member.term > term]:
+    def _forget_former(self, group: GroupRow, former: Iterable[MemberRow]) -> GroupRow | None:
+        """Remove the replicas and the term from before a broker group was replaced."""
+        for member in former:
             self._remove(group, member)
-        group.leader_term = 0
+        group.leader_term, group.topics_version = 0, None
         return self._groups.get(group.broker_name)
 
     def _check_terms(self, group: GroupRow, registration: Registration) -> None:
         """Refuse a registration that conflicts with a more recent leader election."""
         same_address = group.leader_address == registration.address
         if registration.broker_id != LEADER_ID:
-            if is_before_restore(registration.term, group.leader_term):
-                raise self._stale(group, registration)
             # A delayed registration as follower must not undo the same replica's later election.
             leader = group.members.get(LEADER_ID)
             if (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.access.permissions import ANY_USER, UPDATE, on_cluster
-from broker.cluster.raft_setup import describe
+from broker.cluster.raft_setup import check_standby_level, describe
 from broker.config import parse_address
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -64,19 +64,23 @@ class ReplicaHandlers:
 
     @handles(Code.ADD_REPLICA, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def add(self, connection: Connection, command: Command) -> None:
-        """Add a replica as a learner. It becomes a voter when it has caught up."""
+        """Add a standby, or a learner that becomes a voter when it has caught up."""
         header = command.header(AddReplicaHeader)
         for address in (header.address, header.raft_address):
             try:
                 parse_address(address)
             except ConfigError as error:
                 raise InvalidParameterError(str(error)) from error
-        changes = self._context.raft.changes
-        changed = await changes.add(header.replica_id, header.address, header.raft_address)
+        changes, is_standby = self._context.raft.changes, bool(header.is_standby)
+        if is_standby:
+            check_standby_level(self._context.store)
+        changed = await changes.add(
+            header.replica_id, header.address, header.raft_address, is_standby=is_standby
+        )
         self._context.audit(
             command,
-            f"added replica {header.replica_id}: address={header.address} "
-            f"raft_address={header.raft_address}",
+            f"added {'standby' if is_standby else 'replica'} {header.replica_id}: "
+            f"address={header.address} raft_address={header.raft_address}",
         )
         self._respond(connection, command, changed)
 

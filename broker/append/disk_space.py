@@ -210,6 +210,10 @@ class GroupSpace:
         others = (self.own, *self.peers.values())
         return not any(each is not None and self._is_larger(each, report) for each in others)
 
+    def is_too_small(self, name: str, report: DiskReport) -> bool:
+        """Return whether a replica's disk is short with a log for which this one has more room."""
+        return self._shortage(name, report) > 0 and self._is_larger(self.own, report)
+
     def early_deletion_vetoes(self) -> list[str]:
         """Return the voters that object to deleting messages before their retention ends."""
         reports = {self.own_id: self.own, **self.peers}

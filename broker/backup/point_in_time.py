@@ -14,16 +14,14 @@ from broker.backup.files import BackupError
 from broker.backup.replay import batches
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
+from broker.replicated.entry_times import time_of
 from broker.replicated.fence import SetFenced
-from broker.replicated.messages_command import HEAD
 from broker.replicated.move_command import MoveBuilder, decode_move, restamped
-from broker.replicated.state_machine import messages_of
 from dledger.message import stored_physical_offset
 from store.log.commit_log import CommitLog
 from store.state.snapshots import Snapshots
 
 _NEAR_ENTRIES = 1000
-_WITH_WALL_MS = (CommandType.COMPLETE_INPUT, CommandType.OUTPUTS_FORWARDED, CommandType.TIME_SEEN)
 
 
 class OutOfReachError(BackupError):
@@ -145,8 +143,5 @@ def dated_entries(log: CommitLog, first: int, last: int | None = None) -> Iterat
     last = log.last_index if last is None else min(last, log.last_index)
     for entries in batches(log, max(first, log.first_index), last):
         for entry in entries:
-            messages = messages_of(entry.body) if entry.body[0] >= 0x10 else None
-            if messages is not None:
-                yield entry.index, HEAD.unpack_from(messages)[6]
-            elif entry.body[0] in _WITH_WALL_MS and (wall_ms := decode_entry(entry.body).wall_ms):
-                yield entry.index, wall_ms
+            if (at_ms := time_of(entry.body)) is not None:
+                yield entry.index, at_ms

@@ -11,7 +11,6 @@ import hashlib
 import logging
 import shutil
 from pathlib import Path
-from typing import Final
 
 from broker.backup import forwarded_outputs
 from broker.backup.completeness import complete, drop_lost
@@ -53,9 +52,6 @@ from store.state.snapshots import SnapshotInfo, Snapshots
 
 logger = logging.getLogger(__name__)
 
-_TERM_EPOCH_S: Final = 1_600_000_000
-_FIRST_TERM_MAX: Final = 1 << 31  # heartbeat rounds need terms below 2**32
-
 
 def restore_replica(
     backup: Path,
@@ -77,7 +73,7 @@ def restore_replica(
         until_ms: Omit entries stored after this time. If None, restore the whole backup.
         ignores_clock_errors: Whether to use `until_ms` even if a clock was wrong around it.
         is_forgotten: Whether to fence the broker group, because the others continued without it.
-        restored_ms: The current time, which sets the first term. 0 continues the backup's terms.
+        restored_ms: The current time, which ranks the new broker group above former ones.
 
     Raises:
         BackupError: There is no backup, the data directory is in use, or `until_ms` is too
@@ -105,7 +101,7 @@ def restore_replica(
         manifest = _stage(found, config, until_ms, ignores_clock_errors)
         if is_forgotten:
             _fence(config, manifest.taken_ms)
-        _publish(found[-1].manifest, config, _first_term(restored_ms), is_new=is_new)
+        _publish(found[-1].manifest, config, restored_ms, is_new=is_new)
     except BaseException as error:
         discard_restored(config)
         if isinstance(error, CorruptRecordError):
@@ -255,24 +251,13 @@ def _open_log(config: BrokerConfig) -> CommitLog:
     return CommitLog.open(config.data_directory / STAGING / "log", log_config)
 
 
-def _first_term(restored_ms: int) -> int:
-    """Return a term that no earlier broker group of this name is likely to have reached.
-
-    Nameservers route to the leader with the highest term, and the former broker group has held an
-    unknown number of elections since the backup. It does not average one per second, so the term
-    follows the time. The hosts need not agree: the highest term prevails, as always in Raft.
-    """
-    return min(restored_ms // 1000 - _TERM_EPOCH_S, _FIRST_TERM_MAX)
-
-
-def _publish(manifest: Manifest, config: BrokerConfig, term: int, *, is_new: bool) -> None:
+def _publish(manifest: Manifest, config: BrokerConfig, restored_ms: int, *, is_new: bool) -> None:
     """Move the staged data into place, as a member of a group that follows the manifest's."""
     directory = config.data_directory
     staging = directory / STAGING
     with contextlib.closing(_open_log(config)) as log:
         log.record_start(log.offset_min)
-        log.save_vote(max(term, log.term), None)
-        write_joining(directory, _new_identity(manifest, config, log))
+        write_joining(directory, _new_identity(manifest, config, log, restored_ms))
     with store_errors(directory):
         for name in ("snapshots", "log"):
             (staging / name).rename(directory / name)
@@ -327,7 +312,10 @@ def _keep_newest_intact(snapshots: Snapshots) -> SnapshotInfo | None:
     return newest
 
 
-def _new_identity(manifest: Manifest, config: BrokerConfig, log: CommitLog) -> Joining:
+def _new_identity(
+    manifest: Manifest, config: BrokerConfig, log: CommitLog, restored_ms: int
+) -> Joining:
+    former = manifest.configuration.origin or GroupOrigin()
     first = manifest.configuration.next_incarnation
     members = tuple(
         GroupMember(
@@ -336,7 +324,8 @@ def _new_identity(manifest: Manifest, config: BrokerConfig, log: CommitLog) -> J
             incarnation=first + number,
             address=replica.address,
             raft_address=replica.raft_address,
-            is_voter=True,
+            is_voter=not replica.standby,
+            is_standby=replica.standby,
         )
         for number, replica in enumerate(config.replicas)
     )
@@ -346,7 +335,11 @@ def _new_identity(manifest: Manifest, config: BrokerConfig, log: CommitLog) -> J
         next_incarnation=first + len(members),
         members=members,
         is_settled=True,
-        origin=GroupOrigin(_restore_id(log, members)),
+        origin=GroupOrigin(
+            _restore_id(log, members),
+            restored_ms=max(restored_ms, former.restored_ms + 1),
+            restored_term=log.last_term,
+        ),
     )
     return Joining(config.replica_id, first + config.number, configuration)
 

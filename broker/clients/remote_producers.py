@@ -114,7 +114,10 @@ class RemoteProducers:
         self, header: PassToProducerHeader, ext: dict[str, object], body: bytes
     ) -> Command | None:
         fields = {**ext, **to_ext(header)}
-        for replica_id, progress in sorted(self._context.raft.peer_progress().items()):
+        raft = self._context.raft
+        # A standby is far away, and has only the producers that have yet to notice a switch.
+        standbys, followers = raft.configuration.standbys, raft.peer_progress().items()
+        for replica_id, progress in sorted(followers, key=lambda it: (it[0] in standbys, it[0])):
             address = self._context.address_of(replica_id)
             if address is None or not progress["connected"]:
                 continue

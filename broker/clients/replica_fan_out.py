@@ -56,9 +56,9 @@ class OtherReplicas:
             return response if response.code == ResponseCode.SUCCESS else None
 
         own = self._context.config.replica_id
-        members = self._context.raft.configuration.members
+        configuration = self._context.raft.configuration
         return [
             asyncio.create_task(query(member.address), name=f"ask-{member.id}")
-            for member in members
-            if member.id != own
+            for member in configuration.members
+            if member.id != own and member.id not in configuration.standbys
         ]

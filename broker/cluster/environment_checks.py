@@ -94,7 +94,7 @@ def warn_questionable_settings(config: BrokerConfig) -> None:
         )
     if not config.nameservers:
         logger.warning("the setting nameservers is empty: clients cannot find this replica")
-    if len(config.replicas) == 2:
+    if sum(not replica.standby for replica in config.replicas) == 2:
         logger.warning(
             "a broker group of two replicas becomes unavailable if either fails: use three"
         )

@@ -68,7 +68,9 @@ async def prefer_leader(
     preferred = PreferredLeader(replica_id, stable_s)
     while True:
         await asyncio.sleep(min(CHECK_INTERVAL_S, stable_s))
-        progress = raft.peer_progress() if raft.is_serving else {}
+        member = raft.configuration.member(replica_id)
+        may_lead = member is not None and not member.is_standby
+        progress = raft.peer_progress() if raft.is_serving and may_lead else {}
         if not preferred.observe(
             clock.monotonic(), commit_index=raft.commit_index, progress=progress
         ):

@@ -16,14 +16,15 @@ Every host has the same file, and each process reads its own entry:
     id = "broker-a-0"
     address = "10.0.0.1:10911"
     raft_address = "10.0.0.1:10912"
+    site = "east"                            # optional, like `standby = true`
     metrics_port = 10913
 
     [broker.store]
     retention_hours = 168.0
 
-Every key other than names and addresses is a `broker.toml` setting. It applies to all replicas
-under `[broker]`, to one broker group in `[[groups]]`, and to one replica in `[[groups.replicas]]`.
-This module passes such keys through, so a new broker setting needs no change here.
+Every key other than names, addresses and sites is a `broker.toml` setting. It applies to all
+replicas under `[broker]`, to one broker group in `[[groups]]`, and to one replica in
+`[[groups.replicas]]`. Such keys are passed through, so a new broker setting needs no change here.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Literal
 
-from broker.config import REPLICA_ID, BrokerConfig, check_variables, parse_address
+from broker.config import REPLICA_ID, BrokerConfig, check_site, check_variables, parse_address
 from broker.disk.join_marker import JOIN_FILE
 from dledger.config import build_config, change_config, config_keys, find_key, read_toml
 from dledger.errors import ConfigError
@@ -47,6 +48,7 @@ _PLAN_OWNED_KEYS = {
     "replica_id": "must not be set: it is taken from the replica's id",
 }
 _ADDRESSES = ("id", "address", "raft_address")
+_MEMBER_KEYS = (*_ADDRESSES, "site", "standby")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,15 +58,18 @@ class NameserverEntry:
     Attributes:
         id: Unique in the cluster; also the name of the nameserver's directory.
         address: The address that clients and brokers connect to.
+        site: The nameserver's data centre or zone, if the plan has sites.
     """
 
     id: str
     address: str
+    site: str = ""
 
     def __post_init__(self) -> None:
         if not REPLICA_ID.fullmatch(self.id):
             raise ConfigError("id", self.id, "must be 1 to 127 letters, digits, '.', '_' or '-'")
         parse_address(self.address, "address")
+        check_site(self.site)
 
     @property
     def host(self) -> str:
@@ -259,12 +264,15 @@ class ClusterPlan:
     def replicas(self) -> Iterator[ReplicaEntry]:
         """Yield every replica with its merged settings."""
         for group in self.groups:
-            members = [{key: entry[key] for key in _ADDRESSES} for entry in group["replicas"]]
+            members = [
+                {key: entry[key] for key in _MEMBER_KEYS if key in entry}
+                for entry in group["replicas"]
+            ]
             nameservers = {"nameservers": [entry.address for entry in self.nameservers]}
             shared = {name: value for name, value in group.items() if name != "replicas"}
             common = _merged({**nameservers, **self.broker}, shared)
             for entry in group["replicas"]:
-                own = {name: value for name, value in entry.items() if name not in _ADDRESSES}
+                own = {name: value for name, value in entry.items() if name not in _MEMBER_KEYS}
                 identity = {
                     "cluster_name": self.cluster_name,
                     "replica_id": entry["id"],

@@ -17,12 +17,12 @@ from broker.config import BrokerConfig, parse_address
 from broker.disk.join_marker import Joining, read_joining, record_start
 from broker.disk.snapshot_install import Installer
 from broker.replicated.commands import encode_raise_level
-from broker.replicated.feature_levels import NEWEST
+from broker.replicated.feature_levels import NEWEST, Level, LevelTooLowError
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.topic_groups import is_seeding
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, StoreError
-from dledger.group_origin import GroupOrigin, is_before_restore
+from dledger.group_origin import GroupOrigin
 from dledger.raft.engine import Engine
 from dledger.raft.member_configuration import Configuration, Member, bootstrap
 from dledger.raft.membership import has_applied_entries
@@ -46,6 +46,8 @@ def first_configuration(config: BrokerConfig) -> Configuration:
             number=number,
             address=replica.address,
             raft_address=replica.raft_address,
+            is_voter=not replica.standby,
+            is_standby=replica.standby,
         )
         for number, replica in enumerate(config.replicas)
     ]
@@ -68,6 +70,7 @@ def describe(
                 address=member.address,
                 raft_address=member.raft_address,
                 is_voter=member.is_voter,
+                is_standby=member.is_standby,
             )
             for member in configuration.members
         ),
@@ -85,6 +88,12 @@ def _to_raft_configuration(configured: GroupConfiguration) -> Configuration:
         index=configured.index,
         term=configured.term,
     )
+
+
+def check_standby_level(store: StateStore) -> None:
+    """Raise `LevelTooLowError` if a replica may run a version that takes standbys for learners."""
+    if store.level < Level.DATA_IN_LOG:
+        raise LevelTooLowError("a standby or a switch", Level.DATA_IN_LOG, store.level)
 
 
 def make_raft(
@@ -179,8 +188,8 @@ def _check_intact(config: BrokerConfig, log: CommitLog, joining: Joining | None)
                 f"{directory} has lost its log, and with it acknowledged messages: {rebuild}"
             )
     elif joining is None:
-        if is_before_restore(log.last_term, log.term):
-            raise StoreError(f"{directory} was restored, but has lost its join file: {remedy}")
+        if 0 < log.last_term < log.term and log.voted_for is None:
+            raise StoreError(f"{directory} has lost its join file or log/members: {remedy}")
     elif joining.has_started:
         raise StoreError(f"{directory} has lost log/members: {rebuild}")
     else:

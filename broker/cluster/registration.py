@@ -3,7 +3,8 @@
 Nameservers are independent of each other, so each has its own task. A replica registers when its
 role or topics change, after a lost connection, and every few seconds. It uses broker id 0 only
 while serving as leader. The registration includes the term, and a nameserver never lets an older
-term replace a newer one.
+term replace a newer one. It also includes the origin, and a nameserver refuses an older generation,
+which thereby learns that it was replaced. A standby does not register.
 
 Only the leader sends topics. With thousands of topics, sending all of them on each change would
 dominate the cost of broker and nameserver. A nameserver that supports incremental registration
@@ -28,13 +29,14 @@ from broker.cluster.fencing import replicate_fence, reported_fence, reported_ret
 from broker.cluster.leader_address import SharedAddress
 from broker.context import BrokerContext
 from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.feature_levels import Level
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from dledger.access.user_sync import SharedUser, encode_users
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import EXT_ORIGIN, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
-from dledger.group_origin import is_before_restore
+from dledger.group_origin import GroupOrigin, decode_origin, encode_origin
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.config_tables import DataVersion, RegisterBrokerBody
 from dledger.remoting.bodies.lists import decode_kv_table
@@ -157,7 +159,7 @@ class Registrar(Service):
         self._changes = ChangedTopics()
         self._topics_changed_ms = context.boot_ms
         self._users_version = 0
-        self._sent_term = 0
+        self._standing = self._current_standing()
         self._numbers = itertools.count(1)
         # Cached body with all topics. With thousands of topics, encoding dominates the cost.
         self._body: tuple[DataVersion, bytes] | None = None
@@ -223,10 +225,11 @@ class Registrar(Service):
         """Register as the leader immediately."""
         self._role_changed()
 
-    def on_leader_changed(self, leader_id: str | None, term: int) -> None:
-        """Register again if the nameservers would drop this replica for its former term."""
-        if is_before_restore(self._sent_term, term):
-            self.register_soon()
+    def members_changed(self) -> None:
+        """Register again if this replica's generation has changed, or whether it is a standby."""
+        if (standing := self._current_standing()) != self._standing:
+            self._standing = standing
+            self._role_changed()
 
     def on_stopped_serving(self) -> None:
         """Register as a follower immediately."""
@@ -242,6 +245,16 @@ class Registrar(Service):
             remark = f" request type {command.code} not supported"
             connection.reply(command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, None, remark)
 
+    def _current_standing(self) -> tuple[bool, tuple[int, int]]:
+        origin = self._context.raft.identity.origin or GroupOrigin()
+        return self._context.is_standby, origin.generation
+
+    def _reported_origin(self) -> str | None:
+        """Return the origin, unless the next leader may run a version that does not report it."""
+        context, origin = self._context, self._context.raft.identity.origin
+        is_early = context.raft.is_serving and context.store.level < Level.DATA_IN_LOG
+        return encode_origin(origin) if origin and any(origin.generation) and not is_early else None
+
     def _role_changed(self) -> None:
         for target in self._targets:
             target.sent_users_version = None  # the previous leader may have sent another version
@@ -254,6 +267,10 @@ class Registrar(Service):
             # Clear before reading the state, so a concurrent change triggers another round.
             target.wanted.clear()
             target.role_changed.clear()
+            if self._context.is_standby:
+                await self._withdraw(target)
+                await target.wanted.wait()
+                continue
             is_whole = target.known is None
             body, version = self._body_for(target)
             reason = await self._register(target, body, version)
@@ -270,6 +287,12 @@ class Registrar(Service):
                 # A role change does not shorten the backoff: the nameserver is failing anyway.
                 await asyncio.sleep(pause_s)
                 pause_s = min(pause_s * 2, RETRY_MAX_S)
+
+    async def _withdraw(self, target: _Target) -> None:
+        if target.is_known is not None:
+            target.is_known = target.known = None
+            self._context.counters.nameservers.pop(target.address, None)
+            await self._unregister(target.address, self._context.config.timing.register_timeout_s)
 
     async def _register(self, target: _Target, body: bytes, version: DataVersion) -> str:
         """Register once. Return the reason for a failure, or "" on success."""
@@ -289,8 +312,9 @@ class Registrar(Service):
             is_fenced=reported_fence(self._context),
             is_retired=reported_retirement(self._context),
             fence_id=fence.stored.fence_id or None,
+            origin=self._reported_origin(),
         )
-        target.known, self._sent_term = None, header.term
+        target.known = None
         try:
             response = await self._client.request(
                 target.address,
@@ -299,6 +323,8 @@ class Registrar(Service):
                 body,
                 self._context.config.timing.register_timeout_s,
             )
+            if (routed := decode_origin(response.ext.get(EXT_ORIGIN))) is not None:
+                self._context.raft.on_routed(routed)
             if response.code != ResponseCode.SUCCESS:
                 return f"code {response.code}: {response.remark}"
             result = response.header(RegisterBrokerResponse)

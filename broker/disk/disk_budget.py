@@ -88,6 +88,13 @@ class DiskBudget:
         await self.poll_peers()
         return self.measure().may_lead(replica_id)
 
+    async def short_replicas(self, replica_ids: Iterable[str]) -> list[str]:
+        """Return those of some replicas whose disks are known to be too small for the log."""
+        names = list(replica_ids)
+        reports = zip(names, await asyncio.gather(*map(self._fetch_report, names)), strict=True)
+        space = self.measure()
+        return [name for name, report in reports if report and space.is_too_small(name, report)]
+
     async def has_room_to_move(self, size_bytes: int) -> bool:
         """Return whether messages can be moved. Wait briefly for followers that are deleting."""
         context = self._context

@@ -1,6 +1,7 @@
 """The join file, which prepares a data directory to join an existing broker group.
 
     DATA/join        JSON: this replica's identity, and the membership as reported by the leader
+    DATA/rejoin      the same, while the replica's former data has yet to be moved aside
 
 The commands that add, rebuild or restore a replica write the file. It is read only while the log is
 new; afterwards the log's own files hold the identity. Any previous data stays in `DATA/old-<time>/`
@@ -22,6 +23,7 @@ from store.durable_io import make_directory, replace_file, sync_directory
 from store.state.lmdb_env import store_errors
 
 JOIN_FILE: Final = "join"
+REJOIN_FILE: Final = "rejoin"
 STAGING: Final = "staging"  # where a restore builds the data, and a backup its new files
 # The entries of a data directory that hold a replica's data.
 DATA_NAMES: Final = ("log", "state", "snapshots", MARKER, DONE_MARKER, JOIN_FILE)
@@ -78,8 +80,26 @@ def write_joining(directory: Path, joining: Joining) -> None:
     is_new = not directory.exists()
     with store_errors(directory):
         make_directory(directory)
+        (directory / REJOIN_FILE).unlink(missing_ok=True)  # its incarnation is outdated
         replace_file(directory / JOIN_FILE, msgspec.json.encode(joining))
         chown_to_parent(directory if is_new else directory / JOIN_FILE)
+
+
+def begin_rejoining(directory: Path, joining: Joining) -> None:
+    """Record the identity with which a replica starts anew. Durability: synced on return."""
+    with store_errors(directory):
+        replace_file(directory / REJOIN_FILE, msgspec.json.encode(joining))
+
+
+def finish_rejoining(directory: Path, stamp: str) -> Path | None:
+    """Complete `begin_rejoining`, if it was called. Return where the former data was moved."""
+    if not (directory / REJOIN_FILE).exists():
+        return None
+    aside = move_aside(directory, stamp)
+    with store_errors(directory):
+        (directory / REJOIN_FILE).rename(directory / JOIN_FILE)
+        sync_directory(directory)
+    return aside
 
 
 def record_start(directory: Path) -> None:

@@ -72,6 +72,7 @@ class TopicLocator:
         addresses = {
             LEADER_ID if member.id == raft.leader_id else member.number + 1: member.address
             for member in raft.configuration.members
+            if member.id not in raft.configuration.standbys
         }
         return TopicLocation(
             config.broker_name, topic, await self._resolve_grpc_addresses(addresses)

@@ -33,9 +33,9 @@ class Health:
     async def why_not_ready(self) -> str:
         """Return the reason why this replica is not ready, or "" if it is ready.
 
-        A replica is ready if its broker group has a leader, it is a voter, and it has applied every
-        entry that was committed when the check began. A rolling restart that waits for readiness
-        before stopping the next replica always leaves a majority with all entries.
+        A replica is ready if its broker group has a leader, it is a voter or a standby, and it has
+        applied every entry that was committed when the check began. A rolling restart that waits
+        for readiness before stopping the next replica always leaves a majority with all entries.
         """
         context, raft = self._context, self._context.raft
         leader = raft.leader_id
@@ -44,7 +44,7 @@ class Health:
         if raft.is_serving:
             return ""
         member = context.member
-        if member is None or not member.is_voter:
+        if member is None or not (member.is_voter or member.is_standby):
             return "not a voter yet: still catching up"
         if leader == context.config.replica_id:
             return "is the leader, but is not serving at the moment"

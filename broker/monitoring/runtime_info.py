@@ -21,6 +21,7 @@ from broker.context import BrokerContext
 from broker.forwarding import Forwarder
 from broker.handler_registry import HandledBy, handles
 from broker.monitoring.client_limits import client_limit_findings
+from broker.monitoring.standby_lag import standby_lags
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
 from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
@@ -166,7 +167,7 @@ class InfoHandlers:
         leader = context.address_of(raft.leader_id)
         now_ms = context.clock.wall_ms()
         certificate_days = days_left(context.config.tls)
-        failing = context.tasks.health.failing()
+        failing, origin = context.tasks.health.failing(), raft.identity.origin
         client_limits = list(client_limit_findings(context, self._forwarder))
         values: dict[str, object] = {
             "brokerVersionDesc": "dledger",
@@ -201,6 +202,13 @@ class InfoHandlers:
             "raftConfigurationIndex": raft.configuration.index,
             "raftVoters": ";".join(raft.configuration.voters),
             "raftLearners": ";".join(raft.configuration.learners),
+            "raftStandbys": ";".join(raft.configuration.standbys),
+            "raftLeavingVoters": ";".join(raft.configuration.leaving_voters),
+            "raftSwitchedMs": origin.switched_ms if origin else 0,
+            "site": context.config.replica.site,
+            "standbyLags": msgspec.json.encode(
+                {name: lag._asdict() for name, lag in standby_lags(context).items()}
+            ).decode(),
             "raftPendingBytes": raft.pending_bytes,
             "commitIndex": raft.commit_index,
             "appliedIndex": raft.applied_index,
@@ -271,7 +279,7 @@ class InfoHandlers:
 def _membership(member: Member | None) -> str:
     if member is None:
         return "none"
-    return "voter" if member.is_voter else "learner"
+    return "voter" if member.is_voter else "standby" if member.is_standby else "learner"
 
 
 def _text(value: object) -> str:

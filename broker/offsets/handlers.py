@@ -140,6 +140,8 @@ class OffsetHandlers:
         * a commit for a topic that has since been deleted and re-created
         * a conditional commit (header field EXT_ONLY) whose condition does not hold
 
+        An offset that may predate a forced switch is lowered; see `Rewinds`.
+
         Raises:
             DLedgerError: The request was refused.
         """
@@ -161,6 +163,12 @@ class OffsetHandlers:
             return
 
         offset = header.commit_offset
+        if EXT_BY_HAND not in command.ext:
+            key = header.consumer_group, topic.topic_id, header.queue_id
+            rewound = self._context.rewinds.target(
+                connection.id, key, topic, offset, header.offset_epoch
+            )
+            offset = offset if rewound is None else rewound
         if self._skips_future_messages(topic, header.queue_id, offset):
             raise self._beyond_end_error(topic, header.queue_id, offset)
 

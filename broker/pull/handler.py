@@ -305,7 +305,7 @@ class PullHandlers(Service):
     def _may_need_leader(self, pull: Pull) -> bool:
         """Return whether a pull may have to be forwarded, which a deferred one cannot be."""
         expiry = self._expired.filter_for(pull.group, pull.topic)
-        return not self._context.raft.is_serving and (expiry is not None or self._is_fenced(pull))
+        return not self._context.raft.is_serving and (expiry is not None or self._is_outdated(pull))
 
     def _needs_leader(self, outcome: Outcome) -> bool:
         """Return whether a follower would act on a reset or time to live that may be outdated."""
@@ -346,6 +346,20 @@ class PullHandlers(Service):
     def _is_fenced(self, pull: Pull) -> bool:
         return is_fenced(self._context.store.rows, pull.queue_key, pull.offset_epoch)
 
+    def _rewound_offset(self, pull: Pull) -> int | None:
+        """Return where a pull must continue because its offset may predate a forced switch."""
+        return self._context.rewinds.target(
+            pull.connection.id,
+            pull.queue_key,
+            pull.topic,
+            pull.offset,
+            pull.offset_epoch,
+            is_pull=True,
+        )
+
+    def _is_outdated(self, pull: Pull) -> bool:
+        return self._is_fenced(pull) or self._rewound_offset(pull) is not None
+
     def _is_replaying(self) -> bool:
         """Return whether entries that were in the log at startup remain to be applied.
 
@@ -359,12 +373,12 @@ class PullHandlers(Service):
         return self._replay_to > 0
 
     def _is_cut_off(self) -> bool:
-        """Return whether this replica has not had a leader recently.
+        """Return whether this replica is a standby, or has not had a leader recently.
 
-        It may have missed a restore. Its messages would then move a consumer past the restored
-        broker group's messages at the same offsets.
+        It may have missed a restore or a forced switch. Its messages would then move a consumer
+        past the new generation's messages at the same offsets.
         """
-        return self._context.raft.leaderless_s > LEADERLESS_S
+        return self._context.raft.leaderless_s > LEADERLESS_S or self._context.is_standby
 
     def _lacks_log(self) -> bool:
         """Return whether the log has yet to catch up with an installed snapshot."""
@@ -437,6 +451,8 @@ class PullHandlers(Service):
             # in the log yet, so do not advance the client to the end of the queue.
             status = "OFFSET_OVERFLOW_ONE"
             return Outcome(ResponseCode.PULL_NOT_FOUND, status, start, offset_min, start)
+        if (rewound := self._rewound_offset(pull)) is not None:
+            return Outcome(ResponseCode.PULL_OFFSET_MOVED, _RESET_REMARK, rewound, *bounds)
         if self._is_fenced(pull):
             moved = store.consumer_offset(pull.group, pull.topic.name, pull.queue_id) or 0
             return Outcome(ResponseCode.PULL_OFFSET_MOVED, _RESET_REMARK, moved, *bounds)
@@ -600,7 +616,7 @@ class PullHandlers(Service):
         if (
             header.sys_flag & _COMMIT_OFFSET
             and header.commit_offset >= 0
-            and not self._is_fenced(pull)
+            and not self._is_outdated(pull)
         ):
             self._commit_offset(
                 header.consumer_group, topic.name, header.queue_id, header.commit_offset

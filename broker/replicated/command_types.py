@@ -48,6 +48,7 @@ class CommandType(IntEnum):
     CHANGE_ACCESS = 0x61
     SET_FENCED = 0x62
     SET_RETIRED = 0x63
+    REWIND_CONSUMERS = 0x64
     PUT_DEDUP_IDS = 0x70
     EXPIRE_DEDUP_IDS = 0x71
     ADD_DEDUP_PEERS = 0x72

@@ -54,6 +54,8 @@ _Offset = Annotated[int, msgspec.Meta(ge=0, le=0x7FFF_FFFF_FFFF_FFFF)]
 Key = tuple[str, int, int]  # group, topic id, queue id
 # The row with the newest epoch, so that none is used again after a group was deleted.
 _NEWEST: Final[Key] = ("", 0, 0)
+# The row with the lowest epoch of any queue, which a forced switch raises.
+LOWEST: Final[Key] = ("", 0, 1)
 
 
 class ResetOffsets(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -92,16 +94,13 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
     if batch.level >= Level.TOPIC_POLICIES:
         for queue_id, event in command.events:
             history_table.apply_event(batch, command.group, topic.topic_id, queue_id, event)
-    group = command.group.encode()
     # After a skip, the members keep what they have processed beyond the skipped message.
     skips = {queue_id for queue_id, event in command.events if event.kind == EventKind.SKIPPED}
     for queue_id, offset in command.offsets:
-        key = consumer_offset_key(group, topic.topic_id, queue_id)
-        batch.rows.put(OFFSET_RESETS, key, CONSUMER_OFFSET.pack(offset))
+        key = command.group, topic.topic_id, queue_id
+        put_pending(batch.rows, key, offset)
         if batch.level >= Level.DATA_IN_LOG and queue_id not in skips:
-            epoch = _EPOCH.pack(offset_epoch(batch.rows, _NEWEST) + 1)
-            batch.rows.put(OFFSET_EPOCHS, key, epoch)
-            batch.rows.put(OFFSET_EPOCHS, consumer_offset_key(b"", *_NEWEST[1:]), epoch)
+            put_epoch_row(batch.rows, key, _next_epoch(batch.rows))
         changed.append((topic.topic_id, queue_id))
         if batch.level >= Level.USERS:
             restart_popping(batch.rows, queue_key(command.group, topic.topic_id, queue_id))
@@ -111,6 +110,22 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
         ConsumerOffset(command.group, command.topic, queue_id, offset)
         for queue_id, offset in command.offsets
     )
+
+
+def put_pending(rows: RowChanges, key: Key, offset: int) -> None:
+    """Record that the members of a consumer group have yet to move to an offset."""
+    rows.put(OFFSET_RESETS, _row_key(key), CONSUMER_OFFSET.pack(offset))
+
+
+def raise_all_epochs(rows: RowChanges, epoch_min: int) -> None:
+    """Give every consumer group's offset in every queue a new epoch, of at least `epoch_min`."""
+    put_epoch_row(rows, LOWEST, _next_epoch(rows, epoch_min))
+
+
+def _next_epoch(rows: RowChanges, epoch_min: int = 0) -> int:
+    epoch = max(read_epoch_row(rows, _NEWEST) + 1, epoch_min)
+    put_epoch_row(rows, _NEWEST, epoch)
+    return epoch
 
 
 def apply_followed(
@@ -139,9 +154,22 @@ def is_pending(rows: RowReader | RowChanges, group: str, topic_id: int, queue_id
 
 def offset_epoch(rows: RowReader | RowChanges, key: Key) -> int:
     """Return the epoch of a consumer group's latest reset in a queue, or 0 without one."""
-    group, topic_id, queue_id = key
-    raw = rows.get(OFFSET_EPOCHS, consumer_offset_key(group.encode(), topic_id, queue_id))
+    return max(read_epoch_row(rows, key), read_epoch_row(rows, LOWEST))
+
+
+def read_epoch_row(rows: RowReader | RowChanges, key: Key) -> int:
+    """Return the number in a row of `offset_epochs`, or 0 if there is no such row."""
+    raw = rows.get(OFFSET_EPOCHS, _row_key(key))
     return 0 if raw is None else int(_EPOCH.unpack(raw)[0])
+
+
+def put_epoch_row(rows: RowChanges, key: Key, number: int) -> None:
+    """Store a number in a row of `offset_epochs`."""
+    rows.put(OFFSET_EPOCHS, _row_key(key), _EPOCH.pack(number))
+
+
+def _row_key(key: Key) -> bytes:
+    return consumer_offset_key(key[0].encode(), key[1], key[2])
 
 
 def is_fenced(rows: RowReader, key: Key, epoch: int | None) -> bool:

@@ -501,6 +501,13 @@ def attached_ack(ack: Ack) -> AttachedCommand:
     return AttachedCommand(ATTACHED_ACK, _encode_ack(ack))
 
 
+def attached_ack_count(attached: DecodedAttachedCommand) -> int:
+    """Return the number of copies that an `attached_ack` is stored with; 0 for other commands."""
+    if attached.kind != ATTACHED_ACK:
+        return 0
+    return unpack_bits(_decode_ack(attached.payload).bits).bit_count()
+
+
 def attached_final_ack(ack: Ack) -> AttachedCommand:
     """Return a command that acks one message, even if an earlier entry has changed its lease."""
     return AttachedCommand(ATTACHED_FINAL_ACK, _encode_ack(ack))

@@ -136,6 +136,11 @@ def attached_end(half_offset: int, outcome: Outcome) -> AttachedCommand:
     return AttachedCommand(AttachedKind.END_HALF, _END.pack(outcome, half_offset))
 
 
+def attached_end_offset(attached: DecodedAttachedCommand) -> int | None:
+    """Return the half offset of an `attached_end`; None for other commands."""
+    return _END.unpack(attached.payload)[1] if attached.kind == AttachedKind.END_HALF else None
+
+
 def apply_attached(rows: RowChanges, attached: DecodedAttachedCommand) -> None:
     """Open or end a transaction, atomically with the message stored by the same log entry."""
     if attached.kind == AttachedKind.OPEN_HALF:

@@ -19,11 +19,11 @@ from cli.errors import CommandError, UsageError
 from cli.options import JsonOption, NameserverOption, nameservers
 from cli.output import is_output_terminal, print_notice, terminal_bytes, write_out
 from cli.runner import check_broker_groups
-from cli.streams.json_output import json_line
 from cli.streams.shutdown import ShutdownSignals
 from cli.streams.wait_notices import WaitReporter
 from dledger.errors import DLedgerError, InvalidParameterError, NotFoundError, OffsetOutOfRangeError
 from dledger.lite import WILDCARD, check_subscribed_name
+from dledger.message.json_format import json_line
 from dledger.model import ConsumeFrom, MessageQueue
 
 if TYPE_CHECKING:

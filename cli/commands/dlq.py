@@ -12,9 +12,9 @@ from cli.operations.replay import ReplayJob, ReplayResult, dead_letter_queues, r
 from cli.options import JsonOption, NameserverOption, YesOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
 from cli.runner import check_retry_topic, run_admin, unseen_consumers_notice
-from cli.streams.json_output import message_to_json
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.escaping import escape_line
+from dledger.message.json_format import message_to_json
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin

@@ -18,9 +18,9 @@ from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
 from cli.output import print_body, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
-from cli.streams.json_output import message_to_json
 from dledger.errors import NotFoundError, RouteNotFoundError
 from dledger.escaping import escape_line
+from dledger.message.json_format import message_to_json
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin

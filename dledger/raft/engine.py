@@ -25,12 +25,14 @@ before it has synced them, and counts an acknowledgement only up to its own dura
 the quorum always includes the leader. No replica applies an entry before it is durable locally.
 
 Flow control. The bytes in flight to each follower are limited to `window_bytes`. Followers outside
-the quorum may receive entries late (`replication.DeferredFollowers`).
+the quorum may receive entries late (`replication.DeferredFollowers`). Standbys receive them once
+per heartbeat interval, so that they cost the leader little and nothing waits for them.
 
 Elections. A replica wins a pre-vote before it increments its term. Learners never campaign, but
 they do respond to vote requests: a learner may not know yet that it was promoted. The candidate
 counts only the voters of its own configuration. A replica with an empty log needs the pre-votes of
-all voters: it cannot tell a new broker group from one whose other replicas have lost their data.
+all voters and standbys: it cannot tell a new broker group from one whose other replicas have lost
+their data.
 
 Snapshots. A follower that needs compacted entries receives a snapshot in pieces, followed by the
 first entry of the leader's log. It installs both atomically: its log then starts with that entry,
@@ -42,7 +44,8 @@ snapshot covers the earlier ones.
 Membership. The latest configuration in the log is in effect, committed or not. The leader is always
 a voter of its own configuration, because it transfers leadership before it is removed. A replica
 that is being removed never receives the entry that removes it, so it can still be elected if that
-entry is not committed.
+entry is not committed. For the same reason, a voter learns of its demotion only once that is
+committed.
 
 Damage. A step that needs a damaged entry is dropped like a lost message, and repeated once the
 entry is repaired (`RepairPendingError`). A damaged entry never counts as absent or conflicting.
@@ -69,6 +72,7 @@ from dledger.errors import (
     RepairPendingError,
     invariant,
 )
+from dledger.group_origin import LogPosition
 from dledger.raft.config import RaftConfig
 from dledger.raft.interfaces import EngineHost, LogStorage
 from dledger.raft.member_configuration import (
@@ -113,6 +117,8 @@ APPLY_COUNT_MIN: Final = 512
 APPLY_BACKLOG_HIGH: Final = 10_000
 _YIELD_FACTOR: Final = 3  # a yielding follower pauses for this multiple of its last batch
 BLOCKED_WAIT_S: Final = 3.0  # how long a replica leads while it cannot apply or sync
+# A replica that starts lets its standbys report a forced switch before it campaigns.
+STANDBY_CONTACT_S: Final = 1.5
 
 
 class Engine(SyncObjAdapter):
@@ -159,6 +165,9 @@ class Engine(SyncObjAdapter):
         self._peers: dict[str, Peer] = {}  # members of any configuration that may take effect
         self._targets: dict[str, Peer] = {}  # peers in the current configuration
         self._incarnations: dict[str, int] = {}
+        self._standbys: frozenset[str] = frozenset()
+        self._standbys_due_at = 0.0
+        self._standbys_index = 0  # standbys may receive entries up to here
         self._deferred = DeferredFollowers(config, self._voters_outside_quorum)
         self._announced_commit_index = 0
         self._commits_held_until = float("-inf")
@@ -178,6 +187,7 @@ class Engine(SyncObjAdapter):
         self._freeze_time()
         super().__init__(replica_id, config, log, host.send)
         self._members_changed()
+        self._campaign_from = self._time.now + STANDBY_CONTACT_S if self._standbys else 0.0
 
     def restore(self, applied_index: int, catch_up_index: int = 0) -> None:
         """Resume from the state machine's durable applied index, so no entry is applied twice.
@@ -370,6 +380,11 @@ class Engine(SyncObjAdapter):
         """Return the index of the last log entry."""
         return self._log.last_index
 
+    def position(self) -> LogPosition:
+        """Return the end of the log, and how far this replica knows it to be committed."""
+        committed = max(self.commit_index, self.last_applied, self._membership.committed.index)
+        return LogPosition(self._log.last_term, self._log.last_index, committed)
+
     def unapplied(self) -> int:
         """Return the number of committed entries that are not applied yet."""
         return self.commit_index - self.last_applied
@@ -402,14 +417,27 @@ class Engine(SyncObjAdapter):
         return {"snapshot_index": index, "snapshot_bytes": outgoing.confirmed}
 
     def responsive_followers(self) -> list[Progress]:
-        """Return the progress of the connected followers that responded recently. Leader only."""
+        """Return the progress of the voters and learners that responded recently. Leader only."""
         response_times = self.last_response_time
         since = self._time.now - self._config.election_timeout_max_ms / 1000
         return [
             self._progress[name]
             for name, peer in self._targets.items()
-            if peer in self.connected_peers and response_times[peer] > since
+            if peer in self.connected_peers
+            and response_times[peer] > since
+            and name not in self._standbys
         ]
+
+    def able_followers(self) -> set[str]:
+        """Return the followers that respond, and can store and apply entries. Leader only."""
+        since = self._time.now - self._config.check_quorum_ms / 1000
+        return {
+            name
+            for name, peer in self._targets.items()
+            if peer in self.connected_peers
+            and self.last_response_time[peer] > since
+            and not (self._progress[name].is_full or self._progress[name].is_blocked)
+        }
 
     def full_replicas(self) -> list[str]:
         """Return the replicas whose full disks prevent a quorum, usually none. Leader only.
@@ -438,10 +466,16 @@ class Engine(SyncObjAdapter):
 
     def _can_campaign(self) -> bool:
         """Return whether this replica is a voter, and is the only one or connected to another."""
+        if self._time.now < self._campaign_from and self._are_standbys_unknown():
+            return False
         voters = self.other_voters
         return self._membership.is_voter and (
             not voters or not voters.isdisjoint(self.connected_peers)
         )
+
+    def _are_standbys_unknown(self) -> bool:
+        """Return whether a standby could know of a forced switch that this replica has missed."""
+        return not self._standbys.issubset(peer.id for peer in self.connected_peers)
 
     def _campaign_if_due(self) -> None:
         """Start a pre-vote if the election timeout has elapsed.
@@ -452,7 +486,7 @@ class Engine(SyncObjAdapter):
         now = self._time.now
         if self.election_deadline >= now or not self._can_campaign():
             return
-        if not self.other_voters:
+        if not self.other_voters and not self._required_pre_votes():
             self._become_candidate()
             return
         # A pre-vote changes no state, so retry quickly if the leader's connection was reset: the
@@ -466,7 +500,12 @@ class Engine(SyncObjAdapter):
             self._pre_votes = set()
             self._pre_vote_round += 1
             self._pre_vote_end = now + self._config.election_timeout_min_ms / 1000
-        self._request_votes("pre_vote", self.current_term + 1, round=self._pre_vote_round)
+        asked = self._required_pre_votes() or self.voter_ids()
+        self._request_votes(asked, "pre_vote", self.current_term + 1, round=self._pre_vote_round)
+
+    def _required_pre_votes(self) -> list[str]:
+        """Return the peers that must all grant a pre-vote. None must once there is a log."""
+        return [] if self.has_log() else [*self.voter_ids(), *sorted(self._standbys)]
 
     def _on_pre_vote(self, node: Peer, message: dict[str, Any]) -> None:
         current = self.current_term
@@ -500,7 +539,7 @@ class Engine(SyncObjAdapter):
             return
         if (
             self._pre_votes is None
-            or not self._is_voter(node)
+            or not (self._is_voter(node) or node.id in self._standbys)
             or message["term"] != self.current_term + 1
             # Ignore stale rounds. The first release does not send a round.
             or message.get("round", 0) not in (0, self._pre_vote_round)
@@ -510,9 +549,8 @@ class Engine(SyncObjAdapter):
             self._pre_votes.discard(node.id)
             return
         self._pre_votes.add(node.id)
-        if self._is_majority(len(self._pre_votes)) and (
-            self.has_log() or self._pre_votes.issuperset(self.voter_ids())
-        ):
+        has_majority = self._is_majority(len(self._pre_votes - self._standbys))
+        if has_majority and self._pre_votes.issuperset(self._required_pre_votes()):
             self._become_candidate()
 
     def _become_candidate(self) -> None:
@@ -527,12 +565,12 @@ class Engine(SyncObjAdapter):
         self._set_term_and_vote(self.current_term + 1, self._own_id())
         self.votes_granted = 1
         if self.other_voters:
-            self._request_votes("request_vote", self.current_term)
+            self._request_votes(self.voter_ids(), "request_vote", self.current_term)
         else:
             self._become_leader()
         self._host.state_changed()
 
-    def _request_votes(self, type_: str, term: int, **more: int) -> None:
+    def _request_votes(self, peer_ids: Sequence[str], type_: str, term: int, **more: int) -> None:
         request = {
             "type": type_,
             "term": term,
@@ -540,7 +578,7 @@ class Engine(SyncObjAdapter):
             "last_log_term": self._log.last_term,
             **more,
         }
-        for peer_id in self.voter_ids():
+        for peer_id in peer_ids:
             self._host.send(peer_id, request)
 
     def _become_leader(self) -> None:
@@ -719,8 +757,12 @@ class Engine(SyncObjAdapter):
         self.heartbeat_deadline = now + self._config.heartbeat_ms / 1000
         self._round += 1
         self._deferred.release(self._log.last_index, now)
+        skipped = self._standbys
+        if now >= self._standbys_due_at:
+            self._standbys_due_at, self._standbys_index = self.heartbeat_deadline, self.last_index()
+            skipped = frozenset()
         for peer_id, peer in self._targets.items():
-            if peer not in self.connected_peers:
+            if peer not in self.connected_peers or peer_id in skipped:
                 continue
             progress = self._progress[peer_id]
             if peer_id in self._outgoing:
@@ -734,8 +776,16 @@ class Engine(SyncObjAdapter):
         self._log.request_sync()
 
     def _send_to_all(self) -> None:
-        for peer in self._targets.values():
-            self._send_to(peer)
+        for peer_id, peer in self._targets.items():
+            if peer_id not in self._standbys:
+                self._send_to(peer)
+
+    def _send_limit(self, peer_id: str) -> int:
+        """Return the index after which no append to a follower may begin now."""
+        if peer_id not in self._standbys:
+            return self._deferred.limit(peer_id, self._log.last_index)
+        # With its uncommitted demotion, a voter would neither campaign nor vote for shorter logs.
+        return min(self._standbys_index, self._log.last_index) if self.is_settled() else 0
 
     def _send_to(self, node: Peer) -> bool:
         """Send entries to a follower, up to `window_bytes` unacknowledged. Return True if any."""
@@ -744,7 +794,7 @@ class Engine(SyncObjAdapter):
         if node.id not in self._targets:
             return False  # the peer is being removed
         progress = self._progress[node.id]
-        last_index = self._deferred.limit(node.id, self._log.last_index)
+        last_index = self._send_limit(node.id)
         sent = False
         while (
             self.next_index[node] <= last_index
@@ -841,7 +891,7 @@ class Engine(SyncObjAdapter):
             if self._needs_snapshot(node, next_index):
                 self._pump_snapshot(node)
         self._send_to(node)
-        if progress.is_full:
+        if progress.is_full and node.id not in self._standbys:
             self._deferred.dismiss()
             self._send_to_all()
         if self.can_commit() or not message["success"] or self._host.awaits_followers():
@@ -1131,7 +1181,7 @@ class Engine(SyncObjAdapter):
 
     def _voters_outside_quorum(self) -> list[str]:
         """Return the voters that a commit does not need: all but the most up-to-date majority."""
-        if any(progress.is_full for progress in self._progress.values()):
+        if any(it.is_full and name not in self._standbys for name, it in self._progress.items()):
             return []
         voters = sorted(self.voter_ids(), key=lambda voter: -self._progress[voter].acked)
         return voters[(len(self.other_voters) + 1) // 2 :]
@@ -1663,6 +1713,7 @@ class Engine(SyncObjAdapter):
         voting_peers = {p for i, p in self._targets.items() if i in voters}
         self.other_voters = voting_peers | self._replaced_voters(current)
         self.learners = {p for i, p in self._targets.items() if i not in voters}
+        self._standbys = frozenset(current.standbys).intersection(self._targets)
         if self.role == LEADER:
             self._update_progress_map()
         self._host.members_changed()
@@ -1709,6 +1760,34 @@ class Engine(SyncObjAdapter):
     def _stop_sending(self, peer_id: str) -> None:
         self._progress.pop(peer_id, None)
         self._drop_outgoing(peer_id)
+
+    # --- Forced switches (see `dledger.group_origin`) ---------------------------------------------
+
+    def leave_generation(self) -> None:
+        """Forget the leader and all exchanges with the former generation."""
+        self._freeze_time()
+        self._set_role(FOLLOWER)
+        self.leader = self._pre_votes = self._ack = self._refused = None
+        self._last_leader_contact = float("-inf")
+        self._matched_index = self._matched_term = 0
+        self._campaign_from = 0.0
+        self.close_snapshots()
+        self._host.state_changed()
+
+    def append_switch(self, command: bytes, configuration: Configuration) -> None:
+        """Append the first entries of a new generation, in a term of their own, and campaign.
+
+        The configuration comes last, so every leader that it elects has the command too. The caller
+        reserves the log space.
+        """
+        index, term = self._log.last_index + 1, self.current_term + 1
+        self._set_term_and_vote(term, self._own_id())
+        self.journal.add(command, index, term)
+        self._membership.append(configuration.with_index(index + 1, term))
+        self.journal.add(encode_entry(configuration), index + 1, term)
+        self._log.request_sync()
+        self._members_changed()
+        self.election_deadline = self._time.now
 
 
 class ApplyBatchSizer:

@@ -261,6 +261,10 @@ class TransportReceiver(Protocol):
         """Record the address at which a peer, or this replica, was reached."""
         ...
 
+    def on_origin(self, origin: GroupOrigin) -> None:
+        """Handle the origin of a peer that has refused this replica after a forced switch."""
+        ...
+
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
         """Handle refusal by a peer. PeerRefusedError is temporary; other errors are final."""
         ...

@@ -4,10 +4,15 @@ A configuration is stored as a Raft-internal log entry. Only one replica changes
 majorities of two consecutive configurations always overlap (Ongaro's dissertation, chapter 4):
 
     (not a member) --added--> learner --promoted--> voter
-    learner or voter --removed--> (not a member)
+    (not a member) --added--> standby <--demoted-- voter
+    any member --removed--> (not a member)
 
 An address change does not affect the voters. A learner receives and acknowledges entries, but does
-not count towards commits or elections.
+not count towards commits or elections. A standby is like a learner, but is never promoted.
+
+A planned switch changes only `is_standby`, of any number of members. That turns standbys into
+learners, and marks voters for demotion. Only a forced switch replaces several voters at once, and
+it starts a new generation for that (`dledger.group_origin`).
 
 Each added replica gets an incarnation number that the group never reuses. A replica that has lost
 its data has forgotten its vote and its acknowledged entries, so it must not rejoin under the same
@@ -16,7 +21,7 @@ incarnation. It is removed and added again as a new member.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 
@@ -38,7 +43,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         incarnation: Distinguishes replicas with the same name; 0 for the initial members.
         address: The address for clients.
         raft_address: The address for other replicas.
-        is_voter: False for a learner.
+        is_voter: False for a learner or a standby.
+        is_standby: Whether the replica is a standby or, if it is a voter, is to become one.
     """
 
     id: str
@@ -47,6 +53,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     address: str = ""
     raft_address: str = ""
     is_voter: bool = True
+    is_standby: bool = False
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -72,7 +79,17 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     @property
     def learners(self) -> tuple[str, ...]:
         """The IDs of the learners."""
-        return tuple([member.id for member in self.members if not member.is_voter])
+        return tuple([it.id for it in self.members if not (it.is_voter or it.is_standby)])
+
+    @property
+    def standbys(self) -> tuple[str, ...]:
+        """The IDs of the standbys."""
+        return tuple([it.id for it in self.members if it.is_standby and not it.is_voter])
+
+    @property
+    def leaving_voters(self) -> tuple[str, ...]:
+        """The IDs of the voters that a planned switch has yet to demote."""
+        return tuple([it.id for it in self.members if it.is_standby and it.is_voter])
 
     @property
     def majority(self) -> int:
@@ -100,8 +117,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     # --- Single-member changes ------------------------------------------------------------------
 
-    def with_learner(self, replica_id: str, address: str, raft_address: str) -> Configuration:
-        """Return a copy with a new learner.
+    def with_learner(
+        self, replica_id: str, address: str, raft_address: str, *, is_standby: bool = False
+    ) -> Configuration:
+        """Return a copy with a new learner or standby.
 
         Raises:
             ChangeRefusedError: The name or an address is taken, or the group is full.
@@ -124,6 +143,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             address=address,
             raft_address=raft_address,
             is_voter=False,
+            is_standby=is_standby,
         )
         return self._with((*self.members, learner), self.next_incarnation + 1)
 
@@ -139,6 +159,41 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
                 f"cannot promote: {replica_id} is not a learner of the broker group"
             )
         return self.with_changed(msgspec.structs.replace(member, is_voter=True))
+
+    def with_demoted(self, replica_id: str) -> Configuration:
+        """Return a copy in which a voter is a standby."""
+        [member] = (member for member in self.members if member.id == replica_id)
+        return self.with_changed(msgspec.structs.replace(member, is_voter=False, is_standby=True))
+
+    def with_active(
+        self, active: Collection[str], *, voters: Collection[str] | None = None
+    ) -> Configuration:
+        """Return a copy in which all members but the active ones are, or are to become, standbys.
+
+        Args:
+            active: The members that are to vote.
+            voters: In a forced switch, those of them that replace the voters at once.
+
+        Raises:
+            ChangeRefusedError: There is no active replica, or one of them is not a member.
+        """
+        names = [member.id for member in self.members]
+        if unknown := sorted({*active} - {*names}):
+            raise ChangeRefusedError(
+                f"{', '.join(unknown)} is not a replica of the broker group; it has "
+                f"{', '.join(names)}"
+            )
+        if not active:
+            raise ChangeRefusedError("a switch needs at least one replica that is to vote")
+        members = [
+            msgspec.structs.replace(
+                member,
+                is_voter=member.is_voter if voters is None else member.id in voters,
+                is_standby=member.id not in active,
+            )
+            for member in self.members
+        ]
+        return self._with(members, self.next_incarnation)
 
     def with_changed(self, changed: Member) -> Configuration:
         """Return a copy in which `changed` replaces the member with the same ID."""

@@ -9,14 +9,14 @@ never dropped: it may have come with a snapshot, ahead of the log.
 
 Each data directory has a random ID. Peers record it on first contact, so they detect and refuse a
 replica that returns with an emptied directory under its old name. They also refuse a replica of
-another restore; see `dledger.group_origin`.
+another restore, or one that has missed a forced switch; see `dledger.group_origin`.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -26,9 +26,10 @@ from dledger.errors import (
     PeerRefusedError,
     ReplicaRemovedError,
     ReplicaReplacedError,
+    ReplicaSupersededError,
     StoreError,
 )
-from dledger.group_origin import GroupOrigin, is_before_restore
+from dledger.group_origin import ForcedSwitch, GroupOrigin, LogPosition
 from dledger.raft.interfaces import Identity, LogStorage, PeerEndpoint
 from dledger.raft.member_configuration import (
     CONFIGURATION_TYPE,
@@ -46,6 +47,7 @@ _VERSION = 1
 # levels, but refuses to start if this field is not a number.
 _WITH_LEVEL = "level"
 HOW_TO_REBUILD = "rebuild it with `dledger replica rebuild`"
+_SUPERSEDED = "a forced switch has continued the broker group without the end of this replica's log"
 
 
 class _Stored(msgspec.Struct, array_like=True, kw_only=True):
@@ -58,6 +60,7 @@ class _Stored(msgspec.Struct, array_like=True, kw_only=True):
     met: dict[str, tuple[int, str]]  # incarnation and directory ID of each peer
     removed: str  # why this replica is fenced; empty if it is not
     origin: GroupOrigin | None = GroupOrigin()  # None until a peer reports it
+    successor: GroupOrigin | None = None  # the generation that has superseded this replica
 
 
 class Membership:
@@ -89,6 +92,7 @@ class Membership:
         Raises:
             StoreError: The directory belongs to another replica or cannot be written.
             ReplicaRemovedError: This replica was removed from its group.
+            ReplicaSupersededError: This replica must rejoin after a forced switch.
         """
         self._log = log
         self._unconfigured_peers: dict[
@@ -114,6 +118,8 @@ class Membership:
             self._drop_unwritten()
         if self._stored.removed:
             raise ReplicaRemovedError(self._stored.removed)
+        if self._stored.successor:
+            raise ReplicaSupersededError(f"{_SUPERSEDED}: {HOW_TO_REBUILD}")
         self._level = 0
         self._addresses = PeerAddresses(
             replica_id,
@@ -172,8 +178,15 @@ class Membership:
 
     @property
     def is_voter(self) -> bool:
-        """Whether this replica is a voter in the current configuration."""
+        """Whether this replica is a voter in the current configuration.
+
+        A configuration from before a forced switch does not count, or its voters could elect a
+        second leader in the new generation.
+        """
         stored = self._stored
+        switches = stored.origin.switches if stored.origin else ()
+        if switches and self.current.term <= switches[-1].kept.term:
+            return False
         me = self.current.member(stored.replica_id)
         return me is not None and me.is_voter and me.incarnation == stored.incarnation
 
@@ -326,6 +339,74 @@ class Membership:
             self._log.save_members(content)
         self._is_dirty = False
 
+    # --- Generations ----------------------------------------------------------------------------
+
+    def begin_generation(self, kept: LogPosition, now_ms: int) -> None:
+        """Durably record a forced switch that continues from this replica's log.
+
+        Raises:
+            StoreError: Nothing has changed.
+        """
+        directories = tuple(sorted(self._directories()))
+        switch = ForcedSwitch(now_ms, kept, self._log.offset_end, directories)
+        self._set_origin((self._stored.origin or GroupOrigin()).with_switch(switch))
+
+    def follow(self, origin: GroupOrigin, position: LogPosition) -> bool:
+        """Durably enter the generation of a missed forced switch. Return whether there was one.
+
+        Args:
+            origin: The origin that a peer or a nameserver reports.
+            position: The end of this replica's log.
+
+        Raises:
+            ReplicaSupersededError: The switch may have dropped entries that this replica has. It
+                must stop, and never takes part in its former generation again.
+            StoreError: The members file cannot be written.
+        """
+        stored, own = self._stored, self._stored.origin
+        if own is None or not origin.has_switched_from(own, self._directories()):
+            return False
+        if all(switch.kept.covers(position) for switch in origin.switches_apart(own)):
+            self._set_origin(origin.merged(own))
+            return True
+        stored.successor = origin
+        self._save()
+        raise ReplicaSupersededError(_SUPERSEDED)
+
+    def yield_to(self, routed: GroupOrigin) -> None:
+        """Handle a nameserver's report of a greater generation that `follow` does not apply to.
+
+        Raises:
+            ForeignReplicaError: It is another broker group of the same name.
+            StoreError: The members file cannot be written.
+        """
+        own = self._stored.origin
+        if own is None or routed.generation <= own.generation:
+            return
+        conflict = own.conflict(routed)
+        if not conflict and routed.switched_ms > own.switched_ms:
+            conflict = "this one has started with an empty data directory"
+        if conflict:
+            raise ForeignReplicaError(
+                f"replica {self._stored.replica_id} and the latest leader that a nameserver knows "
+                f"do not belong to the same broker group: {conflict}. If that broker group is in "
+                f'use, {HOW_TO_REBUILD}; otherwise see the runbook "Replicas of different restores"'
+            )
+        if not own.is_ambiguous(routed):
+            self._set_origin(own.merged(routed))  # another host was restored later
+
+    def _directories(self) -> set[str]:
+        return {self._stored.directory_id, *(each for _, each in self._stored.met.values())}
+
+    def _set_origin(self, origin: GroupOrigin) -> None:
+        stored = self._stored
+        before, stored.origin = stored.origin, origin
+        try:
+            self._save()
+        except StoreError:
+            stored.origin = before
+            raise
+
     # --- Peer admission -------------------------------------------------------------------------
 
     def admit(self, peer: Identity, *, has_leader: bool = False) -> bool:
@@ -346,10 +427,11 @@ class Membership:
             ReplicaReplacedError: The peer's data directory has been replaced.
             ForeignReplicaError: The peer has another origin, and this replica has a leader.
             PeerRefusedError: The peer is unknown so far, has another origin or different initial
-                members, or runs a release that is too old.
+                members, or runs a release that is too old. Or only one of the two replicas has
+                followed a forced switch.
         """
         if conflict := self._origin_conflict(peer):
-            prevails = has_leader and not is_before_restore(self._log.term, peer.last_term)
+            prevails = has_leader and not self._is_succeeded_by(peer)
             raise (ForeignReplicaError if prevails else PeerRefusedError)(
                 f"replicas {peer.replica_id} and {self._stored.replica_id} do not belong to the "
                 f"same broker group: {conflict}. If the broker group has a leader without one of "
@@ -363,6 +445,7 @@ class Membership:
                 "same broker group: one of them has started with an empty or a former data "
                 "directory. Check that each has the right volume, and stop former replicas"
             )
+        self._check_switches(peer)
         known = self.peers().get(peer.replica_id)
         committed = self._stored.committed
         if known is None or known.incarnation != peer.incarnation:
@@ -402,6 +485,24 @@ class Membership:
             peer, {self._stored.replica_id, *self.peers()}
         )
         return has_moved or known is None or known.incarnation != peer.incarnation
+
+    def _is_succeeded_by(self, peer: Identity) -> bool:
+        """Return whether a peer has stored entries since a later restore."""
+        own, theirs = self._stored.origin or GroupOrigin(), peer.origin or GroupOrigin()
+        return theirs.generation > own.generation and peer.last_term > theirs.restored_term
+
+    def _check_switches(self, peer: Identity) -> None:
+        """Refuse a peer of another generation, whose terms and members say nothing about this one.
+
+        The refusal is temporary, because the replica that is behind learns of the switch from it.
+        """
+        own, theirs = self._stored.origin, peer.origin
+        if own is not None and theirs is not None and own.switched_ms != theirs.switched_ms:
+            is_own = own.switched_ms < theirs.switched_ms
+            raise PeerRefusedError(
+                f"replica {self._stored.replica_id if is_own else peer.replica_id} has missed a "
+                f"forced switch: if it does not rejoin by itself, {HOW_TO_REBUILD}"
+            )
 
     def _is_of_other_group(self, peer: Identity) -> bool:
         """Return whether an unknown peer has met another directory under this replica's name.
@@ -496,6 +597,32 @@ def stored_identity(data: bytes) -> Identity:
     return Identity(stored.replica_id, stored.incarnation, stored.directory_id)
 
 
+class Superseded(NamedTuple):
+    """What the members file of a replica says after a forced switch has superseded it.
+
+    Attributes:
+        incarnation: The replica's incarnation.
+        configuration: Its latest configuration.
+        switched_ms: The time of the latest forced switch that it has learned of.
+        switches: The switches at which its log parts from that of the new generation.
+    """
+
+    incarnation: int
+    configuration: Configuration
+    switched_ms: int
+    switches: list[ForcedSwitch]
+
+
+def stored_supersession(data: bytes) -> Superseded | None:
+    """Return how a members file's owner was superseded, or None. Raises like `stored_identity`."""
+    stored = _decode(data)
+    if stored.successor is None or stored.origin is None:
+        return None
+    switches = stored.successor.switches_apart(stored.origin)
+    configuration = stored_configuration(data)
+    return Superseded(stored.incarnation, configuration, stored.successor.switched_ms, switches)
+
+
 def pending_indexes(data: bytes) -> list[int]:
     """Return the log entries that `Membership` reads when it loads a members file."""
     return [found.index for found in _decode(data).pending]
@@ -526,8 +653,12 @@ def _open(data: bytes, replica_id: str, bootstrap: Configuration) -> _Stored:
 
 
 def _founders(configuration: Configuration) -> tuple[str, ...]:
-    """Return the sorted IDs of the initial members, or () if the membership has changed."""
-    return () if configuration.index else tuple(sorted(m.id for m in configuration.members))
+    """Return the sorted IDs of the initial members, or () if the membership has changed.
+
+    Standbys are marked, because the replicas must also agree on the voters.
+    """
+    names = (f"{it.id} (standby)" if it.is_standby else it.id for it in configuration.members)
+    return () if configuration.index else tuple(sorted(names))
 
 
 def _with_configured_addresses(known: Configuration, configured: Configuration) -> Configuration:

@@ -1,7 +1,8 @@
 """Membership changes on the leader: adding, removing, promoting and readdressing replicas.
 
-The leader promotes caught-up learners and records new addresses automatically. It proposes a change
-only if:
+The leader promotes caught-up learners and records new addresses automatically. In a planned switch
+it then demotes the former voters one by one, and hands over before it is the last. Each step
+follows from the configuration, so any later leader continues. It proposes a change only if:
 
 * It has committed an entry in its own term. Otherwise two leaders could build on configurations
   whose majorities do not overlap.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Protocol
 
 from dledger.clock import Clock
@@ -30,6 +31,8 @@ _PAUSE_S = 0.5
 # How long a removal waits for the remaining voters to store the committed entries.
 _CATCH_UP_S = 2.0
 _POLL_S = 0.02
+# Delay before the leadership transfer of a switch is retried. An attempt pauses sends.
+_TRANSFER_PAUSE_S = 5.0
 
 
 class ChangingEngine(Protocol):
@@ -53,6 +56,10 @@ class ChangingEngine(Protocol):
 
     def unreachable_voters(self, configuration: Configuration) -> list[str]:
         """Return the IDs of the disconnected voters in a configuration."""
+        ...
+
+    def able_followers(self) -> set[str]:
+        """Return the followers that respond, and can store and apply entries."""
         ...
 
     def confirmed_index(self, peer_id: str) -> int:
@@ -94,6 +101,10 @@ class ChangingNode(Protocol):
         """Transfer leadership and return the new leader's ID, if known."""
         ...
 
+    def begin_transfer(self, candidates: Sequence[str]) -> asyncio.Future[str | None]:
+        """Start a leadership transfer to the first of some voters that catches up."""
+        ...
+
 
 class _Round:
     """One round of a learner's catch-up.
@@ -132,15 +143,19 @@ class MembershipChanges:
         self._clock = clock
         self._submit = submit
         self._rounds: dict[tuple[str, int], _Round] = {}
+        self._caught_up_at: dict[str, float] = {}  # when each follower last ended a quick round
         self._pause_until = 0.0
 
-    async def add(self, replica_id: str, address: str, raft_address: str) -> Configuration:
+    async def add(
+        self, replica_id: str, address: str, raft_address: str, *, is_standby: bool = False
+    ) -> Configuration:
         """Add a learner. It is promoted automatically once it has caught up.
 
         Args:
             replica_id: A name that no member has.
             address: The address for clients.
             raft_address: The address for other replicas.
+            is_standby: Add a standby, which is never promoted automatically.
 
         Returns:
             The committed configuration, which contains the new replica's incarnation.
@@ -158,8 +173,40 @@ class MembershipChanges:
                     f"{ADDRESS_BYTES_MAX} characters"
                 )
         self._check_possible()
-        changed = self._engine.configuration().with_learner(replica_id, address, raft_address)
+        changed = self._engine.configuration().with_learner(
+            replica_id, address, raft_address, is_standby=is_standby
+        )
         return await self._propose(changed, f"adding {replica_id}")
+
+    async def replace(self, member: Member) -> Configuration:
+        """Give another member a new incarnation without a vote. Return and raise as `add` does.
+
+        Args:
+            member: The member, with its current addresses.
+        """
+        others = await self._viable_without(member.id)
+        changed = others.with_learner(
+            member.id, member.address, member.raft_address, is_standby=member.is_standby
+        )
+        return await self._propose(changed, f"replacing {member.id}")
+
+    async def switch(self, active: Collection[str]) -> Configuration:
+        """Begin a planned switch, after which only some members vote. The others become standbys.
+
+        Idempotent. A later call replaces a switch in progress. Return and raise as `add` does.
+        """
+        self._check_possible()
+        current = self._engine.configuration()
+        changed = current.with_active(active)
+        if changed.members == current.members:
+            return current
+        unable = sorted({*active} - self._able())
+        if 2 * len(unable) >= len({*active}):
+            raise ChangeRefusedError(
+                f"cannot switch: a majority of {', '.join(sorted(active))} must be available, but "
+                f"{', '.join(unable)} cannot be reached by the leader, or has a full disk"
+            )
+        return await self._propose(changed, f"switching to {', '.join(sorted(active))}")
 
     async def remove(self, replica_id: str) -> Configuration:
         """Remove a replica permanently. It can return only as a new incarnation.
@@ -211,12 +258,13 @@ class MembershipChanges:
         return self._node.committed_configuration, self._engine.is_settled()
 
     def advance(self) -> None:
-        """Propose promoting a caught-up learner or recording a new address, if due.
+        """Promote a caught-up learner, record a new address or continue a switch, if due.
 
         Called on every tick.
         """
         if not self._node.is_serving:
             self._rounds.clear()
+            self._caught_up_at.clear()
             return
         configuration = self._engine.configuration()
         moved = self._engine.moved_member()
@@ -226,14 +274,48 @@ class MembershipChanges:
             )
             self._change(configuration.with_changed(moved), description)
             return
-        if not configuration.learners:
+        if not (configuration.learners or configuration.leaving_voters):
             self._rounds.clear()
+            self._caught_up_at.clear()
             return
         now = self._clock.monotonic()
         for learner in configuration.learners:
             if self._has_caught_up(configuration, learner, now) and now >= self._pause_until:
                 self._change(configuration.with_promoted(learner), f"{learner} is a voter")
                 return
+        if configuration.leaving_voters:
+            self._advance_switch(configuration, now)
+
+    def _advance_switch(self, configuration: Configuration, now: float) -> None:
+        """Demote a voter or hand over, if the voters that stay keep up and can do without it."""
+        own, able = self._node.replica_id, self._able()
+        staying = [
+            name for name in configuration.voters if name not in configuration.leaving_voters
+        ]
+        for name in staying:
+            if name == own or self._has_caught_up(configuration, name, now):
+                self._caught_up_at[name] = now
+        ready = [
+            name
+            for name in staying
+            if name in able and now - self._caught_up_at.get(name, float("-inf")) < self._round_s
+        ]
+        if (
+            now < self._pause_until
+            or not self._engine.is_settled()
+            or not able.isdisjoint(configuration.learners)
+            or 2 * len(ready) <= len(staying) + len(configuration.learners)
+        ):
+            return
+        if others := [name for name in configuration.leaving_voters if name != own]:
+            name = min(others, key=able.__contains__)  # an absent voter first: it adds no vote
+            self._change(configuration.with_demoted(name), f"{name} is a standby")
+        else:
+            self._pause_until = now + _TRANSFER_PAUSE_S
+            self._node.begin_transfer(ready).add_done_callback(_log_failed_transfer)
+
+    def _able(self) -> set[str]:
+        return {self._node.replica_id, *self._engine.able_followers()}
 
     def _has_caught_up(self, configuration: Configuration, learner: str, now: float) -> bool:
         member = configuration.member(learner)
@@ -293,3 +375,8 @@ class MembershipChanges:
 
         await self._submit(propose)
         return changed
+
+
+def _log_failed_transfer(result: asyncio.Future[str | None]) -> None:
+    if (error := result.exception()) is not None:
+        logger.warning("cannot transfer leadership for a switch, will retry: reason=%s", error)

@@ -11,7 +11,7 @@ import asyncio
 import logging
 import random as random_module
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ import msgspec
 
 from dledger.clock import Clock
 from dledger.errors import (
+    ChangeRefusedError,
     CommitTimeoutError,
     DiskFullError,
     DLedgerError,
@@ -35,7 +36,7 @@ from dledger.errors import (
     StoreError,
     TransferFailedError,
 )
-from dledger.group_origin import GroupOrigin
+from dledger.group_origin import GroupOrigin, LogPosition
 from dledger.model import Role
 from dledger.raft.apply_barrier import ApplyBarriers
 from dledger.raft.config import RaftConfig
@@ -337,6 +338,8 @@ class RaftNode(SnapshotHost):
         self._on_fatal = on_fatal
         self._snapshots = snapshots
         self.on_repair_message: Callable[[str, dict[str, Any]], None] | None = None
+        # Called when the configuration or the origin may have changed.
+        self.on_members_changed: Callable[[], None] = lambda: None
         self.check_command: Callable[[Buffer | StampedCommand], None] | None = None
         self._listeners: list[RaftListener] = []
         self._pending = Proposals(self._fatal)
@@ -523,6 +526,11 @@ class RaftNode(SnapshotHost):
     def identity(self) -> Identity:
         """This replica's identity."""
         return self._membership.identity._replace(level=self._level, last_term=self._log.last_term)
+
+    @property
+    def position(self) -> LogPosition:
+        """The end of this replica's log."""
+        return self._engine.position()
 
     @property
     def group_level(self) -> int:
@@ -718,20 +726,98 @@ class RaftNode(SnapshotHost):
         peers = self._engine.voter_ids()
         if target is not None and target not in peers:
             raise InvalidParameterError(f"{target} is not a voting replica of this broker group")
+        if not peers:
+            raise TransferFailedError("leadership transfer refused: no other replica votes")
         asked = peers if target is None else [target]
         blocked = {name for name, each in self.peer_progress().items() if each["blocked"]}
         candidates = [name for name in asked if name not in blocked]
-        if asked and not candidates:
+        if not candidates:
             raise TransferFailedError(
                 f"leadership transfer refused: {', '.join(asked)} cannot apply entries, because of "
                 "a damaged record or a full disk; the leader is unchanged"
             )
+        logger.info("transferring leadership: term=%d target=%s", self.term, target or "any")
+        return await self.begin_transfer(candidates, timeout_s)
+
+    def begin_transfer(
+        self, candidates: Sequence[str], timeout_s: float = TRANSFER_TIMEOUT_S
+    ) -> asyncio.Future[str | None]:
+        """Start a leadership transfer to the first of some voters that catches up.
+
+        The caller checks that this replica is serving. The result is that of `transfer_leadership`.
+        """
         deadline = self._clock.monotonic() + timeout_s
         transfer = self._transfer = LeadershipTransfer(candidates, self.term, deadline)
-        logger.info("transferring leadership: term=%d target=%s", self.term, target or "any")
         self._engine.begin_round()  # flush entries to deferred followers
         self.wake()
-        return await transfer.result
+        return transfer.result
+
+    # --- Forced switches --------------------------------------------------------------------
+
+    def force_switch(
+        self, active: Collection[str], voters: Collection[str], command: Callable[[int], bytes]
+    ) -> None:
+        """Continue the broker group from this replica's log, as a new generation with new voters.
+
+        This needs no majority, so entries that were committed elsewhere can be lost.
+
+        Args:
+            active: The members that are to vote. All others become standbys.
+            voters: Those of them that vote at once: this replica, and any whose log it covers.
+            command: Returns the generation's first command, given `GroupOrigin.switched_ms`.
+
+        Raises:
+            ChangeRefusedError, DiskFullError: Nothing has changed.
+        """
+        kept = self.position
+        if self._stopped or kept.is_catching_up:
+            raise ChangeRefusedError(f"{self.replica_id} is stopping or has yet to catch up")
+        if self.replica_id not in voters or not {*voters} <= {*active}:
+            raise ChangeRefusedError(f"the voters must be active and include {self.replica_id}")
+        changed = self.configuration.with_active(active, voters=voters)
+        size_bytes = len(encode_entry(changed)) + len(command(1 << 63))
+        self._log.reserve(size_bytes + 2 * self._log.record_header_bytes)
+        # The origin comes first: in the former generation, the next term may have other entries.
+        self._membership.begin_generation(kept, self._clock.wall_ms())
+        try:
+            self._leave_generation()
+            origin = self._membership.identity.origin or GroupOrigin()
+            self._engine.append_switch(command(origin.switched_ms), changed)
+        except Exception as error:
+            self._fatal(error)
+            raise
+        logger.warning(
+            "forced switch: continuing the broker group from this replica's log: last_index=%d "
+            "voters=%s",
+            kept.index,
+            ",".join(changed.voters),
+        )
+
+    def on_origin(self, origin: GroupOrigin) -> None:
+        """Follow a forced switch that this replica has missed, or halt if that supersedes it."""
+        if self._stopped:
+            return
+        try:
+            if self._membership.follow(origin, self.position):
+                logger.warning("following a forced switch: last_index=%d", self._log.last_index)
+                self._leave_generation()
+        except DLedgerError as error:
+            self._fatal(error)
+
+    def on_routed(self, origin: GroupOrigin) -> None:
+        """Handle a nameserver's refusal, which names a greater generation of the broker group."""
+        self.on_origin(origin)
+        try:
+            if not self._stopped:
+                self._membership.yield_to(origin)
+        except DLedgerError as error:
+            self._fatal(error)
+
+    def _leave_generation(self) -> None:
+        """Close all connections, so that each peer must show that it is of the new generation."""
+        self._engine.leave_generation()
+        self._transport.set_peers({})
+        self.members_changed()
 
     # --- EngineHost -------------------------------------------------------------------------
 
@@ -786,17 +872,20 @@ class RaftNode(SnapshotHost):
         """Pass the current peers to the transport."""
         if self._loop is not None and not self._stopped:
             self._transport.set_peers(self._membership.endpoints())
+            self.on_members_changed()
 
     def awaits_followers(self) -> bool:
         """Return whether anything other than a commit is waiting for follower responses.
 
-        This can be a read or apply barrier, a leadership transfer or a learner's promotion.
+        This can be a read or apply barrier, a leadership transfer, a learner's promotion or a
+        switch.
         """
         return bool(
             self._barriers
             or self._apply_barriers
             or self._transfer is not None
             or self.configuration.learners
+            or self.configuration.leaving_voters
         )
 
     def wake(self) -> None:
@@ -828,8 +917,13 @@ class RaftNode(SnapshotHost):
 
     def admit(self, peer: Identity) -> None:
         """Check whether a peer may connect. See `Membership.admit`."""
+        if peer.origin is not None:
+            self.on_origin(peer.origin)
+        if self._stopped:
+            raise PeerRefusedError(f"replica {self.replica_id} is stopping")
         if self._membership.admit(peer, has_leader=self._engine.has_leader()):
             self._engine.peers_changed()
+        self.on_members_changed()
         if peer.level is not None:
             self._levels[peer.replica_id] = peer.level
 

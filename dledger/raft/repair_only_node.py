@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from dledger.errors import DLedgerError, PeerRefusedError
+from dledger.group_origin import GroupOrigin
 from dledger.raft.interfaces import Identity, LogStorage, RaftTransport
 from dledger.raft.member_configuration import Configuration
 from dledger.raft.membership import Membership
@@ -97,6 +98,9 @@ class RepairOnlyNode:
     def on_reached(self, replica_id: str, raft_address: str) -> None:
         """Record the address at which a replica was reached."""
         self._membership.reached(replica_id, raft_address)
+
+    def on_origin(self, origin: GroupOrigin) -> None:
+        """Do nothing: without its log, this replica cannot tell whether it may follow a switch."""
 
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
         """Record a final refusal by a peer."""

@@ -2,8 +2,9 @@
 
 A connection starts with a hello that names the cluster, the group, the sender and receiver with
 their incarnations, and the sender's data directory. The response names the receiver's directory.
-Unknown replicas are refused, and removed replicas are told that they were removed. With TLS, each
-side presents a cluster certificate for the host of its Raft address.
+Unknown replicas are refused, and removed replicas are told that they were removed. After a forced
+switch, a refusal ends with a tab and the receiver's origin, from which the sender learns of the
+switch. With TLS, each side presents a cluster certificate for the host of its Raft address.
 
 A peer's new connection replaces its old one, so messages from two connections never interleave.
 Messages are dropped while a send buffer exceeds `buffer_bytes_max`; the engine later resends them
@@ -38,7 +39,7 @@ from dledger.errors import (
     StoreError,
     invariant,
 )
-from dledger.group_origin import GroupOrigin
+from dledger.group_origin import GroupOrigin, decode_origin, encode_origin
 from dledger.net.addresses import plain_host, split_address
 from dledger.net.dns import dns_timeout_reason
 from dledger.net.sockets import close_listener, keep_alive
@@ -334,6 +335,8 @@ class TcpTransport:
                 self._down(peer_id, outgoing, reset=reset)
             except ReplicationError as error:
                 self._log_error_once(peer_id, error)
+                if outgoing.origin is not None:
+                    self._require_receiver().on_origin(outgoing.origin)
                 if outgoing.refusal is not None:
                     self._require_receiver().on_refused(peer_id, outgoing.refusal)
             except (OSError, ProtocolError, StoreError) as error:  # a timeout is an OSError
@@ -446,7 +449,9 @@ class TcpTransport:
         if text not in self._recent_refusals:
             self._recent_refusals.append(text)
             logger.warning("incoming Raft connection refused: reason=%s", error)
-        return text.encode()[: HELLO_BYTES_MAX - 1] + b"\n"
+        origin = self._require_receiver().identity.origin
+        end = f"\t{encode_origin(origin)}\n" if origin and origin.switches else "\n"
+        return text.encode()[: HELLO_BYTES_MAX - len(end)] + end.encode()
 
     def attach(self, incoming: _Incoming) -> None:
         """Register an accepted connection and start its hello timeout."""
@@ -517,6 +522,7 @@ class _Outgoing(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self.accepted: asyncio.Future[str] = loop.create_future()
         self.refusal: ReplicationError | None = None
+        self.origin: GroupOrigin | None = None  # of a peer that refuses after a forced switch
         self.lost: asyncio.Future[bool] = loop.create_future()
         self.transport: Any = None
         self._hello = hello
@@ -540,6 +546,8 @@ class _Outgoing(asyncio.Protocol):
             if hello_response.startswith("ok "):
                 self.accepted.set_result(hello_response[3:][:DIRECTORY_ID_CHARS_MAX])
                 return
+            hello_response, _, origin = hello_response.partition("\t")
+            self.origin = decode_origin(origin)
             word, _, text = hello_response.partition(": ")
             self.refusal = _REFUSALS.get(word, PeerRefusedError)(text or hello_response)
             self.accepted.set_exception(self.refusal)
@@ -583,6 +591,7 @@ class _Incoming(asyncio.Protocol):
         self._transport: Any = None
         self.peer_id: str | None = None
         self.level = 0
+        self._is_aborted = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
@@ -590,6 +599,8 @@ class _Incoming(asyncio.Protocol):
         self._owner.attach(self)
 
     def data_received(self, data: bytes) -> None:
+        if self._is_aborted:
+            return  # TLS may still hold data, which could be from a former generation
         try:
             if self.peer_id is None:
                 data = self._receive_hello(data)
@@ -633,6 +644,7 @@ class _Incoming(asyncio.Protocol):
         self._owner.detach(self)
 
     def abort(self) -> None:
+        self._is_aborted = True
         self._transport.abort()
 
 

@@ -371,11 +371,12 @@ class HoldCommitsHeader(Struct, kw_only=True):
 
 
 class AddReplicaHeader(Struct, kw_only=True):
-    """ADD_REPLICA: the id and addresses of the replica to add."""
+    """ADD_REPLICA: the id and addresses of the replica to add, and whether it is a standby."""
 
     replica_id: str = field(name="replicaId")
     address: str
     raft_address: str = field(name="raftAddress")
+    is_standby: bool | None = field(name="standby", default=None)
 
 
 class RemoveReplicaHeader(Struct, kw_only=True):

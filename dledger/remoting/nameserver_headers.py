@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
+from dledger.codes import EXT_ORIGIN
 from dledger.remoting.headers import Int32, Int64
 
 
@@ -21,6 +22,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
             store this reports it.
         is_retired: Whether it has stored that it is retired. Only a leader reports this.
         fence_id: The ID of its current or latest fence, if any.
+        origin: The broker group's encoded origin, after a restore or a forced switch.
     """
 
     broker_name: str = field(name="brokerName")
@@ -40,6 +42,7 @@ class RegisterBrokerHeader(Struct, kw_only=True):
     is_fenced: bool | None = field(name="dlFenced", default=None)
     is_retired: bool | None = field(name="dlRetired", default=None)
     fence_id: Int64 | None = field(name="dlFenceId", default=None)
+    origin: str | None = field(name=EXT_ORIGIN, default=None)
 
 
 class RegisterBrokerResponse(Struct, kw_only=True):

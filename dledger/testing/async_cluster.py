@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
+from dledger.client.admin.sites import SwitchResult
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.testing.cluster import READY_TIMEOUT_S, LocalCluster, Partition
 
@@ -31,9 +32,12 @@ class AsyncLocalCluster(AsyncLifetime):
         *,
         directory: str | Path | None = None,
         settings: Mapping[str, Any] | None = None,
+        sites: Sequence[str] = (),
     ) -> None:
         """Validate the arguments without starting any server."""
-        self.cluster = LocalCluster(replicas, groups, directory=directory, settings=settings)
+        self.cluster = LocalCluster(
+            replicas, groups, directory=directory, settings=settings, sites=sites
+        )
 
     def __repr__(self) -> str:
         return f"<Async{repr(self.cluster)[1:]}"
@@ -103,6 +107,18 @@ class AsyncLocalCluster(AsyncLifetime):
     async def mend(self) -> None:
         """Undo all faults and wait until the cluster serves."""
         await self._run(self.cluster.mend)
+
+    async def kill_site(self, site: str) -> list[str]:
+        """Crash all replicas of a site and return their ids."""
+        return await self._run(self.cluster.kill_site, site)
+
+    async def switch_site(self, site: str, *, force: bool = False) -> list[SwitchResult]:
+        """Move the votes of all broker groups to a site."""
+        return await self._run(self.cluster.switch_site, site, force=force)
+
+    async def wait_until_replicated(self, timeout_s: float = READY_TIMEOUT_S) -> None:
+        """Wait until all running replicas, standbys too, have what their leaders have now."""
+        await self._run(self.cluster.wait_until_replicated, timeout_s)
 
     def time(self) -> float:
         """Return the brokers' time in seconds since the epoch, including the skipped time."""

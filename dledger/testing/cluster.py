@@ -29,11 +29,13 @@ from typing import Any, Self, TypeVar
 
 from dledger.access.credentials import read_credentials
 from dledger.client.admin.client import AsyncAdmin
+from dledger.client.admin.sites import SwitchResult
 from dledger.clock import SystemClock
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.config import build_config
 from dledger.errors import DLedgerError, InvalidParameterError, LocalProtocolError, PartlyDoneError
 from dledger.net.descriptors import raise_limit
+from dledger.raft.member_configuration import MEMBERS_MAX
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import Lifetime
 from dledger.runtime.platforms import RUNS_SERVERS, no_servers_text
@@ -54,6 +56,7 @@ GROUPS_MAX = 26
 READY_TIMEOUT_S = 15.0
 TEMPLATE_TOPIC = "TBW102"
 _POLL_S = 0.01
+_SWITCH_TIMEOUT_S = 60.0
 _OPEN_FILES = 1024  # the default on Linux; that on macOS is 256
 # Without a handler, Python would print the servers' warnings, and fault tests produce many. The
 # application's own handlers still receive them.
@@ -123,6 +126,7 @@ class LocalCluster(Lifetime):
         *,
         directory: str | Path | None = None,
         settings: Mapping[str, Any] | None = None,
+        sites: Sequence[str] = (),
     ) -> None:
         """Validate the arguments without starting any server.
 
@@ -132,6 +136,8 @@ class LocalCluster(Lifetime):
             directory: Parent of the temporary data directory. Defaults to the system's temporary
                 directory.
             settings: Nested `broker.toml` settings, which override the test defaults.
+            sites: Names of sites, each with its own `replicas` of every broker group. Those of the
+                first site vote, and the others are standbys. The sites share the nameserver.
 
         Raises:
             InvalidParameterError: The number of replicas or broker groups is invalid.
@@ -144,8 +150,11 @@ class LocalCluster(Lifetime):
             raise InvalidParameterError(
                 f"invalid number of broker groups {len(sizes)}: expected 1 to {GROUPS_MAX}"
             )
+        self._sites = [sites] if isinstance(sites, str) else list(sites)
+        if len(set(self._sites)) < len(self._sites):
+            raise InvalidParameterError(f"invalid sites {self._sites}: expected different names")
         for size in sizes:
-            _check_size(size)
+            self._check_size(size)
         self._sizes = sizes
         self._parent = directory
         self._settings = _merged(_SETTINGS, settings or {})
@@ -256,11 +265,14 @@ class LocalCluster(Lifetime):
         """Names of the broker groups."""
         return list(self._groups)
 
-    def replicas(self, group: str | None = None) -> list[str]:
-        """Return the replica ids of one broker group, or of all broker groups by default."""
-        if group is None:
-            return list(self._hosts)
-        return list(self._group(group))
+    def replicas(self, group: str | None = None, *, site: str | None = None) -> list[str]:
+        """Return the replica ids of a broker group and a site, by default of all."""
+        if site is not None and site not in self._sites:
+            raise InvalidParameterError(
+                f"the cluster has no site {site}: expected one of {self._sites}"
+            )
+        names = self._hosts if group is None else self._group(group)
+        return [name for name in names if site in (None, self._hosts[name].config.replica.site)]
 
     def address(self, replica_id: str) -> str:
         """Return a replica's `host:port` for clients."""
@@ -370,6 +382,69 @@ class LocalCluster(Lifetime):
         self.restart()
         self.wait_until_serving()
 
+    # --- sites --------------------------------------------------------------------------------
+
+    def kill_site(self, site: str) -> list[str]:
+        """Crash all replicas of a site and return their ids. `restart` brings them back."""
+        names = self.replicas(site=site)
+        for name in names:
+            self.kill(name)
+        return names
+
+    def switch_site(self, site: str, *, force: bool = False) -> list[SwitchResult]:
+        """Move the votes of all broker groups to a site, as `dledger site switch` does.
+
+        Args:
+            site: The site whose replicas are to vote.
+            force: If they have no leader, continue without the former voters. That loses the
+                messages that have not reached the site; see `exported_files`.
+
+        Raises:
+            DLedgerError: The switch was refused, or the site has no leader without force.
+        """
+        nameserver, admin = self._running()
+        switches = [
+            partial(
+                admin.sites().switch,
+                group,
+                {name: self.address(name) for name in names},
+                self.replicas(group, site=site),
+                force=force,
+                timeout_s=_SWITCH_TIMEOUT_S,
+            )
+            for group, names in self._groups.items()
+        ]
+        results = [nameserver.run(switch()) for switch in switches]
+        self.wait_until_serving()
+        return results
+
+    def wait_until_replicated(self, timeout_s: float = READY_TIMEOUT_S) -> None:
+        """Wait until all running replicas, standbys too, have what their leaders have now.
+
+        A replica that a forced switch has superseded first exports the lost messages and rejoins.
+
+        Raises:
+            TimeoutError: A replica has not caught up in time.
+        """
+        for group, names in self._groups.items():
+            wanted = self._hosts[self.leader(group, timeout_s=timeout_s)].progress or (0, 0)
+            for name in names:
+                self._wait(
+                    partial(_has_reached, self._hosts[name], wanted),
+                    timeout_s,
+                    partial("{} has not caught up".format, name),
+                )
+
+    def exported_files(self, topic: str) -> list[Path]:
+        """Return the files in which replicas have exported a topic's lost messages.
+
+        Each has one JSON object per line, as `dledger produce --format json` reads them.
+        """
+        directories = (host.config.data_directory for host in self._hosts.values())
+        return [
+            path for each in directories for path in sorted(each.glob(f"exported-*/{topic}.jsonl"))
+        ]
+
     # --- time ---------------------------------------------------------------------------------
 
     def time(self) -> float:
@@ -469,7 +544,7 @@ class LocalCluster(Lifetime):
         Existing topics are not extended to the new broker group; call `create_topic` with its name
         for that. For a cluster of processes, use `dledger broker-group add`.
         """
-        _check_size(replicas)
+        self._check_size(replicas)
         self._running()
         if len(self._groups) >= GROUPS_MAX:
             raise InvalidParameterError(
@@ -502,16 +577,27 @@ class LocalCluster(Lifetime):
             secret_key=None if user is None else user.secret_key,
         )
 
+    def _check_size(self, replicas: int) -> None:
+        if replicas not in (1, 3, 5):
+            raise InvalidParameterError(f"a broker group has 1, 3 or 5 replicas, not {replicas}")
+        if replicas * len(self._sites) > MEMBERS_MAX:
+            raise InvalidParameterError(
+                f"a broker group has at most {MEMBERS_MAX} replicas in all sites together, not "
+                f"{replicas * len(self._sites)}"
+            )
+
     def _make_group(self, size: int) -> str:
         assert self._home is not None
         name = f"broker-{string.ascii_lowercase[len(self._groups)]}"
-        entries = [
+        entries: list[dict[str, Any]] = [
             {
                 "id": f"{name}-{number}",
                 "address": f"{HOST}:{self._ports.take()}",
                 "raft_address": f"{HOST}:{self._ports.take()}",
+                "site": site,
+                "standby": number >= size,
             }
-            for number in range(size)
+            for number, site in enumerate(site for site in self._sites or [""] for _ in range(size))
         ]
         for entry in entries:
             values = {
@@ -555,16 +641,27 @@ class LocalCluster(Lifetime):
 
     def _leader_of(self, members: Sequence[str]) -> str | None:
         # A partitioned leader may not have stepped down yet, so choose the highest term.
-        terms = [(self._hosts[name].serving_term, name) for name in members]
+        terms = [(self._hosts[name].serving_term, name) for name in self._newest(members)]
         serving = [(term, name) for term, name in terms if term is not None]
         return max(serving)[1] if serving else None
+
+    def _newest(self, members: Sequence[str]) -> list[str]:
+        """Return the replicas that know of the latest forced switch, or all if there was none."""
+        known = {name: (self._hosts[name].progress or (0, 0))[0] for name in members}
+        return [name for name in members if known[name] == max(known.values())]
+
+    def _voters(self, members: Sequence[str]) -> Sequence[str]:
+        found = filter(None, (self._hosts[name].configuration for name in self._newest(members)))
+        newest = max(found, key=lambda each: (each.term, each.index), default=None)
+        return [name for name in members if newest is None or name not in newest.standbys]
 
     def _unavailable_reason(self) -> str:
         nameserver, admin = self._running()
         leaders: dict[str, str] = {}
         for name, members in self._groups.items():
-            running = [m for m in members if self._hosts[m].state is ReplicaState.RUNNING]
-            if 2 * len(running) <= len(members):
+            voters = self._voters(members)
+            running = [m for m in voters if self._hosts[m].state is ReplicaState.RUNNING]
+            if 2 * len(running) <= len(voters):
                 continue
             leader = self._leader_of(members)
             if leader is None:
@@ -601,9 +698,8 @@ class LocalCluster(Lifetime):
         return value
 
 
-def _check_size(replicas: int) -> None:
-    if replicas not in (1, 3, 5):
-        raise InvalidParameterError(f"a broker group has 1, 3 or 5 replicas, not {replicas}")
+def _has_reached(host: ReplicaHost, progress: tuple[int, int]) -> bool:
+    return host.state is not ReplicaState.RUNNING or (host.progress or (0, 0)) >= progress
 
 
 def _merged(base: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:

@@ -12,7 +12,8 @@ from typing import Any, TypeVar
 
 from dledger.client.sync.background_loop import BackgroundLoop
 from dledger.clock import Clock
-from dledger.errors import DLedgerError
+from dledger.errors import DLedgerError, ReplicaSupersededError
+from dledger.raft.member_configuration import Configuration
 from dledger.testing.partitions import Links, transport_with
 from dledger.testing.server_loader import Broker, BrokerConfig, NameserverConfig, NameserverServer
 
@@ -88,7 +89,7 @@ class ReplicaHost:
         self._starting: asyncio.Task[None] | None = None
         self._start_failure: BaseException | None = None  # of a start that `start` did not await
         self._resumed = threading.Event()
-        self._is_paused = False
+        self._is_paused = self._is_ending = False
         self._resumed.set()
 
     def __repr__(self) -> str:
@@ -104,7 +105,8 @@ class ReplicaHost:
     @property
     def failure(self) -> BaseException | None:
         """The error that stopped the replica, or None."""
-        return None if self._broker is None else self._broker.failure or self._start_failure
+        failure = None if self._broker is None else self._broker.failure or self._start_failure
+        return None if isinstance(failure, ReplicaSupersededError) else failure
 
     @property
     def serving_term(self) -> int | None:
@@ -127,6 +129,23 @@ class ReplicaHost:
             return broker is not None and broker.store.level >= max(broker.raft.levels.values())
         return False
 
+    @property
+    def configuration(self) -> Configuration | None:
+        """The replica's latest Raft configuration, or None if it is down or starting."""
+        with contextlib.suppress(DLedgerError):
+            if self._broker is not None and self._broker.failure is None:
+                return self._broker.raft.configuration
+        return None
+
+    @property
+    def progress(self) -> tuple[int, int] | None:
+        """The time of the latest forced switch that the replica knows, and its applied index."""
+        with contextlib.suppress(DLedgerError):
+            if (broker := self._broker) is not None and broker.failure is None:
+                origin = broker.raft.identity.origin
+                return origin.switched_ms if origin else 0, broker.raft.applied_index
+        return None
+
     def has_topic(self, name: str) -> bool:
         """Return whether this replica has applied the creation of a topic."""
         broker = self._broker
@@ -148,10 +167,10 @@ class ReplicaHost:
         self._loop = _loop(self.config.replica_id)
         try:
             self._loop.start()
-            self._broker = self._loop.run(self._make())
+            self._loop.run(self._make())
         except BaseException:
             self._loop.stop()
-            self._loop = None
+            self._broker = self._loop = None
             raise
 
     def stop(self) -> None:
@@ -196,42 +215,49 @@ class ReplicaHost:
         stands_still.set()
         self._resumed.wait()
 
-    async def _make(self) -> Broker:
-        broker = Broker(self.config, clock=self._clock, transport_class=self._transport_class)
-        self._start_failure = None
-        starting = self._starting = asyncio.create_task(broker.start())
+    async def _make(self) -> None:
+        self._is_ending = False
+        broker, starting = self._launch()
         while not starting.done():
             await asyncio.wait({starting}, timeout=REPAIR_WAIT_S)
             if broker.is_repairing:
-                break
-        else:
-            starting.result()
+                return
+        starting.result()
+
+    def _launch(self) -> tuple[Broker, asyncio.Task[None]]:
+        broker = Broker(self.config, clock=self._clock, transport_class=self._transport_class)
+        self._broker, self._start_failure = broker, None
+        starting = self._starting = asyncio.create_task(broker.start())
         self._watch = asyncio.create_task(self._end_when_failed(broker, starting))
-        return broker
+        return broker, starting
 
     async def _end_when_failed(self, broker: Broker, starting: asyncio.Task[None]) -> None:
-        """Stop the broker after a fatal error, as its own process would."""
+        """Stop the broker after a fatal error, or restart it to rejoin, as its process would."""
         try:
             await starting
-        except DLedgerError as error:
+        except Exception as error:
             self._start_failure = error
         failure = self._start_failure or await broker.wait_failed()
         logger.error("replica failed: replica=%s error=%s", self.config.replica_id, failure)
         with contextlib.suppress(DLedgerError):
             await broker.stop()
+        if isinstance(failure, ReplicaSupersededError) and not self._is_ending:
+            self._launch()
 
-    async def _stop(self, broker: Broker, *, orderly: bool) -> None:
+    async def _stop(self, *, orderly: bool) -> None:
+        self._is_ending, broker = True, self._broker
+        assert broker is not None
         if self._starting is not None and self._starting.cancel():
             await asyncio.wait({self._starting})
         await (broker.stop() if orderly else broker.crash())
 
     def _end(self, *, orderly: bool) -> None:
-        broker, loop = self._broker, self._loop
+        loop = self._loop
         self.resume()
-        if broker is None or loop is None:
+        if self._broker is None or loop is None:
             return
         try:
-            loop.run(self._stop(broker, orderly=orderly))
+            loop.run(self._stop(orderly=orderly))
         finally:
             loop.stop()
             self._broker = self._loop = None

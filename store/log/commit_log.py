@@ -978,6 +978,10 @@ class CommitLog:
         except CorruptRecordError as error:
             raise self._read_error(error) from None
 
+    def offset_of(self, index: int) -> int:
+        """Return the physical offset of an entry that is in the log. Raises like `span`."""
+        return self._reader.span(index, index, 1).offset
+
     def verified_range(self, physical_offset: int) -> tuple[int, int]:
         """Return the range that a read at an offset verifies. It is empty in the tail cache."""
         try:

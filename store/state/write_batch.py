@@ -286,6 +286,11 @@ class WriteBatch:
         queue = (topic_id, queue_id)
         return self._bounds.get(queue) or self._base.bounds.get(queue, (0, 0))
 
+    def queue_ends(self) -> list[tuple[tuple[int, int], int]]:
+        """Return the sorted (topic id, queue id) of all used queues, with their maximum offsets."""
+        bounds = (self._base.bounds | self._bounds).items()
+        return sorted((queue, high) for queue, (_, high) in bounds if self.has_topic(queue[0]))
+
     def queue_ids(self, topic_id: int) -> list[int]:
         """Return the sorted ids of a topic's queues that have ever had messages."""
         return sorted(

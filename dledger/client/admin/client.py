@@ -35,6 +35,7 @@ from dledger.client.admin.lite_topics import (
 from dledger.client.admin.message_actions import Interventions
 from dledger.client.admin.migration import Migration
 from dledger.client.admin.offset_resets import OffsetResets
+from dledger.client.admin.sites import Sites
 from dledger.client.admin.teams import Teams
 from dledger.client.admin.topic_retention import TopicRetention
 from dledger.client.admin.topology import Topology, header_with_attributes
@@ -210,6 +211,10 @@ class AsyncAdmin(AsyncLifetime):
     def waiting(self) -> Waiting:
         """Return the interface for querying consumer lag and its causes."""
         return Waiting(self._session, self)
+
+    def sites(self) -> Sites:
+        """Return the interface for switching broker groups between sites."""
+        return Sites(self._session)
 
     def teams(self) -> Teams:
         """Return the interface for managing teams and their quotas."""
@@ -908,7 +913,13 @@ class AsyncAdmin(AsyncLifetime):
         return decode_group_configuration(response.body)
 
     async def add_replica(
-        self, broker_name: str, replica_id: str, address: str, raft_address: str
+        self,
+        broker_name: str,
+        replica_id: str,
+        address: str,
+        raft_address: str,
+        *,
+        standby: bool = False,
     ) -> GroupConfiguration:
         """Add a replica to a broker group as a learner, which votes once it has caught up.
 
@@ -920,6 +931,7 @@ class AsyncAdmin(AsyncLifetime):
             replica_id: An id that no replica of the broker group has.
             address: The replica's address for clients.
             raft_address: The replica's address for other replicas.
+            standby: Add a standby instead, which follows the log but does not vote.
 
         Returns:
             The new membership.
@@ -929,7 +941,14 @@ class AsyncAdmin(AsyncLifetime):
                 attempt with an unknown outcome already made the change.
         """
         await self._broker_groups([broker_name])
-        header = AddReplicaHeader(replica_id=replica_id, address=address, raft_address=raft_address)
+        if standby:  # an older leader does not know this request, but would ignore the flag
+            await self._session.call_leader(broker_name, RequestCode.GET_REPLICA_STATE)
+        header = AddReplicaHeader(
+            replica_id=replica_id,
+            address=address,
+            raft_address=raft_address,
+            is_standby=standby or None,
+        )
         response = await self._session.call_leader(broker_name, RequestCode.ADD_REPLICA, header)
         return decode_group_configuration(response.body)
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue, DeadLetters
+from dledger.client.admin.sites import Sites
 from dledger.client.admin.teams import Teams
 from dledger.client.admin.topic_retention import TopicRetention
 from dledger.client.admin.users import Users
@@ -65,6 +66,10 @@ class Admin(BlockingClient[AsyncAdmin]):
     def retention(self) -> SyncTopicRetention:
         """Return the interface for a topic's retention, backlog limit and time to live."""
         return SyncTopicRetention(self._loop, self._inner.retention())
+
+    def sites(self) -> SyncSites:
+        """Return the interface for switching broker groups between sites."""
+        return SyncSites(self._loop, self._inner.sites())
 
     def teams(self) -> SyncTeams:
         """Return the interface to the cluster's teams and their quotas."""
@@ -136,6 +141,17 @@ class SyncTopicRetention:
     set = blocking(TopicRetention.set)
     waiting_for = blocking(TopicRetention.waiting_for)
     release = blocking(TopicRetention.release)
+
+
+class SyncSites:
+    """The blocking form of `Sites`, returned by `Admin.sites`."""
+
+    def __init__(self, loop: BackgroundLoop, inner: Sites) -> None:
+        self._loop = loop
+        self._inner = inner
+
+    states = blocking(Sites.states)
+    switch = blocking(Sites.switch)
 
 
 class SyncTeams:

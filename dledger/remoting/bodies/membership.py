@@ -18,7 +18,8 @@ class GroupMember(Struct, frozen=True, kw_only=True, rename="camel"):
         incarnation: Distinguishes a rebuilt replica from its predecessor with the same id.
         address: Address for clients.
         raft_address: Address for other replicas.
-        is_voter: False while the replica is a learner.
+        is_voter: False while the replica is a learner or a standby.
+        is_standby: Whether it is a standby or, if it is a voter, is about to become one.
     """
 
     id: str
@@ -27,6 +28,7 @@ class GroupMember(Struct, frozen=True, kw_only=True, rename="camel"):
     address: str
     raft_address: str
     is_voter: bool
+    is_standby: bool = False
 
 
 class GroupConfiguration(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -38,7 +40,7 @@ class GroupConfiguration(Struct, frozen=True, kw_only=True, rename="camel"):
         next_incarnation: Incarnation of the next replica to be added.
         members: Sorted by replica number.
         is_settled: False while another, uncommitted change is in progress.
-        origin: The restore that created the broker group, or None if not reported.
+        origin: The restore and the forced switches of the broker group, or None if not reported.
     """
 
     index: int

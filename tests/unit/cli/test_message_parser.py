@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from cli.streams.json_output import json_line
 from cli.streams.message_parser import MessageParser
 from dledger.errors import MessageRejectedError
 from dledger.message import ReceivedMessage
+from dledger.message.json_format import json_line
 
 JSON = MessageParser(topic="new", is_json=True)
 

@@ -7,7 +7,7 @@ import json
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from dledger.message import ReceivedMessage
+    from dledger.message.records import ReceivedMessage
 
 
 def message_to_json(message: ReceivedMessage) -> dict[str, object]:

@@ -1,0 +1,72 @@
+"""The check of consumers' positions after a forced switch. See `broker.replicated.forced_switch`.
+
+RocketMQ's clients and consumers that store their own offsets do not say in which generation they
+read an offset. For `REWIND_MS`, an offset beyond both the queue's kept end and the stored consumer
+offset is therefore doubted, until the same connection has pulled from one that is not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from broker.replicated import forced_switch
+from broker.replicated.offset_resets import Key
+from broker.service import Service
+from broker.system_topics import is_tool_group
+from dledger.model import TopicConfig
+from store.state.state_store import StateStore
+
+
+class Rewinds(Service):
+    """The connections whose positions are known to be from the current generation."""
+
+    def __init__(self, store: StateStore, group_ms: Callable[[], int]) -> None:
+        self._store = store
+        self._group_ms = group_ms
+        self._trusted: dict[int, set[Key]] = {}
+        self._epoch = 0  # of the switch to which `_trusted` refers
+
+    def target(
+        self,
+        connection_id: int,
+        key: Key,
+        topic: TopicConfig,
+        offset: int,
+        epoch: int | None,
+        *,
+        is_pull: bool = False,
+    ) -> int | None:
+        """Return the offset to which a consumer must go back, or None if its own is safe.
+
+        Args:
+            connection_id: The request's connection.
+            key: The consumer group and the queue.
+            topic: The queue's topic.
+            offset: The offset that the consumer pulls from or commits.
+            epoch: The offset epoch that it states.
+            is_pull: Whether it pulls. A safe commit says nothing about its next pull.
+        """
+        store, (group, topic_id, queue_id) = self._store, key
+        switch_epoch = forced_switch.epoch_of_switch(store.rows)
+        if not switch_epoch:
+            return None
+        is_recent = forced_switch.is_recent(store.rows, self._group_ms())
+        if switch_epoch != self._epoch or not is_recent:
+            self._epoch = switch_epoch
+            self._trusted.clear()
+        if not is_recent or (epoch or 0) >= switch_epoch or is_tool_group(group):
+            return None
+        if key in self._trusted.get(connection_id, ()):
+            return None
+        stored = store.consumer_offset(group, topic.name, queue_id)
+        offset_min = store.queue_bounds(topic_id, queue_id)[0]
+        kept = max(forced_switch.kept_end(store.rows, topic_id, queue_id), offset_min)
+        if offset > max(kept, stored or 0):
+            return kept if stored is None else stored
+        if is_pull:
+            self._trusted.setdefault(connection_id, set()).add(key)
+        return None
+
+    def on_connection_lost(self, connection_id: int) -> None:
+        """Forget a connection."""
+        self._trusted.pop(connection_id, None)

@@ -1,0 +1,1 @@
+"""Switches between sites: the requests, and the return of a superseded replica."""

@@ -1,0 +1,98 @@
+"""The export of the messages that a forced switch has lost, for `dledger produce --format json`.
+
+    DATA/exported-<time of the switch>/TOPIC.jsonl           the messages of a topic, in order
+    DATA/exported-<time of the switch>/prepared/TOPIC.jsonl  those of open transactions
+
+Each line has a deduplication id, so that the exports of all replicas can be sent one after another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import shutil
+import time
+from collections import defaultdict
+from pathlib import Path
+from typing import Final
+
+from broker.sites.lost_messages import LostMessage, LostMessages
+from dledger.codes import DEDUP_ID_PROPERTY
+from dledger.message.json_format import message_to_json
+from dledger.runtime.private_files import make_folder, open_private
+from store.durable_io import sync_directory, sync_file
+from store.state.lmdb_env import store_errors
+
+logger = logging.getLogger(__name__)
+
+PREPARED: Final = "prepared"
+_PROGRESS_S: Final = 5.0
+
+
+def stamp_of(switched_ms: int) -> str:
+    """Return the time of a forced switch in UTC, as it appears in the names of directories."""
+    return time.strftime("%Y%m%d-%H%M%S", time.gmtime(switched_ms // 1000)) + (
+        f".{switched_ms % 1000:03d}"
+    )
+
+
+def export_directory(data_directory: Path, switched_ms: int) -> Path:
+    """Return the directory for the messages that a forced switch has lost."""
+    return data_directory / f"exported-{stamp_of(switched_ms)}"
+
+
+async def export(lost: LostMessages, directory: Path, now_ms: int) -> int:
+    """Write the lost messages to a new directory, and return their number.
+
+    Raises:
+        StoreError: The log cannot be read, or the files cannot be written.
+
+    Durability: synced on return. The directory appears only once it is complete.
+    """
+    loop, unfinished = asyncio.get_running_loop(), directory.with_name("exporting")
+    count, report_at = 0, loop.time() + _PROGRESS_S
+    with store_errors(directory.parent):
+        shutil.rmtree(unfinished, ignore_errors=True)
+        make_folder(unfinished)
+        for batch in lost.batches():
+            _append(unfinished, batch, now_ms)
+            count += len(batch)
+            if loop.time() >= report_at:
+                report_at = loop.time() + _PROGRESS_S
+                logger.info("exporting the messages that a forced switch lost: count=%d", count)
+            await asyncio.sleep(0)
+        for path in sorted(unfinished.rglob("*")):
+            _sync(path)
+        sync_directory(unfinished)
+        unfinished.rename(directory)
+        sync_directory(directory.parent)
+    return count
+
+
+def _append(directory: Path, batch: list[LostMessage], now_ms: int) -> None:
+    lines: defaultdict[Path, list[str]] = defaultdict(list)
+    for lost in batch:
+        folder = directory / PREPARED if lost.is_prepared else directory
+        lines[folder / f"{lost.message.topic}.jsonl"].append(_line(lost, now_ms))
+    for path, texts in lines.items():
+        make_folder(path.parent)
+        with open_private(path, "a", encoding="utf-8") as file:
+            file.writelines(texts)
+
+
+def _line(lost: LostMessage, now_ms: int) -> str:
+    message = lost.message
+    fields = message_to_json(message)
+    fields["dedup_id"] = message.properties.get(DEDUP_ID_PROPERTY) or message.message_id
+    if lost.due_ms > now_ms:
+        fields["delay"] = (lost.due_ms - now_ms) / 1000
+    return json.dumps(fields) + "\n"
+
+
+def _sync(path: Path) -> None:
+    if path.is_dir():
+        sync_directory(path)
+    else:
+        with path.open("ab") as file:
+            sync_file(file.fileno())

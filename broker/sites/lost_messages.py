@@ -1,0 +1,149 @@
+"""The messages that a forced switch has dropped from a replica's log.
+
+The broker's own copies are left out: retries, dead letters, deliveries of delayed messages and
+routed tasks. Their originals are either lost too, or are processed again in the new generation.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from broker.interfaces import LogView
+from broker.replicated.attached_commands import decode_attached
+from broker.replicated.command_types import CommandType
+from broker.replicated.commands import decode_entry
+from broker.replicated.messages_command import decode_messages
+from broker.replicated.move_command import decode_move
+from broker.replicated.pop_commands import attached_ack_count
+from broker.replicated.state_machine import Buffer
+from broker.replicated.timer_commands import decode_timer_move
+from broker.replicated.transaction_table import HALF_TOPIC, attached_end_offset
+from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
+from dledger.codes import GROUP_TOPIC_PREFIXES
+from dledger.errors import DLedgerError
+from dledger.group_origin import ForcedSwitch
+from dledger.message import Property, ReceivedMessage, decode_stored
+from store.state import keys
+from store.state.timer_rows import TIMER_KEY
+
+_STEP_ENTRIES: Final = 1000
+_STEP_BYTES: Final = 4 << 20
+
+
+class LostMessage(NamedTuple):
+    """A message that the new generation may lack.
+
+    Attributes:
+        message: The message, under the topic to which it was sent.
+        due_ms: The delivery time of a delayed message, otherwise 0.
+        is_prepared: Whether it belongs to a transaction that has not ended.
+    """
+
+    message: ReceivedMessage
+    due_ms: int = 0
+    is_prepared: bool = False
+
+
+def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
+    """Return the first index of a log that is not sure to have survived some forced switches."""
+    indexes = range(log.first_index, log.last_index + 1)
+
+    def term_at(index: int) -> int:
+        return log.read_entries(index, 1, 1)[0].term
+
+    def last_kept(switch: ForcedSwitch) -> int:
+        kept = switch.kept
+        last = log.first_index - 1 + bisect_right(indexes, kept.term, key=term_at)
+        if last < log.first_index or term_at(last) != kept.term:
+            return kept.commit_index  # the two logs have no term in common that shows more
+        return max(kept.commit_index, min(last, kept.index))
+
+    return min(map(last_kept, switches)) + 1
+
+
+class LostMessages:
+    """A reader of the lost messages, in the order of the log."""
+
+    def __init__(self, log: LogView, switches: list[ForcedSwitch], broker_name: str) -> None:
+        self._log = log
+        self._broker_name = broker_name
+        self.first_index = first_lost_index(log, switches)
+        # Retention may have deleted lost entries, after moving the messages that had to stay.
+        self._deleted = range(min(each.physical_offset for each in switches), log.offset_min)
+        self._moved: set[int] = set()
+        self._prepared: dict[int, LostMessage] = {}  # by the queue offset of the half message
+
+    def batches(self) -> Iterator[list[LostMessage]]:
+        """Yield the messages in batches of a bounded size, and last those of open transactions.
+
+        Raises:
+            StoreError: The log cannot be read.
+        """
+        index = max(self.first_index, self._log.first_index)
+        while entries := self._log.read_entries(index, _STEP_ENTRIES, _STEP_BYTES):
+            index += len(entries)
+            found = (lost for entry in entries for lost in self._in_entry(entry.body))
+            yield [lost for lost in found if _is_sent_by_client(lost.message)]
+        yield list(self._prepared.values())
+
+    def _in_entry(self, body: Buffer) -> Iterator[LostMessage]:
+        match body[0]:
+            case CommandType.MESSAGES:
+                yield from self._stored(body, {})
+            case CommandType.MESSAGES_WITH_COMMANDS:
+                attachments, messages = decode_attached(body)
+                copies = {
+                    it.physical_offset: n for it in attachments if (n := attached_ack_count(it))
+                }
+                yield from self._stored(messages, copies)
+                self._end(map(attached_end_offset, attachments))
+            case CommandType.END_HALF_MESSAGES:
+                self._end(half_offset for half_offset, _ in decode_entry(body).ends)
+            case CommandType.MOVE_MESSAGES:
+                for _, moved in decode_move(body):
+                    yield from self._if_deleted(moved.stored, 0)
+            case CommandType.MOVE_TIMERS:
+                for key, stored, _ in decode_timer_move(body):
+                    yield from self._if_deleted(stored, TIMER_KEY.unpack(key)[0])
+
+    def _stored(self, body: Buffer, copies: dict[int, int]) -> Iterator[LostMessage]:
+        """Yield the messages of a MESSAGES command, but not `copies`: counts by physical offset."""
+        command, at, skipped = decode_messages(body), 0, 0
+        for run in command.runs:
+            for physical_offset, size, tag_hash in keys.UNIT.iter_unpack(run.units):
+                skipped = copies.get(physical_offset, skipped)
+                if skipped:
+                    skipped -= 1
+                else:
+                    yield from self._decoded(command.messages[at : at + size], tag_hash)
+                at += size
+
+    def _if_deleted(self, stored: Buffer, due_ms: int) -> Iterator[LostMessage]:
+        original = decode_stored(stored, decompress=False).physical_offset
+        if original in self._deleted and original not in self._moved:
+            self._moved.add(original)
+            yield from self._decoded(stored, due_ms)
+
+    def _decoded(self, stored: Buffer, due_ms: int) -> Iterator[LostMessage]:
+        try:
+            message = decode_stored(stored, broker_name=self._broker_name)
+        except DLedgerError:  # the body is not what its compression flag says
+            message = decode_stored(stored, broker_name=self._broker_name, decompress=False)
+        carrier = message.topic
+        if carrier in (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC):
+            message.topic = message.properties.get(Property.REAL_TOPIC, carrier)
+        if carrier == HALF_TOPIC:
+            self._prepared[message.queue_offset] = LostMessage(message, is_prepared=True)
+        else:
+            yield LostMessage(message, due_ms if carrier in (SCHEDULE_TOPIC, TIMER_TOPIC) else 0)
+
+    def _end(self, half_offsets: Iterable[int | None]) -> None:
+        for half_offset in half_offsets:
+            if half_offset is not None:
+                self._prepared.pop(half_offset, None)
+
+
+def _is_sent_by_client(message: ReceivedMessage) -> bool:
+    return not message.topic.startswith(GROUP_TOPIC_PREFIXES)

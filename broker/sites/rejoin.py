@@ -1,0 +1,123 @@
+"""The return of a replica that a forced switch has superseded.
+
+Its state may include lost entries, so it cannot truncate its log and carry on. It exports the lost
+messages, asks the new leader for a new incarnation, moves its data aside and starts empty. A crash
+at any step only repeats that step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Final
+
+from broker.config import BrokerConfig
+from broker.disk.join_marker import Joining
+from broker.interfaces import LogView
+from broker.sites.export import export, export_directory
+from broker.sites.lost_messages import LostMessages
+from dledger.codes import RequestCode, ResponseCode
+from dledger.errors import DLedgerError, ReplicaRemovedError
+from dledger.raft.membership import HOW_TO_REBUILD, Superseded
+from dledger.remoting.bodies.membership import GroupConfiguration
+from dledger.remoting.bodies.migration import decode_body, encode_body
+from dledger.remoting.bodies.routes import decode_cluster_info
+from dledger.remoting.bodies.sites import RejoinReplica
+from dledger.remoting.client import RemotingClient
+
+logger = logging.getLogger(__name__)
+
+_TIMEOUT_S: Final = 3.0
+_RETRY_S: Final = 0.5
+_ROUNDS_PER_WARNING: Final = 20
+
+
+async def export_lost(
+    config: BrokerConfig, log: LogView, superseded: Superseded, now_ms: int
+) -> None:
+    """Export the messages that the new generation lacks, unless that is done.
+
+    Raises:
+        StoreError: The log cannot be read, or the files cannot be written.
+    """
+    directory = export_directory(config.data_directory, superseded.switched_ms)
+    if directory.exists():
+        return
+    lost = LostMessages(log, superseded.switches, config.broker_name)
+    count = await export(lost, directory, now_ms)
+    logger.warning(
+        "exported the messages that a forced switch lost: count=%d first_index=%d directory=%s",
+        count,
+        lost.first_index,
+        directory,
+    )
+    if lost.first_index < log.first_index:
+        logger.warning(
+            "retention has deleted some lost entries; of their messages, only the kept and the "
+            "delayed ones were exported: first_index=%d last_index=%d",
+            lost.first_index,
+            log.first_index - 1,
+        )
+
+
+async def readmission(
+    config: BrokerConfig, superseded: Superseded, client: RemotingClient
+) -> Joining:
+    """Wait until the new leader has admitted this replica again, and return its new identity.
+
+    Raises:
+        ReplicaRemovedError: The replica was removed from its broker group meanwhile.
+    """
+    own = config.replica
+    request = RejoinReplica(
+        config.broker_name,
+        own.id,
+        superseded.incarnation,
+        own.address,
+        own.raft_address,
+        superseded.switched_ms,
+    )
+    rounds, reason = 0, "no replica is known"
+    while True:
+        for address in await _addresses(config, superseded, client):
+            try:
+                response = await client.request(
+                    address, RequestCode.REJOIN_REPLICA, None, encode_body(request), _TIMEOUT_S
+                )
+            except DLedgerError as error:
+                reason = str(error)
+                continue
+            if response.code == ResponseCode.QUERY_NOT_FOUND:
+                raise ReplicaRemovedError(f"{response.remark}: to bring it back, {HOW_TO_REBUILD}")
+            if response.code == ResponseCode.SUCCESS:
+                configuration = decode_body(response.body, GroupConfiguration)
+                return Joining(own.id, configuration.next_incarnation - 1, configuration)
+            reason = response.remark or reason
+        rounds += 1
+        if rounds % _ROUNDS_PER_WARNING == 0:
+            logger.warning("cannot rejoin after a forced switch yet: reason=%s", reason)
+        await asyncio.sleep(_RETRY_S)
+
+
+async def _addresses(
+    config: BrokerConfig, superseded: Superseded, client: RemotingClient
+) -> list[str]:
+    """Return where the new leader may be, the most likely first. Any replica forwards to it."""
+
+    async def routed(nameserver: str) -> list[str]:
+        with suppress(DLedgerError, KeyError):
+            code = RequestCode.GET_BROKER_CLUSTER_INFO
+            response = await client.request(nameserver, code, None, b"", _TIMEOUT_S)
+            group = decode_cluster_info(response.body).brokers[config.broker_name]
+            return [address for _, address in sorted(group.addresses.items())]
+        return []
+
+    found = await asyncio.gather(*map(routed, config.nameservers))
+    members = sorted(superseded.configuration.members, key=lambda member: member.is_voter)
+    addresses = [
+        *(address for each in found for address in each),
+        *(member.address for member in members),
+        *(replica.address for replica in config.replicas),
+    ]
+    return [address for address in dict.fromkeys(addresses) if address != config.replica.address]

@@ -1,0 +1,275 @@
+"""Planned and forced switches of a broker group between sites.
+
+The replicas are addressed directly, because nameservers know neither standbys nor a lost site.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from dledger.client.cluster.session import ClientSession
+from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
+from dledger.errors import (
+    BrokerResponseError,
+    DLedgerError,
+    InvalidParameterError,
+    NotAdmittedError,
+    RequestTimeoutError,
+)
+from dledger.remoting.bodies.migration import decode_body, encode_body
+from dledger.remoting.bodies.sites import (
+    LEADERLESS_MIN_S,
+    ForceSwitch,
+    KeptLog,
+    ReplicaState,
+    SwitchSite,
+)
+from dledger.remoting.error_responses import response_error
+
+SWITCH_TIMEOUT_S: Final = 600.0
+_STATE_TIMEOUT_S: Final = 2.0
+_CHANGE_TIMEOUT_S: Final = 8.0
+_POLL_S: Final = 0.2
+# How long a switch goes on while it is refused, or finds no leader.
+_PATIENCE_S: Final = 15.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class SwitchResult:
+    """The outcome of a switch in one broker group.
+
+    Attributes:
+        broker_name: The broker group.
+        leader: Its leader.
+        voters: The replicas that vote now. An active replica that is down votes once it is back.
+        kept: After a forced switch, the end of the log that was kept. None if no force was needed,
+            or if its response was lost.
+        is_forced: Whether force was used, so that messages may be lost.
+    """
+
+    broker_name: str
+    leader: str
+    voters: tuple[str, ...]
+    kept: KeptLog | None = None
+    is_forced: bool = False
+
+
+def choose_survivors(states: Iterable[ReplicaState]) -> list[ReplicaState]:
+    """Return the most advanced replica, followed by those whose logs it covers. No I/O."""
+    usable = [state for state in states if not state.position.is_catching_up]
+    usable.sort(key=lambda state: (state.origin.generation, state.position), reverse=True)
+    return usable[:1] + [state for state in usable[1:] if _can_follow(state, usable[0])]
+
+
+def _can_follow(state: ReplicaState, chosen: ReplicaState) -> bool:
+    if chosen.origin.conflict(state.origin) or not chosen.position.covers(state.position):
+        return False
+    missed = chosen.origin.switches_apart(state.origin)
+    return all(switch.kept.covers(state.position) for switch in missed)
+
+
+class Sites:
+    """Interface for switching broker groups between sites, from `AsyncAdmin.sites`."""
+
+    def __init__(self, session: ClientSession) -> None:
+        self._session = session
+
+    async def states(
+        self, broker_name: str, addresses: Mapping[str, str]
+    ) -> dict[str, ReplicaState]:
+        """Return the state of each replica that responds.
+
+        Args:
+            broker_name: The broker group.
+            addresses: The address for clients of each replica to ask, by replica ID.
+
+        Raises:
+            DLedgerError: No replica responds, and one has refused the request or the user.
+        """
+        refusals: list[DLedgerError] = []
+
+        async def ask(address: str) -> ReplicaState | None:
+            try:
+                code = RequestCode.GET_REPLICA_STATE
+                body = await _call(self._session, address, code, None, _STATE_TIMEOUT_S)
+                return decode_body(body, ReplicaState)
+            except DLedgerError as error:
+                if (
+                    isinstance(error, NotAdmittedError | BrokerResponseError)
+                    and not error.retryable
+                ):
+                    refusals.append(error)
+                return None
+
+        found = zip(addresses, await asyncio.gather(*map(ask, addresses.values())), strict=True)
+        states = {
+            name: state
+            for name, state in found
+            if state is not None and (state.broker_name, state.replica_id) == (broker_name, name)
+        }
+        if refusals and not states:
+            raise refusals[0]
+        return states
+
+    async def switch(
+        self,
+        broker_name: str,
+        addresses: Mapping[str, str],
+        active: Collection[str],
+        *,
+        force: bool = False,
+        timeout_s: float = SWITCH_TIMEOUT_S,
+        report: Callable[[str], None] = lambda _text: None,
+    ) -> SwitchResult:
+        """Make some replicas the voters of a broker group, and all others its standbys.
+
+        Idempotent: repeat the call after an interruption or an error.
+
+        Args:
+            broker_name: The broker group.
+            addresses: The address for clients of each of its replicas, by replica ID.
+            active: The replicas that are to vote, usually those of one site.
+            force: If these replicas have no leader, continue from the most advanced of them. That
+                loses what only the other replicas have. With a leader, force is not used.
+            timeout_s: How long to wait. A planned switch that has begun continues by itself.
+            report: Receives a line whenever the progress changes.
+
+        Raises:
+            InvalidParameterError: `active` is empty, or names a replica without an address.
+            BrokerResponseError: The switch was refused.
+            RequestTimeoutError: The switch has not ended in time, or there is no leader.
+        """
+        if not active or not addresses.keys() >= {*active}:
+            raise InvalidParameterError(
+                f"invalid active replicas {sorted(active)}: expected some of {sorted(addresses)}"
+            )
+        switch = _Switch(self, self._session, broker_name, addresses, sorted({*active}), force)
+        return await switch.run(timeout_s, report)
+
+
+class _StalledError(RequestTimeoutError):
+    """A switch cannot go on at the moment."""
+
+
+class _Switch:
+    """One call of `Sites.switch`. Each round derives the next step from the replicas' states."""
+
+    def __init__(
+        self,
+        sites: Sites,
+        session: ClientSession,
+        broker_name: str,
+        addresses: Mapping[str, str],
+        active: list[str],
+        may_force: bool,
+    ) -> None:
+        self._sites = sites
+        self._session = session
+        self._name = broker_name
+        self._addresses = addresses
+        self._active = active
+        self._may_force = may_force
+        self._is_forced = False
+        self._kept: KeptLog | None = None
+
+    async def run(self, timeout_s: float, report: Callable[[str], None]) -> SwitchResult:
+        loop = asyncio.get_running_loop()
+        deadline, reported = loop.time() + timeout_s, ""
+        stalled_until = loop.time() + _PATIENCE_S
+        while True:
+            try:
+                outcome = await self._step()
+                stalled_until = loop.time() + _PATIENCE_S
+            except NotAdmittedError:
+                raise
+            except DLedgerError as error:
+                if loop.time() >= min(deadline, stalled_until):
+                    raise
+                outcome = getattr(error, "remark", "") or str(error)
+            if isinstance(outcome, SwitchResult):
+                return outcome
+            if outcome != reported:
+                report(reported := outcome)
+            if loop.time() >= deadline:
+                raise RequestTimeoutError(
+                    f"the switch of {self._name} has not ended within {timeout_s:g} s: {outcome}"
+                )
+            await asyncio.sleep(_POLL_S)
+
+    async def _step(self) -> SwitchResult | str:
+        """Take the next step. Return the result, or what the switch waits for."""
+        addresses = {name: self._addresses[name] for name in self._active}
+        states = await self._sites.states(self._name, addresses)
+        if not states:
+            raise _StalledError(f"none of {', '.join(self._active)} responds")
+        newest = max(state.origin.switched_ms for state in states.values())
+        current = [state for state in states.values() if state.origin.switched_ms == newest]
+        nearest = min(current, key=lambda state: (not state.is_serving, state.leaderless_s))
+        if nearest.leaderless_s < LEADERLESS_MIN_S:
+            return await self._follow(nearest)
+        if not self._may_force or self._is_forced:
+            remedy = "" if self._is_forced else "; if the voters are lost, force the switch"
+            raise _StalledError(
+                f"{', '.join(sorted(states))} know no leader of {self._name}{remedy}"
+            )
+        return await self._force(states)
+
+    async def _follow(self, state: ReplicaState) -> SwitchResult | str:
+        """Begin a planned switch at the leader that a replica knows, or report its progress."""
+        members = state.configuration.members
+        active = {member.id for member in members if not member.is_standby}
+        if active != {*self._active} and not self._is_forced:
+            if not state.leader_address:
+                raise _StalledError(f"waiting for a leader of {self._name}")
+            request = SwitchSite(self._active)
+            await _call(self._session, state.leader_address, RequestCode.SWITCH_SITE, request)
+            return f"{self._name} is switching to {', '.join(self._active)}"
+        voters = tuple(member.id for member in members if member.is_voter)
+        if state.is_serving and state.configuration.is_settled and {*voters} <= {*self._active}:
+            return SwitchResult(
+                broker_name=self._name,
+                leader=state.replica_id,
+                voters=voters,
+                kept=self._kept,
+                is_forced=self._is_forced,
+            )
+        return f"the voters of {self._name} are {', '.join(voters)}"
+
+    async def _force(self, states: Mapping[str, ReplicaState]) -> str:
+        survivors = choose_survivors(states.values())
+        if not survivors:
+            raise _StalledError(f"{', '.join(sorted(states))} have yet to copy the log")
+        chosen = survivors[0]
+        members = {member.id for member in chosen.configuration.members}
+        request = ForceSwitch(
+            [name for name in self._active if name in members],
+            [each.replica_id for each in survivors if each.replica_id in members],
+            chosen.position,
+        )
+        address = self._addresses[chosen.replica_id]
+        # After an unknown outcome, a second attempt could drop what the first has acknowledged.
+        self._is_forced = True
+        try:
+            body = await _call(self._session, address, RequestCode.FORCE_SWITCH, request)
+        except DLedgerError as error:
+            self._is_forced = not error.definite
+            raise
+        self._kept = decode_body(body, KeptLog)
+        return f"{self._name} continues from the log of {chosen.replica_id}"
+
+
+async def _call(
+    session: ClientSession,
+    address: str,
+    code: RequestCode,
+    request: object,
+    timeout_s: float = _CHANGE_TIMEOUT_S,
+) -> bytes:
+    ext = {EXT_NO_FORWARD: "1"}
+    response = await session.remoting.request(address, code, ext, encode_body(request), timeout_s)
+    if response.code != ResponseCode.SUCCESS:
+        raise response_error(response, address)
+    return response.body

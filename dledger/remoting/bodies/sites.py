@@ -1,0 +1,85 @@
+"""Bodies of the requests that switch a broker group to another site. All are msgpack."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+
+from dledger.group_origin import GroupOrigin, LogPosition
+from dledger.remoting.bodies.membership import GroupConfiguration
+
+# A replica takes part in a forced switch only after this time without a leader.
+LEADERLESS_MIN_S: Final = 3.0
+
+
+class ReplicaState(Struct, frozen=True, kw_only=True):
+    """Response of GET_REPLICA_STATE: what one replica knows, even without a leader.
+
+    Attributes:
+        configuration: The latest configuration in its log, which may be uncommitted.
+        origin: The origin of its broker group.
+        position: The end of its log.
+        is_serving: Whether it is the leader.
+        leader_address: The address of the leader that it follows, or "".
+        leaderless_s: How long it has been running without a leader.
+    """
+
+    broker_name: str
+    replica_id: str
+    configuration: GroupConfiguration
+    origin: GroupOrigin
+    position: LogPosition
+    is_serving: bool
+    leader_address: str
+    leaderless_s: float
+
+
+class SwitchSite(Struct, frozen=True):
+    """Request of SWITCH_SITE: the replicas that are to vote."""
+
+    active: list[str]
+
+
+class ForceSwitch(Struct, frozen=True):
+    """Request of FORCE_SWITCH.
+
+    Attributes:
+        active: The replicas that are to vote.
+        voters: Those of them that respond, and whose logs the receiver's log covers.
+        position: The end of the receiver's log. If that has changed, the request is refused.
+    """
+
+    active: list[str]
+    voters: list[str]
+    position: LogPosition
+
+
+class KeptLog(Struct, frozen=True):
+    """Response of FORCE_SWITCH: the end of the log from which the broker group continues.
+
+    Attributes:
+        replica_id: The replica that has this log.
+        index: The index of its last entry.
+        time_ms: The time of its last entry that has one, or None if that is unknown.
+    """
+
+    replica_id: str
+    index: int
+    time_ms: int | None
+
+
+class RejoinReplica(Struct, frozen=True):
+    """Request of REJOIN_REPLICA, from a replica that a forced switch has superseded.
+
+    Attributes:
+        incarnation: The incarnation that it had.
+        switched_ms: The time of that switch. A leader that has missed it refuses the request.
+    """
+
+    broker_name: str
+    replica_id: str
+    incarnation: int
+    address: str
+    raft_address: str
+    switched_ms: int
