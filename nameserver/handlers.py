@@ -247,7 +247,9 @@ class NameserverHandlers:
             )
         body = decode_register_broker(command.body, compressed=header.compressed)
         origin = decode_origin(header.origin)
-        generation = self._check_generation(header.broker_name, origin or GroupOrigin())
+        known = self._key_values.origin(header.broker_name)
+        if (generation := (origin or GroupOrigin()).generation) < known.generation:
+            raise FormerGenerationError(header.broker_name, encode_origin(known))
         outcome = self._routes.register(
             Registration(
                 cluster=header.cluster_name,
@@ -269,6 +271,8 @@ class NameserverHandlers:
             ),
             self._now_ms(),
         )
+        if header.broker_id == LEADER_ID and generation > known.generation:
+            self._dismiss_leader(header.broker_name, connection)
         tombstone = self._remember_group(header, origin)
         if header.broker_id == LEADER_ID and header.incarnation:
             self._leaders[header.broker_name] = connection
@@ -291,12 +295,10 @@ class NameserverHandlers:
             response.ha_server_address = outcome.leader_ha_address
         return to_ext(response), self._key_values.order_topics()
 
-    def _check_generation(self, broker_name: str, origin: GroupOrigin) -> tuple[int, int]:
-        """Return a replica's generation, unless a greater one has had a leader."""
-        known = self._key_values.origin(broker_name)
-        if origin.generation < known.generation:
-            raise FormerGenerationError(broker_name, encode_origin(known))
-        return origin.generation
+    def _dismiss_leader(self, broker_name: str, successor: Connection) -> None:
+        """Disconnect a former generation's leader, which then registers at once and is refused."""
+        if (former := self._leaders.get(broker_name, successor)) is not successor:
+            former.close()
 
     def _remember_group(
         self, header: headers.RegisterBrokerHeader, origin: GroupOrigin | None

@@ -13,7 +13,7 @@ Pops need nothing: the leader chooses their offsets, and a lost lease matches no
 Rows in `offset_epochs`, under the empty group name. Requires `Level.DATA_IN_LOG`:
 
     topic id 0, queue id 1  -> the epoch of the latest switch u64
-    topic id 0, queue id 2  -> the group clock at that switch, plus 1: u64
+    topic id 0, queue id 2  -> the group clock at that switch u64
     topic id, queue id      -> the kept end u64
 """
 
@@ -38,21 +38,27 @@ _PAGE: Final = 1000
 
 
 class RewindConsumers(msgspec.Struct, frozen=True, array_like=True):
-    """Command that begins a generation. `switched_ms` is that of its origin. Result: None."""
+    """Command that begins a generation. Result: None.
+
+    Attributes:
+        switched_ms: The time of the switch, as in the origin.
+        group_ms: The proposer's reading of the group clock. It may not have applied the latest.
+    """
 
     switched_ms: int
+    group_ms: int
 
 
 def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) -> None:
     """Take the consumers back. Cost: linear in the number of queues and of consumer offsets."""
-    rows, now_ms = batch.rows, clock_ms(batch.rows) or 0
+    rows, now_ms = batch.rows, max(command.group_ms, clock_ms(batch.rows) or 0)
     # A consumer may not have returned since an earlier switch, whose kept ends are lower.
     keeps_ends = is_recent(rows, now_ms)
     for queue, end in batch.queue_ends():
         effects.resets.append(queue)
         if not keeps_ends:
             put_epoch_row(rows, ("", *queue), end)
-    put_epoch_row(rows, _SWITCHED_AT, now_ms + 1)
+    put_epoch_row(rows, _SWITCHED_AT, now_ms)
     offset_resets.raise_all_epochs(rows, command.switched_ms)
     for key, offset in _pulled_offsets(batch):
         offset_resets.put_pending(rows, key, offset)

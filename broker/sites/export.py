@@ -3,7 +3,8 @@
     DATA/exported-<time of the switch>/TOPIC.jsonl           the messages of a topic, in order
     DATA/exported-<time of the switch>/prepared/TOPIC.jsonl  those of open transactions
 
-Each line has a deduplication id, so that the exports of all replicas can be sent one after another.
+Each line has its message ID as deduplication id, so that the exports of all replicas can be sent
+one after another. The log has only a digest of an id that the producer gave.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from pathlib import Path
 from typing import Final
 
 from broker.sites.lost_messages import LostMessage, LostMessages
-from dledger.codes import DEDUP_ID_PROPERTY
 from dledger.message.json_format import message_to_json
 from dledger.runtime.private_files import make_folder, open_private
 from store.durable_io import sync_directory, sync_file
@@ -84,7 +84,7 @@ def _append(directory: Path, batch: list[LostMessage], now_ms: int) -> None:
 def _line(lost: LostMessage, now_ms: int) -> str:
     message = lost.message
     fields = message_to_json(message)
-    fields["dedup_id"] = message.properties.get(DEDUP_ID_PROPERTY) or message.message_id
+    fields["dedup_id"] = message.message_id
     if lost.due_ms > now_ms:
         fields["delay"] = (lost.due_ms - now_ms) / 1000
     return json.dumps(fields) + "\n"

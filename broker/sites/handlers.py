@@ -83,8 +83,11 @@ class SiteHandlers:
                 f"{replica_id} has had a leader or has started a moment ago; try again"
             )
         kept = KeptLog(replica_id, context.log.last_index, self._last_time_ms())
+        group_ms = context.group_clock.now_ms()
         raft.force_switch(
-            request.active, request.voters, lambda at_ms: encode_entry(RewindConsumers(at_ms))
+            request.active,
+            request.voters,
+            lambda at_ms: encode_entry(RewindConsumers(at_ms, group_ms)),
         )
         context.audit(
             command, f"forced a switch: active={','.join(request.active)} last_index={kept.index}"

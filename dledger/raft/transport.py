@@ -449,7 +449,7 @@ class TcpTransport:
         if text not in self._recent_refusals:
             self._recent_refusals.append(text)
             logger.warning("incoming Raft connection refused: reason=%s", error)
-        origin = self._require_receiver().identity.origin
+        origin = None if self._receiver is None else self._receiver.identity.origin
         end = f"\t{encode_origin(origin)}\n" if origin and origin.switches else "\n"
         return text.encode()[: HELLO_BYTES_MAX - len(end)] + end.encode()
 

@@ -28,11 +28,14 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     # Types that the methods of `Admin` take or return.
     "dledger.client.sync.admin": (
         "SyncDeadLetters",
+        "SyncSites",
         "SyncTeams",
         "SyncTopicRetention",
         "SyncUsers",
     ),
     "dledger.client.admin.dead_letters": ("DeadLetter", "DeadLetterQueue"),
+    "dledger.client.admin.sites": ("SwitchResult",),
+    "dledger.remoting.bodies.sites": ("KeptLog",),
     "dledger.client.admin.teams": ("TeamDescription",),
     "dledger.teams": ("Quota", "QuotaUsage"),
     "dledger.client.admin.users": ("UserDescription", "UserRule"),

@@ -6,7 +6,7 @@ The replicas are addressed directly, because nameservers know neither standbys n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass
 from typing import Final
 
@@ -209,7 +209,7 @@ class _Switch:
         current = [state for state in states.values() if state.origin.switched_ms == newest]
         nearest = min(current, key=lambda state: (not state.is_serving, state.leaderless_s))
         if nearest.leaderless_s < LEADERLESS_MIN_S:
-            return await self._follow(nearest)
+            return await self._follow(nearest, states.keys())
         if not self._may_force or self._is_forced:
             remedy = "" if self._is_forced else "; if the voters are lost, force the switch"
             raise _StalledError(
@@ -217,7 +217,7 @@ class _Switch:
             )
         return await self._force(states)
 
-    async def _follow(self, state: ReplicaState) -> SwitchResult | str:
+    async def _follow(self, state: ReplicaState, running: Set[str]) -> SwitchResult | str:
         """Begin a planned switch at the leader that a replica knows, or report its progress."""
         members = state.configuration.members
         active = {member.id for member in members if not member.is_standby}
@@ -228,7 +228,9 @@ class _Switch:
             await _call(self._session, state.leader_address, RequestCode.SWITCH_SITE, request)
             return f"{self._name} is switching to {', '.join(self._active)}"
         voters = tuple(member.id for member in members if member.is_voter)
-        if state.is_serving and state.configuration.is_settled and {*voters} <= {*self._active}:
+        # After a forced switch, a replica that has to copy the log again is not worth waiting for.
+        is_complete = {*voters} <= active and (self._is_forced or running <= {*voters})
+        if state.is_serving and state.configuration.is_settled and is_complete:
             return SwitchResult(
                 broker_name=self._name,
                 leader=state.replica_id,

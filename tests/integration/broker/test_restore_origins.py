@@ -14,12 +14,15 @@ from broker.backup.restore import restore_replica
 from broker.disk.join_marker import Joining, move_aside, write_joining
 from broker.pull import handler
 from cli.commands.backup import backup as backup_command
+from dledger import AsyncAdmin
 from dledger.codes import RequestCode
 from dledger.errors import ForeignReplicaError, ReplicationError, StoreError
 from dledger.remoting.bodies.membership import decode_group_configuration
+from nameserver.server import NameserverConfig, NameserverServer
 from store.filesystem import OsFileSystem
 from store.log.durable_mark import encode_slot
 from store.log.members_file import load_members, save_members
+from store.log.vote_file import Vote, save_vote
 from tests.integration.broker.test_backup import back_up, bodies, send
 from tests.support.brokers import (
     InspectableBroker,
@@ -305,22 +308,78 @@ async def test_a_former_majority_stops_when_it_reaches_the_restored_group(tmp_pa
         await new.send(2, 3)
 
 
-async def test_a_restored_leader_outranks_the_former_one_at_the_nameservers(tmp_path):
-    async with backed_up(tmp_path) as hosts:
-        for _ in range(4):
-            await hosts.start(0, 1)
-            former_term = (await serving_leader(hosts.brokers)).raft.term
-            await hosts.stop()
-        # One correct clock is enough, and one that is centuries ahead overflows nothing.
-        for wall_ms in (1_800_000_000_000, 10**14):
-            for number, own_ms in enumerate((0, wall_ms)):
-                hosts.restore("late", number, restored_ms=own_ms)
-            await hosts.start(0, 1)
-            await hosts.send(2, 3)
-            term = (await serving_leader(hosts.brokers)).raft.term
-            assert term > former_term + 1000
-            former_term = term
-            await hosts.stop()
+@contextlib.asynccontextmanager
+async def nameserver_for(directory, *all_hosts):
+    """Yield a function that restarts a nameserver of some hosts, and one that reads its route."""
+    config = NameserverConfig(port=0, data_directory=directory / "nameserver")
+    servers = [NameserverServer(config)]
+    await servers[0].start()
+    config = dataclasses.replace(config, port=servers[0].port)
+    address = f"127.0.0.1:{config.port}"
+    for hosts in all_hosts:
+        hosts.configs = [dataclasses.replace(it, nameservers=[address]) for it in hosts.configs]
+
+    async def restart():
+        await servers.pop().stop(0)
+        servers.append(NameserverServer(config))
+        await servers[0].start()
+
+    async def routed():
+        async with AsyncAdmin(nameserver=address) as admin:
+            group = (await admin.cluster()).brokers.get("broker-a")
+        return group.addresses if group else {}
+
+    try:
+        yield restart, routed
+    finally:
+        await servers[0].stop(0)
+
+
+async def until_routed(routed, hosts):
+    wanted = {broker.address for broker in hosts.brokers.values()}
+    async with asyncio.timeout(30):
+        while {*(found := await routed()).values()} != wanted or 0 not in found:
+            await asyncio.sleep(0.05)
+
+
+async def test_a_former_majority_gets_no_route_even_while_the_restored_group_is_down(tmp_path):
+    async with backed_up(tmp_path) as hosts, contextlib.AsyncExitStack() as stack:
+        new = hosts.replace(0, 1, 2)
+        restart, routed = await stack.enter_async_context(nameserver_for(tmp_path, hosts, new))
+        stack.push_async_callback(new.stop)
+        for number, own_ms in enumerate((0, 10**14, 5)):  # the hosts' clocks need not agree
+            new.restore("late", number, restored_ms=own_ms)
+        await new.start(0, 1, 2)
+        await until_routed(routed, new)
+        await new.stop()
+        await restart()
+        for config in hosts.configs:
+            save_vote(OsFileSystem(), config.data_directory / "log", Vote(1_000_000, None))
+        await hosts.start(0, 1, 2)
+        for number in range(3):
+            await hosts.expect_refusal(number, "missed a restore")
+        assert await routed() == {}
+        await new.start(0, 1, 2)
+        await until_routed(routed, new)
+        await new.send(2, 3)
+
+
+async def test_a_restored_leader_takes_the_route_from_a_running_former_majority(tmp_path):
+    async with backed_up(tmp_path) as hosts, contextlib.AsyncExitStack() as stack:
+        new = hosts.replace(0, 1, 2)
+        _, routed = await stack.enter_async_context(nameserver_for(tmp_path, hosts, new))
+        stack.push_async_callback(new.stop)
+        for config in hosts.configs:
+            save_vote(OsFileSystem(), config.data_directory / "log", Vote(1_000_000, None))
+        rarely = dataclasses.replace(hosts.configs[0].timing, register_interval_s=3600)
+        hosts.configs = [dataclasses.replace(it, timing=rarely) for it in hosts.configs]
+        await hosts.start(0, 1, 2)
+        await until_routed(routed, hosts)
+        former = await serving_leader(hosts.brokers)
+        new.restore("late", 0, 1, 2)
+        await new.start(0, 1, 2)
+        await until_routed(routed, new)
+        assert "missed a restore" in str(await until(lambda: former.failure))
 
 
 async def test_a_former_leader_does_not_stop_the_restored_group(tmp_path, caplog):

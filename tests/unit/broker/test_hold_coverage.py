@@ -116,7 +116,15 @@ EXITS = {
     ("pop/selection.py", "choose"): [RESULT],
     ("pop/selection.py", "_take_new"): [RESULT, REPEATED, RESULT],
     ("pull/handler.py", "pull"): [],
-    ("pull/handler.py", "_evaluate"): [REPEATED, Kind.RESET, Kind.RESET, NOTHING, RESULT, RESULT],
+    ("pull/handler.py", "_evaluate"): [
+        REPEATED,
+        REPEATED,
+        Kind.RESET,
+        Kind.RESET,
+        NOTHING,
+        RESULT,
+        RESULT,
+    ],
     ("pull/handler.py", "_select"): [RESULT, RESULT],
 }
 

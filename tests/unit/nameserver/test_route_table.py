@@ -353,14 +353,13 @@ def test_a_shared_address_replaces_the_leaders_unless_opted_out() -> None:
         table.route("T", own_addresses=False)
 
 
-def test_replicas_from_before_a_restore_stay_out_of_the_routes() -> None:
-    table, term = RouteTable(), 200_000_000
-    table.register(registration(0, "old:1", 5), 0)
-    table.register(registration(2, "old:2", 5), 0)
-    table.register(registration(0, "new:1", term), 0)
-    assert addresses(table) == {0: "new:1"}
-    table.register(registration(2, "lagging:2", term - 3), 0)
-    table.register(registration(3, "rebuilt:3", 0), 0)
-    with pytest.raises(StaleRegistrationError):
-        table.register(registration(2, "old:2", 5), 0)
-    assert addresses(table) == {0: "new:1", 2: "lagging:2", 3: "rebuilt:3"}
+@pytest.mark.parametrize("generation", [(1, 0), (0, 1)])
+def test_a_leader_of_a_later_generation_removes_the_former_replicas(generation) -> None:
+    table = RouteTable()
+    table.register(registration(0, "old:1", 1000, topics=("lost",)), 0)
+    table.register(registration(2, "old:2", 1), 0)
+    table.register(replace(registration(3, "new:3", 2), generation=generation), 0)
+    assert addresses(table)[0] == "old:1"
+    table.register(replace(registration(0, "new:1", 3, topics=("T",)), generation=generation), 0)
+    assert addresses(table) == {0: "new:1", 3: "new:3"}
+    assert table.topics() == ["T"]

@@ -1,0 +1,336 @@
+"""Forced switches: what is kept, what consumers do, and the return of the old site."""
+
+import asyncio
+import json
+import subprocess
+import sys
+
+import pytest
+
+from dledger import (
+    Admin,
+    AsyncPushConsumer,
+    Message,
+    Producer,
+    PullConsumer,
+    PushConsumer,
+    SimpleConsumer,
+    TransactionProducer,
+    TransactionState,
+)
+from dledger.codes import RequestCode, ResponseCode
+from dledger.testing import LocalCluster
+from store.filesystem import OsFileSystem
+from store.log.vote_file import Vote, save_vote
+from tests.support.brokers import TestClient
+from tests.support.waiting import until, wait_until
+
+
+def send(cluster, numbers, topic="t"):
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        for number in numbers:
+            producer.send(Message(topic, b"%d" % number))
+
+
+def read(cluster, topic="t"):
+    with PullConsumer("reader", nameserver=cluster.nameserver) as consumer:
+        [queue] = consumer.queues(topic)
+        found = []
+        while messages := consumer.pull(queue, timeout_s=0):
+            found += messages
+        return found
+
+
+def numbers(messages):
+    return [int(message.body) for message in messages]
+
+
+def exported(cluster, topic="t"):
+    """Return the lines of the longest export."""
+    files = [path.read_text().splitlines() for path in cluster.exported_files(topic)]
+    return [json.loads(line) for line in max(files, key=len, default=[])]
+
+
+def cut_off_west(cluster):
+    cluster.wait_until_replicated()
+    cluster.partition(cluster.replicas(site="west"))
+
+
+def lose_east(cluster):
+    cluster.kill_site("east")
+    cluster.heal()
+    [result] = cluster.switch_site("west", force=True)
+    assert result.is_forced
+    return result
+
+
+def bring_back(cluster):
+    cluster.heal()
+    cluster.restart()
+    cluster.wait_until_replicated(60)
+
+
+def test_the_missing_messages_are_exactly_the_exported_ones(cluster):
+    send(cluster, range(3))
+    cluster.wait_until_replicated()
+    with cluster.partition(["broker-a-3", "broker-a-5"]):
+        began_ms = cluster.time() * 1000
+        send(cluster, range(3, 5))
+        with Admin(nameserver=cluster.nameserver) as admin:
+            leader = admin.broker_runtime_info(cluster.address(cluster.leader()))
+            wait_until(
+                lambda: (
+                    int(admin.broker_runtime_info(cluster.address("broker-a-4"))["durableIndex"])
+                    >= int(leader["commitIndex"])
+                )
+            )
+        cluster.partition(cluster.replicas(site="west"))
+        ended_ms = cluster.time() * 1000
+        send(cluster, range(5, 9))
+        result = lose_east(cluster)
+    assert result.kept.replica_id == "broker-a-4"
+    assert began_ms - 1 <= result.kept.time_ms <= ended_ms
+    send(cluster, range(9, 11))
+    assert numbers(read(cluster)) == [0, 1, 2, 3, 4, 9, 10]
+
+    home = cluster._home.path
+    for name in cluster.replicas(site="east"):  # no term lets the old site take over
+        save_vote(OsFileSystem(), home / name / "log", Vote(1_000_000, None))
+    bring_back(cluster)
+    assert cluster.leader() in cluster.replicas(site="west")
+    assert [line["body"] for line in exported(cluster)] == ["5", "6", "7", "8"]
+
+    everything = b"".join(path.read_bytes() for path in cluster.exported_files("t"))
+    command = ["produce", "t", "--format", "json", "--nameserver", cluster.nameserver]
+    subprocess.run([sys.executable, "-m", "cli", *command], input=everything, check=True)
+    cluster.switch_site("east")
+    assert numbers(read(cluster)) == [0, 1, 2, 3, 4, 9, 10, 5, 6, 7, 8]
+
+
+@pytest.mark.parametrize("kind", ["clustering", "broadcasting", "unknown group", "unknown topic"])
+def test_a_running_consumer_skips_no_new_message(cluster, kind, tmp_path, monkeypatch):
+    """The consumer runs only inside `take`, so the queue has grown past its offset by then."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    topic = "late" if kind == "unknown topic" else "t"
+    if kind.startswith("unknown"):
+        cut_off_west(cluster)
+        cluster.create_topic(topic, queue_count=1)
+    consumer = AsyncPushConsumer(
+        "g",
+        subscriptions={topic: "*"},
+        consume_from="latest",
+        message_model="broadcasting" if kind == "broadcasting" else "clustering",
+        nameserver=cluster.nameserver,
+    )
+
+    async def take(last):
+        received = set()
+        async with asyncio.timeout(60):
+            async for message in consumer:
+                received.add(int(message.body))
+                if last in received:
+                    break
+        return received
+
+    with asyncio.Runner() as runner:
+        runner.run(consumer.start())
+        try:
+            runner.run(until(lambda: any(it.topic == topic for it in consumer.assignment)))
+            if not kind.startswith("unknown"):
+                send(cluster, range(2))
+                assert runner.run(take(1)) == {0, 1}
+                cut_off_west(cluster)
+            send(cluster, range(2, 7), topic)
+            assert runner.run(take(6)) == {2, 3, 4, 5, 6}
+            lose_east(cluster)
+            cluster.create_topic(topic, queue_count=1)
+            send(cluster, range(10, 20), topic)
+            assert runner.run(take(19)) >= set(range(10, 20))
+        finally:
+            runner.run(consumer.close())
+
+
+def test_clients_that_state_no_epoch_are_taken_back(cluster):
+    """RocketMQ's clients pull and commit like this."""
+
+    def request(call):
+        async def run():
+            client = TestClient(cluster.address(cluster.leader()))
+            try:
+                return await call(client)
+            finally:
+                await client.close()
+
+        return asyncio.run(run())
+
+    def fields(group, **more):
+        return {"consumerGroup": group, "topic": "t", "queueId": 0, **more}
+
+    def commit(group, offset):
+        code, ext = RequestCode.UPDATE_CONSUMER_OFFSET, fields(group, commitOffset=offset)
+        assert request(lambda client: client.call(code, ext)).code == ResponseCode.SUCCESS
+
+    def committed(group):
+        code = RequestCode.QUERY_CONSUMER_OFFSET
+        return int(request(lambda client: client.call(code, fields(group))).ext["offset"])
+
+    def pulls(group, *offsets):
+        """Pull on one connection, and return where each pull was moved, or None."""
+
+        async def run(client):
+            responses = [await client.pull("t", offset, group=group) for offset in offsets]
+            moved = ResponseCode.PULL_OFFSET_MOVED
+            return [
+                int(it.ext["nextBeginOffset"]) if it.code == moved else None for it in responses
+            ]
+
+        return request(run)
+
+    send(cluster, range(4))
+    commit("stored", 3)
+    cut_off_west(cluster)
+    send(cluster, range(4, 9))
+    commit("stored", 8)
+    lose_east(cluster)
+    send(cluster, range(10, 20))
+
+    commit("stored", 8)
+    assert committed("stored") == 3
+    assert pulls("stored", 4, 8, 3, 8) == [3, 3, None, None]
+    # Another member returns after the first one has followed.
+    assert pulls("stored", 8) == [3]
+    commit("stored", 8)
+    assert committed("stored") == 3
+    assert pulls("local", 8, 8, 4, 8) == [4, 4, None, None]
+    commit("new", 8)
+    assert committed("new") == 4
+    cluster.advance(hours=1)
+    assert pulls("local", 8) == [None]
+
+
+def test_lost_leases_and_acknowledgements_are_delivered_again(cluster):
+    send(cluster, range(3))
+    with SimpleConsumer(
+        "g", subscriptions={"t": "*"}, consume_from="earliest", nameserver=cluster.nameserver
+    ) as consumer:
+
+        def take(count):
+            found = []
+            while len(found) < count:
+                for message in consumer.receive(count - len(found), wait_s=1):
+                    consumer.ack(message)
+                    found.append(int(message.body))
+            return sorted(found)
+
+        assert take(1) == [0]
+        cut_off_west(cluster)
+        send(cluster, [3])
+        assert take(3) == [1, 2, 3]
+        lose_east(cluster)
+        send(cluster, [4, 5])
+        assert take(4) == [1, 2, 4, 5]
+
+
+def test_the_export_has_what_clients_sent_and_none_of_the_brokers_copies(cluster):
+    cluster.create_topic("chats", lite=True)
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        producer.send(Message("t", b"kept delay"), delay=60)
+        cut_off_west(cluster)
+        producer.send(Message("t", b"delayed"), delay=86_400)
+        producer.send(Message("t", b"due"), delay=30)
+        producer.send(Message("t", b"\xff" * 10_000, tags="a", keys=["k"]), dedup_id="own")
+        producer.send(Message("chats", b"hello").with_lite_topic("ann"))
+    outcomes = {
+        b"committed": TransactionState.COMMIT,
+        b"rolled back": TransactionState.ROLLBACK,
+        b"open": TransactionState.UNKNOWN,
+    }
+    with TransactionProducer(
+        "tx", checker=lambda message: outcomes[message.body], nameserver=cluster.nameserver
+    ) as producer:
+        for body in outcomes:
+            producer.send(Message("t", body), lambda message, _half: outcomes[message.body])
+    cluster.advance(seconds=61)
+    with PushConsumer(
+        "g", subscriptions={"t": "*"}, consume_from="earliest", nameserver=cluster.nameserver
+    ) as consumer:
+        for message in consumer:
+            message.nack()
+            break
+    lose_east(cluster)
+    bring_back(cluster)
+
+    delayed, due, binary, committed = exported(cluster)
+    assert (delayed["body"], due["body"], committed["body"]) == ("delayed", "due", "committed")
+    assert 86_000 < delayed["delay"] < 86_400 and "delay" not in due
+    assert (binary["tags"], binary["keys"]) == ("a", ["k"])
+    assert [line["lite_topic"] for line in exported(cluster, "chats")] == ["ann"]
+    assert [line["body"] for line in exported(cluster, "prepared/t")] == ["open"]
+    directory = cluster.exported_files("t")[0].parent
+    assert {path.name for path in directory.iterdir()} == {"t.jsonl", "chats.jsonl", "prepared"}
+
+    for topic in ("t", "chats"):
+        lines = "".join(json.dumps(line) + "\n" for line in exported(cluster, topic)).encode()
+        command = ["produce", topic, "--format", "json", "--nameserver", cluster.nameserver]
+        subprocess.run([sys.executable, "-m", "cli", *command], input=lines, check=True)
+    cluster.advance(days=1)
+    bodies = sorted(message.body for message in read(cluster))
+    assert bodies == [b"committed", b"delayed", b"due", b"kept delay", b"\xff" * 10_000]
+
+
+def test_a_nameserver_stops_an_old_site_that_is_cut_off_but_alive():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        cut_off_west(cluster)
+        send(cluster, [1])
+        [result] = cluster.switch_site("west", force=True)
+        assert result.is_forced and cluster.leader() == "broker-a-1"
+        send(cluster, [2])
+        bring_back(cluster)
+        assert numbers(read(cluster)) == [0, 2]
+        assert [line["body"] for line in exported(cluster)] == ["1"]
+
+
+def test_the_old_site_does_not_serve_while_the_new_one_is_down():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        cut_off_west(cluster)
+        send(cluster, [1])
+        lose_east(cluster)
+        send(cluster, [2])
+        cluster.kill_site("west")
+        # Only the nameserver can tell it of the switch.
+        cluster.restart("broker-a-0")
+        wait_until(lambda: cluster.exported_files("t"))
+        with pytest.raises(TimeoutError):
+            cluster.leader(timeout_s=0.5)
+        bring_back(cluster)
+        assert numbers(read(cluster)) == [0, 2]
+
+
+def test_force_is_not_used_while_the_site_has_a_leader(cluster):
+    [result] = cluster.switch_site("west", force=True)
+    assert not result.is_forced and result.kept is None
+
+
+def test_a_survivor_continues_in_place_after_the_loss_of_a_majority():
+    with LocalCluster() as cluster, Admin(nameserver=cluster.nameserver) as admin:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        cluster.wait_until_replicated()
+        cluster.kill("broker-a-2")
+        send(cluster, [1])
+        cluster.kill("broker-a-0")
+        cluster.kill("broker-a-1")
+        cluster.restart("broker-a-2")
+        known = {name: cluster.address(name) for name in cluster.replicas()}
+        result = admin.sites().switch("broker-a", known, list(known), force=True)
+        assert result.voters == ("broker-a-2",)
+        cluster.wait_until_serving()
+        send(cluster, [2])
+        bring_back(cluster)
+        wait_until(lambda: all(it.is_voter for it in admin.replicas("broker-a").members))
+        assert numbers(read(cluster)) == [0, 2]
+        assert [line["body"] for line in exported(cluster)] == ["1"]

@@ -1,0 +1,130 @@
+"""Standbys, and planned switches between two sites."""
+
+import json
+import random
+import threading
+
+import pytest
+
+from dledger import Admin, Message, Producer, PushConsumer
+from dledger.client.admin import sites
+from dledger.errors import BrokerResponseError, RequestTimeoutError
+from dledger.testing import LocalCluster
+from tests.support.waiting import wait_until
+
+
+def routed(admin):
+    return set(admin.cluster().brokers["broker-a"].addresses.values())
+
+
+def addresses(cluster, site):
+    return {cluster.address(name) for name in cluster.replicas(site=site)}
+
+
+def test_standbys_get_no_route_and_no_send_waits_for_them(cluster):
+    with Admin(nameserver=cluster.nameserver) as admin:
+
+        def lags():
+            info = admin.broker_runtime_info(cluster.address(cluster.leader()))
+            return json.loads(info["standbyLags"])
+
+        wait_until(lambda: routed(admin) == addresses(cluster, "east"))
+        cluster.wait_until_replicated()
+        cluster.pause("broker-a-3")
+        cluster.kill("broker-a-4")
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", random.Random(1).randbytes(10_000)))
+        cluster.advance(seconds=30)
+        wait_until(lambda: lags()["broker-a-5"]["size_bytes"] == 0)
+        paused, killed, healthy = lags().values()
+        assert paused["size_bytes"] > 10_000 and paused["seconds"] >= 30
+        assert killed["size_bytes"] > 10_000 and not killed["is_connected"]
+        assert healthy["is_connected"] and healthy["seconds"] < 30
+
+
+def test_standbys_do_not_make_a_majority(cluster, monkeypatch):
+    monkeypatch.setattr(sites, "_PATIENCE_S", 0.0)
+    for name in cluster.replicas(site="east")[:2]:
+        cluster.kill(name)
+    west = {name: cluster.address(name) for name in cluster.replicas(site="west")}
+    with Admin(nameserver=cluster.nameserver) as admin:
+
+        def leaderless_s():
+            return min(it.leaderless_s for it in admin.sites().states("broker-a", west).values())
+
+        wait_until(lambda: leaderless_s() > sites.LEADERLESS_MIN_S)
+    with pytest.raises(RequestTimeoutError, match="if the voters are lost, force the switch"):
+        cluster.switch_site("west")
+
+
+def test_a_switch_there_and_back_loses_and_reorders_nothing(cluster):
+    sent, stopping = [], threading.Event()
+
+    def send():
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            while not stopping.wait(0.01):
+                producer.send(Message("t", b"%d" % len(sent)))
+                sent.append(b"%d" % len(sent))
+
+    sender = threading.Thread(target=send)
+    sender.start()
+    try:
+        with Admin(nameserver=cluster.nameserver) as admin:
+            for site in ("west", "west", "east"):
+                [result] = cluster.switch_site(site)
+                assert list(result.voters) == cluster.replicas(site=site) and not result.is_forced
+                wait_until(lambda site=site: routed(admin) == addresses(cluster, site))
+                count = len(sent)
+                wait_until(lambda count=count: len(sent) > count)
+    finally:
+        stopping.set()
+        sender.join()
+    options = {"subscriptions": {"t": "*"}, "consume_from": "earliest", "ordered": True}
+    with PushConsumer("g", nameserver=cluster.nameserver, **options) as consumer:
+        messages = iter(consumer)
+        assert [next(messages).body for _ in sent] == sent
+
+
+def test_a_switch_outlives_its_command_and_its_leader(cluster):
+    west = cluster.replicas(site="west")
+    with Admin(nameserver=cluster.nameserver) as admin:
+        known = {name: cluster.address(name) for name in cluster.replicas()}
+
+        def interrupt(progress):
+            if "is switching" in progress:
+                raise KeyError(progress)
+
+        with pytest.raises(KeyError):
+            admin.sites().switch("broker-a", known, west, report=interrupt)
+        cluster.kill_leader()
+        wait_until(
+            lambda: [it.id for it in admin.replicas("broker-a").members if it.is_voter] == west
+        )
+
+
+def test_a_switch_needs_a_majority_of_the_target_site(cluster, monkeypatch):
+    monkeypatch.setattr(sites, "_PATIENCE_S", 1.0)
+    cluster.kill("broker-a-3")
+    cluster.kill("broker-a-4")
+    with Admin(nameserver=cluster.nameserver) as admin:
+
+        def connected():
+            info = admin.broker_runtime_info(cluster.address(cluster.leader()))
+            return [it["is_connected"] for it in json.loads(info["standbyLags"]).values()]
+
+        wait_until(lambda: connected() == [False, False, True])
+        with pytest.raises(BrokerResponseError, match="broker-a-3, broker-a-4 cannot be reached"):
+            cluster.switch_site("west")
+        monkeypatch.undo()
+        cluster.restart("broker-a-4")
+        [result] = cluster.switch_site("west")
+        assert result.voters == ("broker-a-4", "broker-a-5")
+        cluster.restart("broker-a-3")
+        wait_until(lambda: admin.replicas("broker-a").member("broker-a-3").is_voter)
+
+
+def test_a_single_voter_can_switch_to_a_single_standby():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        for site, name in (("west", "broker-a-1"), ("east", "broker-a-0")):
+            [result] = cluster.switch_site(site)
+            assert (result.leader, result.voters) == (name, (name,))
