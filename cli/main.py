@@ -29,6 +29,7 @@ from cli.commands import (
     quota,
     replica,
     service,
+    site,
     team,
     topic,
     topic_disk,
@@ -171,6 +172,7 @@ add_commands("topic", topic.app)
 add_commands("consumer", consumer.app)
 add_commands("broker-group", broker_group.app)
 add_commands("replica", replica.app)
+add_commands("site", site.app)
 add_commands("message", message.app)
 add_commands("config", config.app)
 add_commands("dlq", dlq.app)

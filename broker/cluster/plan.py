@@ -86,11 +86,15 @@ class ReplicaEntry:
         address: The address that clients connect to.
         settings: The replica's `broker.toml` settings. The host-specific `listen_host` and
             `data_directory` are included only if the cluster plan sets them.
+        site: The replica's data centre or zone, if the plan has sites.
+        standby: Whether it begins as a standby. A switch overrides this.
     """
 
     id: str
     address: str
     settings: Mapping[str, Any]
+    site: str = ""
+    standby: bool = False
 
     @property
     def host(self) -> str:
@@ -282,6 +286,8 @@ class ClusterPlan:
                     id=entry["id"],
                     address=entry["address"],
                     settings={**_merged(common, own), **identity},
+                    site=entry.get("site", ""),
+                    standby=entry.get("standby", False),
                 )
 
     def replica(self, replica_id: str) -> ReplicaEntry:

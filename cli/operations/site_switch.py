@@ -1,0 +1,136 @@
+"""The switch of all broker groups of a cluster plan to other sites. It needs no nameserver."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+
+from broker.cluster.plan import ClusterPlan
+from cli.errors import UsageError
+from dledger.client.admin.client import AsyncAdmin
+from dledger.client.admin.sites import SwitchResult, choose_survivors
+from dledger.errors import DLedgerError
+from dledger.remoting.bodies.sites import ReplicaState
+
+
+class SiteSwitch:
+    """One switch.
+
+    Attributes:
+        sites: The sites whose replicas are to vote.
+        target: Their names as text.
+    """
+
+    def __init__(self, plan: ClusterPlan, sites: Sequence[str]) -> None:
+        """Select the replicas of the sites.
+
+        Raises:
+            UsageError: A site is unknown, or a broker group has no replica in any of them.
+        """
+        replicas = list(plan.replicas())
+        known = sorted({each.site for each in replicas} - {""})
+        if not known:
+            raise UsageError(
+                "the cluster plan has no sites: set `site` for each replica, as in "
+                "docs/operations/sites.md#plan-the-sites"
+            )
+        if unknown := [site for site in sites if site not in known]:
+            raise UsageError(
+                f"the cluster plan has no replica in site {unknown[0]!r}: its sites are "
+                f"{', '.join(known)}"
+            )
+        self.sites = list(dict.fromkeys(sites))
+        self.target = ", ".join(self.sites)
+        self._nameservers = plan.nameserver_addresses or plan.config(replicas[0]).nameservers
+        self._addresses: dict[str, dict[str, str]] = {}
+        self._active: dict[str, list[str]] = {}
+        for each in replicas:
+            self._addresses.setdefault(each.broker_name, {})[each.id] = each.address
+            if each.site in sites:
+                self._active.setdefault(each.broker_name, []).append(each.id)
+        if absent := [name for name in self._addresses if name not in self._active]:
+            raise UsageError(
+                f"{', '.join(absent)} has no replica in {self.target}: add one with `dledger "
+                "broker-group add-replica`, or name a further site"
+            )
+
+    async def preview(self) -> list[str]:
+        """Return the lines that describe what a forced switch would do now."""
+        async with AsyncAdmin(nameserver=self._nameservers) as admin:
+
+            async def describe(name: str) -> list[str]:
+                try:
+                    states = await admin.sites().states(name, self._addresses[name])
+                except DLedgerError as error:
+                    return [f"warning: {name} cannot be checked: {error}"]
+                return list(describe_force(name, self._active[name], states))
+
+            found = await asyncio.gather(*map(describe, self._addresses))
+        return [line for lines in found for line in lines]
+
+    async def run(
+        self, *, force: bool, timeout_s: float, report: Callable[[str], None]
+    ) -> dict[str, SwitchResult | DLedgerError]:
+        """Switch all broker groups concurrently, and return the result or the error of each."""
+        async with AsyncAdmin(nameserver=self._nameservers) as admin:
+
+            async def switch(name: str) -> SwitchResult | DLedgerError:
+                try:
+                    return await admin.sites().switch(
+                        name,
+                        self._addresses[name],
+                        self._active[name],
+                        force=force,
+                        timeout_s=timeout_s,
+                        report=lambda text: report(text if name in text else f"{name}: {text}"),
+                    )
+                except DLedgerError as error:
+                    return error
+
+            outcomes = await asyncio.gather(*map(switch, self._addresses))
+        return dict(zip(self._addresses, outcomes, strict=True))
+
+
+def describe_force(
+    name: str, active: Collection[str], states: Mapping[str, ReplicaState]
+) -> Iterator[str]:
+    """Yield what a forced switch would do in one broker group, and any warnings. No I/O.
+
+    Args:
+        name: The broker group.
+        active: Its replicas that are to vote.
+        states: The state of each of its replicas that responds, in any site.
+    """
+    own = [states[each] for each in active if each in states]
+    if not own:
+        yield f"warning: {name} cannot switch: none of {', '.join(active)} responds"
+        return
+    newest = max(state.origin.switched_ms for state in own)
+    current = [state for state in own if state.origin.switched_ms == newest]
+    leaders = [state for state in states.values() if state.is_serving]
+    is_followed = any(state.leader_address for state in current)
+    if is_followed and any(state.origin.switched_ms == newest for state in leaders):
+        yield f"{name} has a leader: force is used only if it loses that leader during the switch"
+        return
+    survivors = choose_survivors(own)
+    if not survivors:
+        yield f"warning: {name} cannot switch: {', '.join(active)} have yet to copy the log"
+        return
+    voters = ", ".join(sorted(state.replica_id for state in survivors))
+    yield f"{name} will continue from the log of {survivors[0].replica_id}; voters: {voters}"
+    for leader in leaders:
+        yield (
+            f"warning: {leader.replica_id} still responds as the leader of {name}. What it "
+            "acknowledges is lost: stop it, or reconnect the sites and switch without --force"
+        )
+    if others := [each for each in states if each not in active and not leaders]:
+        yield (
+            f"warning: {', '.join(others)} of {name} still responds, and may have newer messages. "
+            "If a majority of the voters can be started, do that and switch without --force"
+        )
+    if 2 * len(own) <= len(active):
+        silent = ", ".join(each for each in active if each not in states)
+        yield (
+            f"warning: only {len(own)} of the {len(active)} replicas of {name} that are to vote "
+            f"respond. Newer messages on {silent} would be lost: start them first if you can"
+        )
