@@ -111,10 +111,11 @@ class SiteHandlers:
         member = raft.configuration.member(name)
         if member is None:
             raise NotFoundError(f"{name} was removed from {request.broker_name}")
-        # Another incarnation is from an earlier attempt, unless a replica has started with it.
-        is_connected = raft.peer_progress().get(name, {}).get("connected")
-        if member.incarnation != request.incarnation and (member.is_voter or is_connected):
+        # Another incarnation without a vote can be from an earlier attempt.
+        if member.incarnation != request.incarnation and member.is_voter:
             raise NotFoundError(f"another replica has taken the place of {name}")
+        if name == context.config.replica_id or raft.peer_progress().get(name, {}).get("connected"):
+            raise ChangeRefusedError(f"another replica is running as {name}")
         moved = replace(member, address=request.address, raft_address=request.raft_address)
         changed = await raft.changes.replace(moved)
         context.audit(command, f"readmitted replica {name} after a forced switch")

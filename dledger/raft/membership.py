@@ -363,8 +363,9 @@ class Membership:
                 must stop, and never takes part in its former generation again.
             StoreError: The members file cannot be written.
         """
-        stored, own = self._stored, self._stored.origin
-        if own is None or not origin.has_switched_from(own, self._directories()):
+        stored = self._stored
+        own = stored.origin or replace(origin, switches=())
+        if not origin.has_switched_from(own, self._directories()):
             return False
         if all(switch.kept.covers(position) for switch in origin.switches_apart(own)):
             self._set_origin(origin.merged(own))
@@ -496,8 +497,10 @@ class Membership:
 
         The refusal is temporary, because the replica that is behind learns of the switch from it.
         """
-        own, theirs = self._stored.origin, peer.origin
-        if own is not None and theirs is not None and own.switched_ms != theirs.switched_ms:
+        if peer.level is None:
+            return  # the response to a hello, which the peer has checked
+        own, theirs = self._stored.origin or GroupOrigin(), peer.origin or GroupOrigin()
+        if own.switched_ms != theirs.switched_ms:
             is_own = own.switched_ms < theirs.switched_ms
             raise PeerRefusedError(
                 f"replica {self._stored.replica_id if is_own else peer.replica_id} has missed a "
@@ -616,9 +619,9 @@ class Superseded(NamedTuple):
 def stored_supersession(data: bytes) -> Superseded | None:
     """Return how a members file's owner was superseded, or None. Raises like `stored_identity`."""
     stored = _decode(data)
-    if stored.successor is None or stored.origin is None:
+    if stored.successor is None:
         return None
-    switches = stored.successor.switches_apart(stored.origin)
+    switches = stored.successor.switches_apart(stored.origin or GroupOrigin())
     configuration = stored_configuration(data)
     return Superseded(stored.incarnation, configuration, stored.successor.switched_ms, switches)
 

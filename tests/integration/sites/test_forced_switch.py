@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from kombu import Connection, Exchange, Queue
 
 from dledger import (
     Admin,
@@ -18,6 +19,7 @@ from dledger import (
     TransactionProducer,
     TransactionState,
 )
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import RequestCode, ResponseCode
 from dledger.testing import LocalCluster
 from store.filesystem import OsFileSystem
@@ -276,6 +278,24 @@ def test_the_export_has_what_clients_sent_and_none_of_the_brokers_copies(cluster
     cluster.advance(days=1)
     bodies = sorted(message.body for message in read(cluster))
     assert bodies == [b"committed", b"delayed", b"due", b"kept delay", b"\xff" * 10_000]
+
+
+def test_a_routed_task_is_exported_only_from_its_exchange():
+    shop = Exchange("shop", "topic")
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("mail", queue_count=1)
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            Queue("mail", shop, "invoice")(connection).declare()
+            cut_off_west(cluster)
+            for _ in range(3):
+                connection.Producer().publish("task", "invoice", exchange=shop)
+        CLUSTER_CLIENTS.close()
+        send(cluster, [7], "mail")
+        wait_until(lambda: len(read(cluster, "mail")) == 4)
+        lose_east(cluster)
+        bring_back(cluster)
+        assert len(exported(cluster, "shop%exchange")) == 3
+        assert [line["body"] for line in exported(cluster, "mail")] == ["7"]
 
 
 def test_a_nameserver_stops_an_old_site_that_is_cut_off_but_alive():

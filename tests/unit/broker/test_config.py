@@ -149,3 +149,25 @@ def test_group_settings_match_the_markers_in_the_docstrings():
         for name in re.findall(r"^ +(\w+): \*group\*", record.__doc__, re.M)
     }
     assert marked - {"replicas"} == GROUP_SETTINGS
+
+
+@pytest.mark.parametrize(
+    ("roles", "reason"),
+    [
+        ([("east", False), ("", True)], "must be set, because r1 is a standby"),
+        ([("", False), ("west", True)], "must be set for r0"),
+        ([("east", True), ("west", True)], "must be false for at least one replica"),
+        ([("east", False), ("east", True)], "like for the others in site east"),
+        ([("far east", False)], "must be 1 to 127 letters"),
+    ],
+)
+def test_sites_and_standbys_must_allow_a_switch(roles, reason) -> None:
+    replicas = [
+        {"id": f"r{n}", "address": f"h:{n + 1}", "raft_address": f"h:{n + 9}"}
+        | {"site": site, "standby": standby}
+        for n, (site, standby) in enumerate(roles)
+    ]
+    with pytest.raises(ConfigError, match=reason):
+        build_config(
+            BrokerConfig, {"replica_id": "r0", "replicas": replicas, "data_directory": "d"}
+        )

@@ -1,0 +1,81 @@
+"""The part of a log that a forced switch has lost, and the messages in it."""
+
+import pytest
+
+from broker.disk.join_marker import Joining, begin_rejoining, finish_rejoining, read_joining
+from broker.replicated.move_command import MoveBuilder, MovedMessage
+from broker.sites.lost_messages import LostMessages, first_lost_index
+from dledger.group_origin import ForcedSwitch, LogPosition
+from dledger.message import encode_stored
+from dledger.remoting.bodies.membership import GroupConfiguration
+from store.log.record import LogEntry
+
+NO_OP = b"\x01"
+
+
+class Log:
+    def __init__(self, entries, first_index=1, offset_min=0):
+        self._entries = [
+            LogEntry(index, term, body, b"")
+            for index, (term, body) in enumerate(entries, first_index)
+        ]
+        self.first_index, self.last_index = first_index, self._entries[-1].index
+        self.offset_min = offset_min
+
+    def read_entries(self, first, count_max, _bytes_max):
+        return self._entries[first - self.first_index :][:count_max]
+
+
+def switch(term, index, commit_index, physical_offset=0):
+    return ForcedSwitch(1, LogPosition(term, index, commit_index), physical_offset, ())
+
+
+@pytest.mark.parametrize(
+    ("kept", "first_lost"),
+    [
+        ([(2, 4, 1)], 5),
+        ([(2, 9, 3)], 6),  # the kept log has more entries of term 2, which were overwritten here
+        ([(3, 7, 3)], 4),  # this log lacks term 3, so only the commit index is sure
+        ([(4, 7, 7)], 8),
+        ([(4, 7, 7), (1, 2, 2)], 3),
+    ],
+)
+def test_the_lost_entries_begin_after_the_last_one_that_is_surely_kept(kept, first_lost):
+    log = Log([(term, NO_OP) for term in (1, 1, 2, 2, 2, 4, 4)])
+    assert first_lost_index(log, [switch(*each) for each in kept]) == first_lost
+
+
+def moved(*physical_offsets):
+    command = MoveBuilder()
+    for at in physical_offsets:
+        numbers = ("queue_id", "flag", "queue_offset", "sys_flag", "reconsume_times")
+        times = ("born_timestamp_ms", "store_timestamp_ms", "prepared_transaction_offset")
+        stored = encode_stored(
+            **dict.fromkeys(numbers + times, 0),
+            topic=b"t",
+            physical_offset=at,
+            born_host=bytes(8),
+            store_host=bytes(8),
+            body=b"%d" % at,
+            properties=b"",
+        )
+        command.add(MovedMessage(1, 0, 0, 0, stored))
+    return command.encode(0)
+
+
+def test_a_moved_message_is_exported_once_if_its_lost_original_was_deleted():
+    log = Log([(2, moved(99, 100, 499)), (2, moved(100, 500))], first_index=50, offset_min=500)
+    lost = LostMessages(log, [switch(2, 10, 10, physical_offset=100)], "broker-a")
+    assert [each.message.body for batch in lost.batches() for each in batch] == [b"100", b"499"]
+
+
+def test_a_crash_while_the_former_data_is_moved_aside_does_not_lose_the_new_identity(tmp_path):
+    configuration = GroupConfiguration(index=9, term=3, next_incarnation=8, members=())
+    joining = Joining("broker-a-0", 7, configuration)
+    for name in ("old-1/log", "state"):  # the log was moved before the crash
+        (tmp_path / name).mkdir(parents=True)
+    begin_rejoining(tmp_path, joining)
+    assert finish_rejoining(tmp_path, "2") == tmp_path / "old-2"
+    assert finish_rejoining(tmp_path, "3") is None
+    assert read_joining(tmp_path) == joining
+    assert {path.name for path in tmp_path.iterdir()} == {"old-1", "old-2", "join"}

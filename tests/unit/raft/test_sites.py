@@ -1,0 +1,165 @@
+"""Standbys and switches in groups of real nodes on virtual time."""
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+
+from dledger.errors import DLedgerError, PeerRefusedError, ReplicaSupersededError
+from dledger.raft.membership import stored_supersession
+from tests.support.raft_group import RaftGroup
+from tests.support.virtual_loop import run_virtual
+
+EAST, WEST = ["r0", "r1", "r2"], ["r3", "r4", "r5"]
+
+
+def two_sites(seed=1, *, delay_s=0.001):
+    group = RaftGroup(6, seed, delay_s=delay_s)
+    group.bootstrap = group.bootstrap.with_active(EAST, voters=EAST)
+    return group
+
+
+async def started(seed=1, **options):
+    group = two_sites(seed, **options)
+    await group.start()
+    await group.put(b"first")
+    await group.converged()
+    return group
+
+
+def force(group, name, voters):
+    group.nodes[name].force_switch(WEST, voters, lambda _at_ms: b"\x10rewind")
+
+
+def test_empty_voters_do_not_start_a_group_without_their_standbys():
+    async def main():
+        group = two_sites()
+        await group.start([*EAST, "r3", "r4"])
+        await asyncio.sleep(10)
+        assert group.leader() is None
+        await group.start(["r5"])
+        assert (await group.serving_leader()).replica_id in EAST
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_a_standby_gets_entries_in_batches_and_is_never_promoted():
+    async def main():
+        group = await started()
+        leader, appends = await group.serving_leader(), []
+        deliver = group.transports["r3"].deliver
+        group.transports["r3"].deliver = lambda *it: (appends.append(it), deliver(*it))
+        began = group.loop.time()
+        for number in range(500):
+            await group.put(b"%d" % number)
+        assert len(appends) <= 2 * (group.loop.time() - began) / 0.075 < 100
+        await group.converged()
+        assert leader.configuration.standbys == tuple(WEST)
+        await group.stop()
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_planned_switch_survives_crashes_and_loses_nothing(seed):
+    async def main():
+        group, draw, acknowledged = await started(seed, delay_s=0.02), random.Random(seed), []
+
+        stopping = asyncio.Event()
+
+        async def write():
+            while not stopping.is_set():
+                body = b"%d" % len(acknowledged)
+                await group.put(body)
+                acknowledged.append(body)
+                await asyncio.sleep(0.05)
+
+        writer = asyncio.create_task(write())
+        for active in (WEST, EAST):
+            async with asyncio.timeout(120):
+                while (leader := await group.serving_leader()).configuration.voters != (*active,):
+                    with contextlib.suppress(DLedgerError):
+                        await leader.changes.switch(active)
+                    await asyncio.sleep(draw.uniform(0, 1.5))
+                    group.crash(victim := draw.choice(group.ids), power_loss=True)
+                    await group.put(b"with one replica down")
+                    await group.start([victim])
+        stopping.set()
+        await writer
+        await group.put(b"last")
+        await group.converged()
+        log = b" ".join(bytes(it.body) for it in group.logs["r3"].read_entries(1, 10**6, 10**9))
+        assert acknowledged and all(b"\x10" + body + b" " in log for body in acknowledged)
+        assert not group.fatal
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_a_voter_learns_of_its_demotion_only_once_that_is_committed():
+    async def main():
+        group = RaftGroup(4)
+        await group.start()
+        await group.put(b"first")
+        await group.converged()
+        leader = await group.serving_leader()
+        demoted, *others = [name for name in group.ids if name != leader.replica_id]
+        for name in others:
+            group.network.cut(leader.replica_id, name)
+        leader.propose_configuration(leader.configuration.with_demoted(demoted), lambda *_: None)
+        await asyncio.sleep(0.25)
+        group.crash(leader.replica_id)
+        await group.put(b"the other two need its vote")
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_former_voters_that_follow_a_forced_switch_elect_nobody_among_themselves():
+    async def main():
+        group = await started()
+        group.crash("r4")
+        group.crash("r5")
+        group.network.isolate("r3")  # it still connects, so the others learn of the switch
+        force(group, "r3", WEST)
+        await asyncio.sleep(10)
+        assert all(group.nodes[name].identity.origin.switches for name in EAST)
+        assert group.leader() is None
+        group.network.heal()
+        await group.start(["r4"])
+        await group.put(b"second")
+        await group.converged()
+        assert group.leader().configuration.standbys == tuple(EAST)
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_a_superseded_replica_stays_fenced_without_its_peers():
+    async def main():
+        group = await started()
+        for name in WEST:
+            group.crash(name)
+        await group.put(b"lost")
+        await group.converged()
+        for name in EAST:
+            group.crash(name)
+        await group.start(WEST)
+        force(group, "r3", WEST)
+        await group.put(b"second")
+        origin = group.nodes["r3"].identity.origin
+        for name in WEST:
+            group.crash(name)
+        await group.start(["r0"])
+        group.nodes["r0"].on_routed(origin)
+        assert isinstance(group.fatal["r0"], ReplicaSupersededError)
+        with pytest.raises(PeerRefusedError):
+            group.nodes["r0"].admit(group.nodes["r0"].identity._replace(replica_id="r1"))
+        group.crash("r0")
+        assert stored_supersession(group.logs["r0"].members).switches == [*origin.switches]
+        with pytest.raises(ReplicaSupersededError):
+            await group.start(["r0"])
+
+    run_virtual(main())
