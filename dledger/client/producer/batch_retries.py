@@ -150,13 +150,14 @@ class BatchRetries:
             leader: The leader that the client knows after the attempt, if any.
             deduplicates: Whether the broker group recognizes a retry.
         """
-        batch = self._batch
-        if isinstance(error, BrokerResponseError) and leader == address:
+        batch, kind = self._batch, classify_error(error)
+        # The parts of a split batch may time out unsent, and must not report another's refusal.
+        may_concern_others = kind.step is Step.GIVE_UP and self._may_split
+        if isinstance(error, BrokerResponseError) and leader == address and not may_concern_others:
             for item in batch:
                 item.reason = str(error)
         if error.advised_count and len(batch) > 1 and not self.is_bound:
             return Decision(Action.SHRINK)
-        kind = classify_error(error)
         # A disk that is full of delayed messages refuses single ones too.
         refuses_all = error.refusal is Refusal.TIMERS_FULL and kind.step is Step.FIND_LEADER
         is_of_batch = error.refusal in _OF_THE_BATCH and not refuses_all
@@ -164,8 +165,9 @@ class BatchRetries:
             return Decision(Action.SPLIT if self.is_bound else Action.UNBATCH)
         self.error = error
         self.failures += 1
-        for item in batch:
-            item.error = error
+        if not may_concern_others:
+            for item in batch:
+                item.error = error
         count_attempt(batch, definite=kind.definite)
         self.is_bound = self.is_bound or (deduplicates and not kind.definite)
         self._hints = self._hints + 1 if kind.step is Step.FIND_LEADER and leader != address else 0

@@ -150,6 +150,16 @@ def test_a_message_that_moved_just_before_its_deadline_fails_with_its_last_error
     assert str(raised).endswith(f"it was not stored: {DISK_FULL}")
 
 
+@pytest.mark.parametrize("last", [NoTimeLeftError("timed out"), TIMEOUT])
+def test_a_part_of_a_split_batch_does_not_fail_with_the_refusal_of_the_whole(last):
+    batch = items()
+    too_large = BrokerResponseError(ResponseCode.MESSAGE_ILLEGAL, "too large")
+    assert fail(retries_of(batch), too_large).action is Action.SPLIT
+    raised = final_error(batch[1], last)
+    assert raised.__cause__ is last
+    assert "too large" not in str(raised)
+
+
 @pytest.mark.parametrize("last", [TIMEOUT, ConnectFailedError("down"), UNAVAILABLE])
 def test_a_later_failure_decides_the_outcome_but_keeps_the_reason_of_the_leader(last):
     [item] = batch = items(1)
