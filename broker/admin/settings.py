@@ -91,20 +91,25 @@ class SettingsHandlers:
 class _Elections(Service):
     """A listener whose event is set when this replica starts to serve."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_leader: bool) -> None:
         self.is_won = asyncio.Event()
+        self.is_leader = is_leader  # also during a transfer, which may fail without an event
 
     def on_serving(self, term: int) -> None:
+        self.is_leader = True
         self.is_won.set()
+
+    def on_stopped_serving(self) -> None:
+        self.is_leader = False
 
 
 async def record_retention(context: BrokerContext, live: LiveSettings) -> None:
     """Replicate the retention in this replica's file once per term that it leads. Runs forever."""
-    elections = _Elections()
+    elections = _Elections(is_leader=context.raft.is_serving)
     context.raft.add_listener(elections)
     while True:
         elections.is_won.clear()
-        if not context.raft.is_serving or await _try_to_record(context, live):
+        if not elections.is_leader or await _try_to_record(context, live):
             await elections.is_won.wait()
         else:
             await asyncio.sleep(_RECORD_RETRY_S)
@@ -112,7 +117,7 @@ async def record_retention(context: BrokerContext, live: LiveSettings) -> None:
 
 async def _try_to_record(context: BrokerContext, live: LiveSettings) -> bool:
     """Record the retention if the feature level allows it. Return whether it is recorded."""
-    if context.store.level >= Level.DATA_IN_LOG:
+    if context.raft.is_serving and context.store.level >= Level.DATA_IN_LOG:
         with context.tasks.health.attempt("record-retention"):
             if (put := live.retention_to_record()) is not None:
                 await context.raft.submit(encode_entry(put))
