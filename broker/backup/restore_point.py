@@ -10,13 +10,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from broker.backup.files import BackupError, moment_text
 from broker.backup.forwarded_outputs import SKEW_MAX_MS
 from broker.backup.manifest import CommitRange, Manifest
 from broker.backup.point_in_time import dated_entries, index_after, last_dated_index
+from broker.disk.segment_age import TIME_INTERVAL_MS
 from store.log.commit_log import CommitLog
+
+_UNDATED_MS_MAX: Final = 2 * TIME_INTERVAL_MS  # between two dated entries of a running leader
 
 
 class WrongClockError(BackupError):
@@ -49,8 +52,9 @@ def first_dropped(
     high = log.last_index if after is None else after.committed.high
     around = [each for each in (before, after) if each is not None]
     if not ignores_clock_errors:
-        error_ms, newest_ms = _setback(_timeline(log, around, min(low, high), max(low, high)))
-        is_after_all = max(newest_ms, manifest.taken_ms) <= until_ms
+        error_ms, end_ms = _setback(_timeline(log, around, min(low, high), max(low, high)))
+        # Undated entries, such as deletions, may follow the last time.
+        is_after_all = max(end_ms + _UNDATED_MS_MAX, manifest.taken_ms) <= until_ms
         if low > high or (error_ms > SKEW_MAX_MS and not is_after_all):
             raise WrongClockError(_refusal(manifest.broker_name, error_ms, around))
     return index_after(log, until_ms, min(low, high) + 1, high)
@@ -76,12 +80,12 @@ def _timeline(log: CommitLog, records: list[_Record], low: int, high: int) -> It
 
 
 def _setback(times: Iterator[int]) -> tuple[int, int]:
-    """Return how far the times go back at most, and the greatest of them."""
-    setback_ms = newest_ms = 0
+    """Return how far the times go back at most, and the latest that the last may stand for."""
+    setback_ms = newest_ms = at_ms = 0
     for at_ms in times:
         newest_ms = max(newest_ms, at_ms)
         setback_ms = max(setback_ms, newest_ms - at_ms)
-    return setback_ms, newest_ms
+    return setback_ms, at_ms + setback_ms
 
 
 def _refusal(broker_name: str, error_ms: int, around: list[_Record]) -> str:

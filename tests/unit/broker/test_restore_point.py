@@ -127,3 +127,19 @@ def test_a_released_backup_is_refused_only_for_times_that_it_spans(log_of: MakeL
 def test_an_earlier_copys_time_does_not_end_at_a_cut_with_an_earlier_time() -> None:
     manifest = manifest_of({1000: (2, 2)}, Cut(500_000, 9, ["g"]))
     assert manifest.ends_at_cut(500_000) and not manifest.ends_at_cut(1_000_000)
+
+
+@pytest.mark.parametrize(
+    ("times", "copies"),
+    [
+        pytest.param([900, 1470, DELETION], {500: (3, 3)}, id="the backup's clock is behind"),
+        pytest.param([900, 1300, 1000, DELETION, 1250], {950: (1, 1)}, id="set back"),
+    ],
+)
+def test_a_time_after_all_others_may_precede_a_deletion(
+    log_of: MakeLog, times: list[int | None], copies: Copies
+) -> None:
+    log = log_of(times)
+    with pytest.raises(WrongClockError):
+        last_kept(log, copies, 1500)
+    assert last_kept(log, copies, 9000) == len(times)
