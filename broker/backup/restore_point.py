@@ -2,8 +2,8 @@
 
 Two kinds of evidence place a time in the log. Each backup records the commit index of its own
 time, which is right whatever the clocks said. Between two backups, only the times of the dated
-entries remain. They decide unless the time goes back anywhere from one backup to the next: one
-clock was wrong then, and nothing shows which.
+entries remain. They decide unless the time goes back anywhere from one backup to the next, or
+since the clock first showed the requested time: one clock was wrong then, and nothing shows which.
 """
 
 from __future__ import annotations
@@ -50,9 +50,14 @@ def first_dropped(
     after = min((each for each in records if each.time_ms > until_ms), key=_order, default=None)
     low = 0 if before is None else before.committed.low
     high = log.last_index if after is None else after.committed.high
-    around = [each for each in (before, after) if each is not None]
     if not ignores_clock_errors:
-        error_ms, end_ms = _setback(_timeline(log, around, min(low, high), max(low, high)))
+        start = _first_passing(log, until_ms, min(low, high))
+        earlier = (each for each in records if each.time_ms < until_ms)
+        first = max(
+            (each for each in earlier if each.committed.low <= start), key=_order, default=None
+        )
+        around = [each for each in dict.fromkeys((first, before, after)) if each is not None]
+        error_ms, end_ms = _setback(_timeline(log, around, start, max(low, high)))
         # Undated entries, such as deletions, may follow the last time.
         is_after_all = max(end_ms + _UNDATED_MS_MAX, manifest.taken_ms) <= until_ms
         if low > high or (error_ms > SKEW_MAX_MS and not is_after_all):
@@ -62,6 +67,15 @@ def first_dropped(
 
 def _order(record: _Record) -> tuple[CommitRange, int]:
     return record.committed, record.time_ms
+
+
+def _first_passing(log: CommitLog, until_ms: int, last: int) -> int:
+    """Return the first index at which the leader's clock has just passed a time, at most `last`.
+
+    A clock that is set back passes a time twice. One that jumps over it does not count.
+    """
+    dated = dated_entries(log, log.first_index, last)
+    return next((index for index, at_ms in dated if 0 < at_ms - until_ms <= _UNDATED_MS_MAX), last)
 
 
 def _timeline(log: CommitLog, records: list[_Record], low: int, high: int) -> Iterator[int]:

@@ -143,3 +143,12 @@ def test_a_time_after_all_others_may_precede_a_deletion(
     with pytest.raises(WrongClockError):
         last_kept(log, copies, 1500)
     assert last_kept(log, copies, 9000) == len(times)
+
+
+@pytest.mark.parametrize("later", [{}, {2000: (7, 7)}], ids=["last backup", "between backups"])
+def test_a_time_that_the_clock_had_passed_before_a_backup_is_refused(
+    log_of: MakeLog, later: Copies
+) -> None:
+    log = log_of([900, 1490, 1510, DELETION, 1100, 1400, 1900][: 7 if later else 6])
+    with pytest.raises(WrongClockError, match=moment_text(1_000_000).replace("+", ".")):
+        last_kept(log, {1000: (1, 1), 1200: (5, 5)} | later, 1500)
