@@ -31,7 +31,7 @@ from broker.backup.point_in_time import (
     is_undated,
 )
 from broker.backup.replay import replaying
-from broker.backup.restore_point import first_dropped
+from broker.backup.restore_point import check_generations, first_dropped
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, STAGING, Joining, write_joining
 from broker.replicated.commands import encode_entry
@@ -125,22 +125,30 @@ def _stage(
 ) -> Manifest:
     """Stage the generation that covers a time, or else the newest, and return its manifest."""
     finished = last_finished(found)
-    if until_ms is None or finished.manifest.ends_at_cut(until_ms):
+    recorded = [each for each in found if until_ms in each.manifest.commit_ranges()]
+    is_archived = bool(recorded) and all(
+        until_ms not in each.manifest.commit_ranges() for each in (finished, found[-1])
+    )
+    if until_ms is not None and not recorded and not ignores_clock_errors:
+        check_generations([each.manifest for each in found], until_ms)
+    if until_ms is None or (finished.manifest.ends_at_cut(until_ms) and not is_archived):
         _stage_generation(finished, config, None)
         if until_ms is not None and not ignores_clock_errors:
             with contextlib.closing(_open_log(config)) as log:
                 first_dropped(finished.manifest, log, until_ms)  # refuses a cut dated too early
         return finished.manifest
     later = (at for at, each in enumerate(found) if each.manifest.taken_ms >= until_ms)
+    last = found.index(recorded[0]) if recorded else next(later, len(found))
     errors = []
-    for generation in reversed(found[: next(later, len(found)) + 1]):
+    for generation in reversed(found[: last + 1]):
         try:
             has_later = _stage_generation(generation, config, until_ms, ignores_clock_errors)
         except OutOfReachError as error:
             errors.append(error)
             continue
         # An archived generation lacks whatever was stored between it and the next one.
-        if has_later or generation is found[-1] or until_ms <= generation.manifest.taken_ms:
+        covers = has_later or generation in recorded or until_ms <= generation.manifest.taken_ms
+        if covers or generation is found[-1]:
             return generation.manifest
         break
     raise errors[-1]

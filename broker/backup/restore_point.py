@@ -8,7 +8,7 @@ since the clock first showed the requested time: one clock was wrong then, and n
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from heapq import merge
 from typing import Final, NamedTuple
 
@@ -61,8 +61,28 @@ def first_dropped(
         # Undated entries, such as deletions, may follow the last time.
         is_after_all = max(end_ms + _UNDATED_MS_MAX, manifest.taken_ms) <= until_ms
         if low > high or (error_ms > SKEW_MAX_MS and not is_after_all):
-            raise WrongClockError(_refusal(manifest.broker_name, error_ms, around))
+            backups_ms = [each.time_ms for each in around]
+            raise WrongClockError(_refusal(manifest.broker_name, error_ms, backups_ms))
     return index_after(log, until_ms, min(low, high) + 1, high)
+
+
+def check_generations(manifests: Sequence[Manifest], until_ms: int) -> None:
+    """Check that the backups' times place a time in one generation. The oldest comes first.
+
+    Raises:
+        WrongClockError: The first backup after `until_ms` is dated after one of a later generation.
+    """
+    seen: set[int] = set()  # a generation may repeat the records of the previous one
+    after_ms = None
+    for manifest in manifests:
+        times = sorted((manifest.commit_ranges().keys() or {manifest.taken_ms}) - seen)
+        if after_ms is not None and times and after_ms - times[0] > SKEW_MAX_MS:
+            raise WrongClockError(
+                _refusal(manifest.broker_name, after_ms - times[0], [after_ms, times[0]])
+            )
+        seen.update(times)
+        if after_ms is None and manifest.taken_ms >= until_ms:
+            after_ms = next((each for each in times if each >= until_ms), manifest.taken_ms)
 
 
 def _order(record: _Record) -> tuple[CommitRange, int]:
@@ -102,9 +122,9 @@ def _setback(times: Iterator[int]) -> tuple[int, int]:
     return setback_ms, at_ms + setback_ms
 
 
-def _refusal(broker_name: str, error_ms: int, around: list[_Record]) -> str:
-    times = " or ".join(moment_text(each.time_ms) for each in around)
-    remedy = f"restore to the time of a backup, {times}" if around else "omit --until"
+def _refusal(broker_name: str, error_ms: int, backups_ms: Sequence[int]) -> str:
+    times = " or ".join(map(moment_text, backups_ms))
+    remedy = f"restore to the time of a backup, {times}" if times else "omit --until"
     return (
         f"a clock of {broker_name} or of its backups was wrong by at least {error_ms / 1000:.1f} s "
         "around the requested time, so the restore could lack earlier messages or include later "

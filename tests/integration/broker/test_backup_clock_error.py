@@ -1,11 +1,13 @@
 """A restore to a point in time, after a clock was wrong."""
 
+import os
 import shutil
 import time
 from types import SimpleNamespace
 
 import pytest
 
+from broker.backup.generations import generations
 from broker.backup.restore import restore_replica
 from broker.backup.restore_point import WrongClockError
 from broker.disk.join_marker import move_aside
@@ -129,3 +131,44 @@ def test_a_run_that_ends_at_a_cut_records_only_the_cut(tmp_path):
             lambda name: _back_up_group(name, [config], tmp_path / name),
         ).values()
     assert manifest.commit_ranges().keys() == {alone_ms, manifest.cut.taken_ms}
+
+
+@pytest.mark.parametrize("skews_ms", [(8 * HOUR_MS, 0), (0, -8 * HOUR_MS)])
+def test_an_archived_backup_stands_for_its_own_time_only(tmp_path, monkeypatch, skews_ms):
+    with LocalCluster(1) as cluster:
+        config, backup = cluster._host("broker-a-0").config, tmp_path / "broker-a"
+
+        def back_up(skew_ms):
+            def wall_ms():
+                return int(cluster.time() * 1000) + skew_ms
+
+            clock = SimpleNamespace(
+                time=lambda: wall_ms() / 1000, monotonic=time.monotonic, sleep=time.sleep
+            )
+            monkeypatch.setattr("cli.commands.backup.time", clock)
+            monkeypatch.setattr(backup_run, "SystemClock", lambda: SimpleNamespace(wall_ms=wall_ms))
+            manifests = backup_run.back_up_groups(
+                tmp_path,
+                ["broker-a"],
+                cluster.nameserver,
+                lambda name: _back_up_group(name, [config], backup),
+            )
+            return manifests["broker-a"].cut.taken_ms
+
+        cluster.create_topic("t", queue_count=1)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.create_topic("bulk", queue_count=1, retention_s=60)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"before"))
+            printed_ms = back_up(skews_ms[0])
+            for _ in range(3):  # the log turns over
+                for _ in range(12):
+                    producer.send(Message("bulk", os.urandom(1 << 20)))
+                cluster.advance(minutes=10)
+            producer.send(Message("t", b"after"))
+        last_ms = back_up(skews_ms[1])
+        assert len(generations(backup)) == 2
+        assert restored_count(cluster, backup, printed_ms) == 1
+        assert restored_count(cluster, backup, last_ms) == 2
+        with pytest.raises(WrongClockError):
+            restored_count(cluster, backup, last_ms - 1)
