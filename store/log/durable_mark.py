@@ -99,14 +99,7 @@ class DurableMark:
 
         Durability: the directory entry of a new file is synced on return.
         """
-        path = directory / FILE_NAME
-        if FILE_NAME in fs.list_directory(directory):
-            file = fs.open(path)
-            fs.allocate(file, 2 * _SLOT_DISTANCE)  # a crash may have interrupted its creation
-        else:
-            file = fs.create(path, 2 * _SLOT_DISTANCE)
-            fs.sync_directory(directory)
-        return cls(fs, file)
+        return cls(fs, _open_or_create(fs, directory))
 
     @classmethod
     def peek(cls, fs: FileSystem, directory: Path) -> int | None:
@@ -147,11 +140,11 @@ class DurableMark:
             self._write(self.offset or 0)
 
     def recreate_if_lost(self, directory: Path) -> None:
-        """Write the file again if it has been deleted. Durability: synced on return."""
-        if FILE_NAME in self._fs.list_directory(directory):
+        """Write the file again if it is deleted or has no valid slot. Durability: synced."""
+        if _peek(self._fs, directory) is not None:
             return
-        logger.warning("the durable mark has vanished, writing it again: directory=%s", directory)
-        file = self._fs.create(directory / FILE_NAME, 2 * _SLOT_DISTANCE)
+        logger.warning("the durable mark is lost, writing it again: directory=%s", directory)
+        file = _open_or_create(self._fs, directory)
         with self._writing:
             self._lost_files.append(self._file)
             self._file = file
@@ -188,6 +181,17 @@ def sync_mark(fs: FileSystem, directory: Path) -> None:
         fs.sync(file)
     finally:
         fs.close(file)
+
+
+def _open_or_create(fs: FileSystem, directory: Path) -> int:
+    path = directory / FILE_NAME
+    if FILE_NAME in fs.list_directory(directory):
+        file = fs.open(path)
+        fs.allocate(file, 2 * _SLOT_DISTANCE)  # a crash may have interrupted its creation
+    else:
+        file = fs.create(path, 2 * _SLOT_DISTANCE)
+        fs.sync_directory(directory)
+    return file
 
 
 def _encode_start(slot: bytes, start: int) -> bytes:

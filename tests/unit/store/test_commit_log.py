@@ -505,3 +505,11 @@ def test_retention_continues_while_the_mark_is_deleted() -> None:
     deletion.run()
     log.repair_small_files()
     assert DurableMark.peek_start(fs, directory) == log.offset_min > 0
+
+
+def test_a_mark_that_is_emptied_under_an_idle_log_is_written_again(tmp_path: Path) -> None:
+    log = CommitLog.open(tmp_path, SMALL, sync_worker=InlineSyncWorker())
+    log.save_members(b"members")
+    (tmp_path / "durable.mark").write_bytes(b"")
+    log.close()
+    CommitLog.open(tmp_path, SMALL, sync_worker=InlineSyncWorker()).close()
