@@ -609,7 +609,7 @@ def _until_ms(until: str | None, ignores_clock_errors: bool) -> int | None:
 
 def _moment_ms(text: str) -> int:
     try:
-        return int(datetime.fromisoformat(text.strip()).timestamp() * 1000)
+        return round(datetime.fromisoformat(text.strip()).timestamp() * 1_000_000) // 1000
     except (ValueError, OverflowError, OSError):
         raise UsageError(
             f"--until must be a time such as 2026-01-31T12:00, not {text[:40]!r}"

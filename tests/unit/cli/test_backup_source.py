@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from broker.backup import create, generations, restore
-from broker.backup.files import BackupError
+from broker.backup.files import BackupError, moment_text
 from cli.commands import backup
 from cli.errors import CommandError, UsageError
 from cli.operations import backup_run
@@ -267,3 +267,8 @@ def test_clock_errors_are_ignored_only_on_request_and_with_a_time(monkeypatch, t
     assert found == [False, True]
     with pytest.raises(UsageError, match="requires --until"):
         backup.restore(tmp_path, ignores_clock_errors=True)
+
+
+def test_a_printed_time_is_parsed_to_the_same_millisecond():
+    times = [*range(2_150_000_000_000, 2_150_000_001_000)]  # in 2038, where floats round down
+    assert [backup._moment_ms(moment_text(each)) for each in times] == times
