@@ -85,6 +85,22 @@ def check_generations(manifests: Sequence[Manifest], until_ms: int) -> None:
             after_ms = next((each for each in times if each >= until_ms), manifest.taken_ms)
 
 
+def check_archive_end(manifest: Manifest, log: CommitLog, until_ms: int) -> None:
+    """Check that an archived generation's log reaches a time that its backup's time includes.
+
+    A leader dates even an idle log, except in released versions, whose backups have no records.
+
+    Raises:
+        WrongClockError: The log ends well before `until_ms`, so the backup is dated too late.
+    """
+    ranges = manifest.commit_ranges()
+    if not ranges or until_ms in ranges or until_ms > manifest.taken_ms:
+        return
+    for _, at_ms in dated_entries(log, last_dated_index(log, log.last_index) or log.last_index):
+        if (error_ms := until_ms - at_ms - _UNDATED_MS_MAX) > 0:
+            raise WrongClockError(_refusal(manifest.broker_name, error_ms, [max(ranges)]))
+
+
 def _order(record: _Record) -> tuple[CommitRange, int]:
     return record.committed, record.time_ms
 

@@ -133,7 +133,7 @@ def test_a_run_that_ends_at_a_cut_records_only_the_cut(tmp_path):
     assert manifest.commit_ranges().keys() == {alone_ms, manifest.cut.taken_ms}
 
 
-@pytest.mark.parametrize("skews_ms", [(8 * HOUR_MS, 0), (0, -8 * HOUR_MS)])
+@pytest.mark.parametrize("skews_ms", [(8 * HOUR_MS, 0), (0, -8 * HOUR_MS), (HOUR_MS // 3, 0)])
 def test_an_archived_backup_stands_for_its_own_time_only(tmp_path, monkeypatch, skews_ms):
     with LocalCluster(1) as cluster:
         config, backup = cluster._host("broker-a-0").config, tmp_path / "broker-a"
@@ -171,4 +171,4 @@ def test_an_archived_backup_stands_for_its_own_time_only(tmp_path, monkeypatch, 
         assert restored_count(cluster, backup, printed_ms) == 1
         assert restored_count(cluster, backup, last_ms) == 2
         with pytest.raises(WrongClockError):
-            restored_count(cluster, backup, last_ms - 1)
+            restored_count(cluster, backup, min(printed_ms, last_ms) - 1)
