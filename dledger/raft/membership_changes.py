@@ -312,7 +312,13 @@ class MembershipChanges:
             self._change(configuration.with_demoted(name), f"{name} is a standby")
         else:
             self._pause_until = now + _TRANSFER_PAUSE_S
-            self._node.begin_transfer(ready).add_done_callback(_log_failed_transfer)
+            self._node.begin_transfer(ready).add_done_callback(self._transfer_ended)
+
+    def _transfer_ended(self, result: asyncio.Future[str | None]) -> None:
+        if (error := result.exception()) is not None:
+            logger.warning("cannot transfer leadership for a switch, will retry: reason=%s", error)
+        else:
+            self._pause_until = 0.0  # a switch back may make this replica the leader again
 
     def _able(self) -> set[str]:
         return {self._node.replica_id, *self._engine.able_followers()}
@@ -375,8 +381,3 @@ class MembershipChanges:
 
         await self._submit(propose)
         return changed
-
-
-def _log_failed_transfer(result: asyncio.Future[str | None]) -> None:
-    if (error := result.exception()) is not None:
-        logger.warning("cannot transfer leadership for a switch, will retry: reason=%s", error)
