@@ -34,6 +34,7 @@ from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import Backlog, Backlogs
 from broker.monitoring.memory import usable_memory
 from broker.monitoring.retention_risks import retention_ms
+from broker.monitoring.standby_lag import standby_lags
 from broker.replicated import dedup_table
 from broker.replicated.lite_table import LiteTable
 from broker.runtime.message_reader import MessageReader
@@ -237,6 +238,7 @@ class BrokerMetrics(Collector):
         yield self._info()
         yield from self._traffic()
         yield from self._raft()
+        yield from self._standbys()
         yield from self._limits()
         config = self._context.config
         yield from host_metrics(config.tls, self._context.counters, config.replica_id)
@@ -337,14 +339,36 @@ class BrokerMetrics(Collector):
         yield _gauge("dledger_log_bytes", "Total size of the log entries.", log.size_bytes)
         behind = GaugeMetricFamily(
             "dledger_follower_entries_behind",
-            "On the leader: number of entries by which a follower lags.",
+            "On the leader: number of entries by which a follower lags. Standbys are left out.",
             labels=["replica"],
         )
         for replica_id, progress in sorted(raft.peer_progress().items()):
             matched = progress.get("match_index")
-            if matched is not None:
+            if matched is not None and replica_id not in raft.configuration.standbys:
                 behind.add_metric([replica_id], max(0, log.last_index - matched))
         yield behind
+
+    def _standbys(self) -> Iterator[Family]:
+        connected = GaugeMetricFamily(
+            "dledger_standby_connected",
+            "On the leader: 1 while it is connected to a standby.",
+            labels=["replica"],
+        )
+        seconds = GaugeMetricFamily(
+            "dledger_standby_lag_seconds",
+            "On the leader: age of the oldest entry that a standby lacks; +Inf if unknown.",
+            labels=["replica"],
+        )
+        size = GaugeMetricFamily(
+            "dledger_standby_lag_bytes",
+            "On the leader: size of the entries that a standby lacks; +Inf if unknown.",
+            labels=["replica"],
+        )
+        for name, lag in sorted(standby_lags(self._context).items()):
+            connected.add_metric([name], int(lag.is_connected))
+            seconds.add_metric([name], math.inf if lag.seconds is None else lag.seconds)
+            size.add_metric([name], math.inf if lag.size_bytes is None else lag.size_bytes)
+        yield from (connected, seconds, size)
 
     def _limits(self) -> Iterator[Family]:
         context = self._context

@@ -9,11 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from dledger import Message, Producer
 from dledger.codes import RequestCode
+from dledger.testing import LocalCluster
 from tests.integration.broker.test_metrics import scrape
 from tests.support.brokers import TestClient as Client
 from tests.support.brokers import broker_group, serving_leader
-from tests.support.waiting import until
+from tests.support.ports import free_port_base
+from tests.support.waiting import until, wait_until
 
 yaml = pytest.importorskip("yaml")
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
@@ -47,6 +50,9 @@ async def found_metrics(tmp_path):
             assert (await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, place)).code == 0
             leader._services.context.statistics.returned("g", "t")
             leader.counters.nameservers["n:1"] = True
+            port = free_port_base()
+            absent = (f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}")
+            await leader.raft.changes.add("standby", *absent, is_standby=True)
             found = {}
 
             async def known():
@@ -75,6 +81,28 @@ def test_alerts_and_dashboard_use_existing_metrics_and_labels(tmp_path):
             labels = {label.strip() for group in groups for label in group.split(",") if label}
             assert labels <= known, text
     assert asked > 30
+
+
+def test_standbys_have_their_own_metrics_instead_of_those_of_followers():
+    with LocalCluster(1, sites=["east", "west"], settings={"metrics_port": 0}) as cluster:
+
+        def samples(replica, metric):
+            found = asyncio.run(scrape(cluster._hosts[replica]._broker.metrics_port))
+            return [value for (name, _), value in found.items() if name == f"dledger_{metric}"]
+
+        def standby():
+            names = ("connected", "lag_seconds", "lag_bytes")
+            return [value for name in names for value in samples("broker-a-0", f"standby_{name}")]
+
+        wait_until(lambda: standby() == [1, 0, 0])
+        assert samples("broker-a-0", "follower_entries_behind") == []
+        assert samples("broker-a-1", "nameserver_registered") == []
+        assert samples("broker-a-1", "standby_connected") == []
+        cluster.kill_site("west")
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            cluster.create_topic("t")
+            producer.send(Message("t", bytes(2000)))
+        wait_until(lambda: (now := standby())[0] == 0 and now[1] > 0 and now[2] > 2000)
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")

@@ -57,6 +57,30 @@ groups:
           summary: "{{ $labels.replica }} is {{ $value }} entries behind its leader"
           description: Until it has caught up it does not count for the group's safety.
 
+      - alert: DledgerStandbyDisconnected
+        expr: dledger_standby_connected == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the standby {{ $labels.replica }} is not connected to its leader"
+          description: It gets no new messages. Check its process and the network between the sites.
+
+      - alert: DledgerStandbyBehind
+        expr: dledger_standby_lag_seconds > 30 and dledger_standby_connected == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the standby {{ $labels.replica }} is {{ $value | humanizeDuration }} behind its leader"
+          description: A forced switch to it would lose the messages of that time. Check its disk and the bandwidth between the sites.
+
+      - alert: DledgerStandbyBacklog
+        expr: dledger_standby_lag_bytes > 2^30 < +Inf and dledger_standby_connected == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the standby {{ $labels.replica }} lacks {{ $value | humanize1024 }}B of its leader's log"
+          description: A planned switch waits until it has caught up. Check its disk and the bandwidth between the sites.
+
       - alert: DledgerDiskFull
         expr: dledger_disk_full == 1
         labels: {severity: critical}
