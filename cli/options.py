@@ -149,6 +149,18 @@ def selected_plan(option: str | None, data: Path = DEFAULT_DATA) -> ClusterPlan 
     return use_plan_credentials(plan) if own & set(nameserver_list(option, data)) else None
 
 
+def site_plan(option: str | None, data: Path = DEFAULT_DATA) -> ClusterPlan | None:
+    """Return the cluster plan if it is valid, has sites and describes the selected cluster."""
+    try:
+        plan = None if (path := find_plan()) is None else read_plan(path)
+    except ConfigError:
+        return None
+    if plan is None or not any(each.site for each in plan.replicas()):
+        return None
+    own = {entry.address for entry in plan.nameservers}
+    return plan if own & set(nameserver_list(option, data)) else None
+
+
 def selected_layout(option: str | None, data: Path = DEFAULT_DATA) -> LocalLayout | None:
     """Return the layout of the local cluster in `data`, unless `option` selects another."""
     layout = None if option else load_layout(data)

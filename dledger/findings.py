@@ -91,6 +91,9 @@ class Kind(StrEnum):
     # Maintenance
     TASKS = "tasks"
     LAG = "lag"
+    SWITCH = "switch"
+    STANDBY = "standby"
+    SITES = "sites"
     SETTINGS = "settings"
     AGREEMENT = "agreement"
     CERTIFICATES = "certificates"
@@ -297,6 +300,18 @@ CATALOG: Final[Mapping[str, Advice]] = {
     ),
     Kind.LAG: Advice(
         f"{_RUNBOOKS}#a-replica-is-down-or-behind", "check the replica's disk and network"
+    ),
+    Kind.SWITCH: Advice(
+        "operations/sites.md#switch-as-planned",
+        "start the replicas that are to vote, and complete the switch with `dledger site switch`",
+    ),
+    Kind.STANDBY: Advice(
+        "operations/monitoring.md#watch-the-standbys",
+        "start the standby, and check its disk and the network between the sites",
+    ),
+    Kind.SITES: Advice(
+        "operations/sites.md#plan-the-sites",
+        "run a nameserver and a replica of each broker group in another site",
     ),
     Kind.SETTINGS: Advice(
         "operations/settings.md#change-a-setting-with-a-restart",

@@ -30,6 +30,7 @@ replicas under `[broker]`, to one broker group in `[[groups]]`, and to one repli
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
@@ -213,7 +214,10 @@ class ClusterPlan:
 
     def advice(self) -> list[str]:
         """Return warnings about choices that are valid but probably unintended."""
-        sizes = {group["broker_name"]: len(group["replicas"]) for group in self.groups}
+        sizes = Counter(
+            f"{each.broker_name} in {each.site}" if each.standby else each.broker_name
+            for each in self.replicas()
+        )
         even = [
             (
                 f"{name} has {size} replicas, which tolerate no more failures than "
@@ -233,7 +237,20 @@ class ClusterPlan:
             for each in self.replicas()
             if (found := self._misplaced_data(each))
         ]
-        return even + relative + misplaced
+        return even + relative + misplaced + list(self._site_advice())
+
+    def _site_advice(self) -> Iterator[str]:
+        replicas = list(self.replicas())
+        servers: list[NameserverEntry | ReplicaEntry] = [*self.nameservers, *replicas]
+        unplaced = [each.id for each in servers if not each.site]
+        if 0 < len(unplaced) < len(servers):
+            yield f"`site` is not set for {', '.join(unplaced)}, although the plan has sites"
+        for site in sorted({each.site for each in replicas if each.standby}):
+            present = {each.broker_name for each in replicas if each.site == site}
+            if absent := sorted({each.broker_name for each in replicas} - present):
+                yield f"{site} has no replica of {', '.join(absent)}, so it cannot take over"
+            if not any(each.site == site for each in self.nameservers):
+                yield f"{site} has no nameserver, which clients need after the loss of the others"
 
     def locate_data(self, replica: ReplicaEntry) -> Path:
         """Return the directory that a replica uses on this host.

@@ -206,6 +206,9 @@ class InfoHandlers:
             "raftLeavingVoters": ";".join(raft.configuration.leaving_voters),
             "raftSwitchedMs": origin.switched_ms if origin else 0,
             "site": context.config.replica.site,
+            "replicaSites": ";".join(
+                f"{each.id}={each.site}" for each in context.config.replicas if each.site
+            ),
             "standbyLags": msgspec.json.encode(
                 {name: lag._asdict() for name, lag in standby_lags(context).items()}
             ).decode(),

@@ -89,6 +89,7 @@ class ReplicaLayout:
     Attributes:
         metrics_port: None if the replica serves no metrics.
         grpc_port: None in a layout written by a version without gRPC.
+        site, standby: As in the cluster plan. None if it does not set them.
     """
 
     id: str
@@ -96,6 +97,8 @@ class ReplicaLayout:
     raft_address: str
     metrics_port: int | None = None
     grpc_port: int | None = None
+    site: str | None = None
+    standby: bool | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

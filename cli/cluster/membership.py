@@ -3,7 +3,7 @@
 An added or rebuilt replica is a new Raft member. The leader assigns it an incarnation: a number
 that distinguishes it from earlier members with the same replica ID. Any such earlier member is
 first removed permanently. The replica's data directory is prepared for the new incarnation. The
-replica catches up as a learner and is then promoted to voter automatically.
+replica catches up as a learner and is then promoted to voter automatically, unless it is a standby.
 
 Every step is idempotent, so an interrupted command can be run again.
 """
@@ -11,10 +11,10 @@ Every step is idempotent, so an interrupted command can be run again.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from broker.disk.join_marker import Joining, move_aside, read_joining, write_joining
 from cli.cluster.host import HostServers
@@ -33,6 +33,30 @@ SETTLE_S = 10.0  # longer than a proposal may wait for a majority
 _POLL_S = 0.1
 
 Reporter = Callable[[str], None]
+
+
+class Planned(Protocol):
+    """A replica as the cluster plan or a `broker.toml` lists it."""
+
+    @property
+    def id(self) -> str: ...  # noqa: D102 - as ReplicaConfig
+    @property
+    def site(self) -> str | None: ...  # noqa: D102
+    @property
+    def standby(self) -> bool | None: ...  # noqa: D102
+
+
+def joins_as_standby(name: str, current: GroupConfiguration, planned: Sequence[Planned]) -> bool:
+    """Return the role of a replica that is added or rebuilt.
+
+    The planned role is outdated after a switch. It applies only if neither the other members of the
+    replica's site nor the replica itself have a role.
+    """
+    own = next((each for each in planned if each.id == name), None)
+    site = own and own.site
+    peers = [each.id for each in planned if site and each.site == site and each.id != name]
+    member = next(filter(None, map(current.member, [*peers, name])), None)
+    return bool(own and own.standby) if member is None else member.is_standby
 
 
 class GroupMembers:
@@ -97,8 +121,10 @@ class GroupMembers:
         self._report(f"{replica_id} was removed from {self.group} (entry {changed.index})")
         return changed
 
-    def add(self, replica_id: str, address: str, raft_address: str) -> GroupConfiguration:
-        """Add a replica to the broker group as a learner.
+    def add(
+        self, replica_id: str, address: str, raft_address: str, *, is_standby: bool = False
+    ) -> GroupConfiguration:
+        """Add a replica to the broker group as a learner or a standby.
 
         Raises:
             BrokerResponseError: The leader refused the change.
@@ -106,20 +132,28 @@ class GroupMembers:
         """
         before = self.settled()
         try:
-            changed = self._admin.add_replica(self.group, replica_id, address, raft_address)
+            changed = self._admin.add_replica(
+                self.group, replica_id, address, raft_address, standby=is_standby
+            )
         except DLedgerError:
             changed = self.settled()
             member = changed.member(replica_id)
             if member is None or member.incarnation < before.next_incarnation:
                 raise
         member = _require(changed, replica_id)
+        role = "standby" if is_standby else "learner"
         self._report(
-            f"{replica_id} joins {self.group} as a learner (incarnation {member.incarnation})"
+            f"{replica_id} joins {self.group} as a {role} (incarnation {member.incarnation})"
         )
         return changed
 
     def join(
-        self, replica_id: str, address: str, raft_address: str, directory: Path
+        self,
+        replica_id: str,
+        address: str,
+        raft_address: str,
+        directory: Path,
+        planned: Sequence[Planned] = (),
     ) -> GroupMember:
         """Add a replica as a new Raft member and prepare its data directory.
 
@@ -131,6 +165,7 @@ class GroupMembers:
             address: The replica's address for clients.
             raft_address: The replica's address for its peers.
             directory: The replica's data directory. Existing data is moved aside, not deleted.
+            planned: The broker group's replicas with their sites; see `joins_as_standby`.
 
         Raises:
             BrokerResponseError: The leader refused the change.
@@ -138,9 +173,11 @@ class GroupMembers:
             DataDirectoryLockedError: A process is using the directory. Nothing was changed.
         """
         check_unused(directory)
-        if self.settled().member(replica_id) is not None:
+        before = self.settled()
+        is_standby = joins_as_standby(replica_id, before, planned)
+        if before.member(replica_id) is not None:
             self.remove(replica_id)
-        configuration = self.add(replica_id, address, raft_address)
+        configuration = self.add(replica_id, address, raft_address, is_standby=is_standby)
         member = _require(configuration, replica_id)
         aside = move_aside(directory, time.strftime("%Y%m%d-%H%M%S"))
         if aside is not None:
@@ -196,7 +233,7 @@ class GroupMembers:
         timeout_s: float = CATCH_UP_S,
         why_down: Callable[[], str | None] = lambda: None,
     ) -> GroupConfiguration:
-        """Wait until a replica has caught up and become a voter.
+        """Wait until a replica has caught up and, unless it is a standby, become a voter.
 
         Args:
             member: The result of `join`.
@@ -204,10 +241,10 @@ class GroupMembers:
             why_down: Returns why the process is not running, or None if it is or may be running.
 
         Raises:
-            CommandError: The replica was removed, is down, or is still a learner at the timeout.
+            CommandError: The replica was removed, is down, or is still behind at the timeout.
         """
         deadline = time.monotonic() + timeout_s
-        reported = ""
+        reported, wanted = "", 0
         while True:
             now: GroupMember | None = member
             try:
@@ -223,6 +260,12 @@ class GroupMembers:
                 if now.is_voter:
                     self._report(f"{member.id} has caught up and votes")
                     return configuration
+                if now.is_standby:
+                    own = self._runtime(member)
+                    wanted = wanted or self._committed(configuration, own.get("raftLeader", ""))
+                    if wanted and int(own.get("appliedIndex", 0)) >= wanted:
+                        self._report(f"{member.id} has caught up and is a standby")
+                        return configuration
             reason = why_down()
             if reason is not None:
                 raise CommandError(reason)
@@ -231,11 +274,18 @@ class GroupMembers:
                 reported = progress
                 self._report(progress)
             if time.monotonic() >= deadline:
+                outlook = "becomes a voter by itself once it has"
                 raise CommandError(
-                    f"{member.id} has not caught up within {timeout_s:g} s; it becomes a voter "
-                    f"by itself once it has ({progress})"
+                    f"{member.id} has not caught up within {timeout_s:g} s; it "
+                    f"{'continues by itself' if member.is_standby else outlook} ({progress})"
                 )
             time.sleep(_POLL_S)
+
+    def _committed(self, configuration: GroupConfiguration, leader_id: str) -> int:
+        """Return the commit index of a serving leader, or 0."""
+        leader = configuration.member(leader_id)
+        table = {} if leader is None else self._runtime(leader)
+        return int(table["commitIndex"]) if table.get("raftServing") == "true" else 0
 
     def _progress(self, member: GroupMember) -> str:
         try:
@@ -289,7 +339,7 @@ class HostMembers:
         self._report = report
 
     def rebuild(self, name: str, timeout_s: float = CATCH_UP_S) -> None:
-        """Restart a replica as a new Raft member without data, and wait until it is a voter.
+        """Restart a replica as a new Raft member without data, and wait until it has caught up.
 
         Its previous data is moved to `old-<time>`. It need not have been a member before.
 
@@ -312,8 +362,8 @@ class HostMembers:
 
     def _join(self, members: GroupMembers, name: str, directory: Path, timeout_s: float) -> None:
         cluster = self._cluster
-        entry = next(found for _, found in cluster.layout.replicas() if found.id == name)
-        member = members.join(name, entry.address, entry.raft_address, directory)
+        group, entry = next(found for found in cluster.layout.replicas() if found[1].id == name)
+        member = members.join(name, entry.address, entry.raft_address, directory, group.replicas)
         cluster.start_one(name)
         self._report(f"{name} started")
         members.wait_voter(member, timeout_s, lambda: cluster.why_down(name))

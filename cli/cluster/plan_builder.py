@@ -7,17 +7,19 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
 from broker.cluster.plan import DEFAULT_DATA_DIRECTORY
-from broker.config import BrokerConfig
+from broker.config import BrokerConfig, check_site
 from cli.cluster import probe
 from cli.cluster.layout import (
     DEFAULT_CLUSTER_NAME,
     DEFAULT_PORT_BASE,
     NAMESERVERS_MAX,
+    REPLICA_COUNTS,
     GroupLayout,
     ReplicaPorts,
     check_counts,
@@ -30,6 +32,7 @@ from cli.errors import CommandError, UsageError
 from dledger.codes import RequestCode
 from dledger.config import flatten_config, load_config, render_toml
 from dledger.net.addresses import join_address, plain_host, split_address
+from dledger.raft.member_configuration import MEMBERS_MAX
 from dledger.remoting.bodies.membership import decode_group_configuration
 
 # Ports of the first replica on a host. Each further replica adds PORT_STEP.
@@ -57,6 +60,11 @@ class PlanSpec:
         nameservers: The number of nameservers. Default: one on each of `nameserver_hosts`, or
             else on each of the first three hosts.
         nameserver_hosts: The nameservers' hosts, if they differ from the brokers'.
+        sites: The site of each host, if the plan has sites. The counts above then refer to the
+            voters, except for the nameservers.
+        standby_sites: The sites whose replicas are standbys.
+        standbys: Standbys per broker group in each of these sites. Default: as many as voters, if
+            the site has enough hosts.
     """
 
     hosts: Sequence[str]
@@ -67,6 +75,18 @@ class PlanSpec:
     cluster_name: str = DEFAULT_CLUSTER_NAME
     data_directory: str = str(DEFAULT_DATA_DIRECTORY)
     settings: Mapping[str, Any] = field(default_factory=dict)
+    sites: Mapping[str, str] = field(default_factory=dict)
+    standby_sites: Sequence[str] = ()
+    standbys: int | None = None
+
+    def hosts_in(self, site: str) -> list[str]:
+        """Return the hosts of a site."""
+        return [host for host in self.hosts if self.sites.get(host) == site]
+
+    @property
+    def voting_hosts(self) -> list[str]:
+        """The hosts outside the standby sites."""
+        return [host for host in self.hosts if self.sites.get(host) not in self.standby_sites]
 
 
 def split_hosts(text: str, option: str = "--hosts") -> list[str]:
@@ -90,15 +110,37 @@ def split_hosts(text: str, option: str = "--hosts") -> list[str]:
     return hosts
 
 
+def split_sites(texts: Iterable[str]) -> dict[str, str]:
+    """Parse the values of `--site`, such as `east=a,b,c`. Return the site of each host.
+
+    Raises:
+        UsageError, ConfigError: A value is invalid, or a host is repeated.
+    """
+    sites: dict[str, str] = {}
+    for text in texts:
+        site, is_split, hosts = (part.strip() for part in text.partition("="))
+        if not site or not is_split:
+            raise UsageError(f"--site {text!r} is invalid: expected NAME=HOST,HOST,...")
+        check_site(site)
+        for host in split_hosts(hosts, f"--site {site}"):
+            if host in sites:
+                raise UsageError(f"--site must not name the host {host} twice")
+            sites[host] = site
+    return sites
+
+
 def make_plan(spec: PlanSpec) -> dict[str, Any]:
     """Return the content of a cluster plan.
 
     The replicas of a broker group get different hosts, and preferred leaders are spread evenly.
+    Voters and nameservers are spread over the sites.
 
     Raises:
         UsageError: A count is out of range or needs more hosts.
     """
-    hosts = list(spec.hosts)
+    hosts = spec.voting_hosts
+    if not hosts:
+        raise UsageError("--standby-site must leave at least one site for the voters")
     replicas = spec.replicas
     if replicas is None:
         replicas = 1 if len(hosts) == 1 else 3
@@ -111,16 +153,18 @@ def make_plan(spec: PlanSpec) -> dict[str, Any]:
             f"{replicas} replicas of a broker group need as many hosts, not "
             f"{len(hosts)}: name more hosts, or use --replicas 1"
         )
-    nameservers = _nameservers(spec)
+    standbys = _standby_counts(spec, replicas)
+    nameservers = _site_nameservers(spec) if spec.sites else _nameservers(spec)
+    entries = nameserver_layouts(nameservers, [DEFAULT_PORT_BASE] * len(nameservers))
     return {
         "cluster_name": spec.cluster_name,
         "data_directory": spec.data_directory,
         **({"nameserver_access": "reads"} if "access" in spec.settings else {}),
         "nameservers": [
-            asdict(entry)
-            for entry in nameserver_layouts(nameservers, [DEFAULT_PORT_BASE] * len(nameservers))
+            without_nones({**asdict(entry), "site": spec.sites.get(host)}.items())
+            for host, entry in zip(nameservers, entries, strict=True)
         ],
-        "groups": list(_groups(hosts, groups, replicas)),
+        "groups": list(_groups(spec, groups, replicas, standbys)),
         **({"broker": dict(spec.settings)} if spec.settings else {}),
     }
 
@@ -138,22 +182,93 @@ def _nameservers(spec: PlanSpec) -> Sequence[str]:
     return hosts[:count]
 
 
+def _site_nameservers(spec: PlanSpec) -> Sequence[str]:
+    """Return the nameservers' hosts: by default three for the voters and for each standby site."""
+    if unplaced := [host for host in spec.nameserver_hosts if host not in spec.sites]:
+        raise UsageError(f"--nameserver-hosts: {unplaced[0]} must be a host of a --site")
+    voting = dict.fromkeys(spec.sites[host] for host in spec.voting_hosts)
+    parts = [_alternate(map(spec.hosts_in, voting)), *map(spec.hosts_in, spec.standby_sites)]
+    if spec.nameservers is None and not spec.nameserver_hosts:
+        chosen: Sequence[str] = _alternate(part[:3] for part in parts)[:NAMESERVERS_MAX]
+    else:
+        chosen = _nameservers(replace(spec, hosts=_alternate(parts)))
+    for site in spec.standby_sites:
+        if not any(spec.sites[host] == site for host in chosen):
+            raise UsageError(
+                f"the standby site {site} needs a nameserver: raise --nameservers, or name one "
+                "of its hosts in --nameserver-hosts"
+            )
+    return sorted(chosen, key=spec.hosts.index)
+
+
+def _alternate(parts: Iterable[Sequence[str]]) -> list[str]:
+    """Return the first host of each list, then the second of each, and so on."""
+    return [host for hosts in zip_longest(*parts) for host in hosts if host]
+
+
+def _standby_counts(spec: PlanSpec, voters: int) -> dict[str, int]:
+    """Return the number of standbys per broker group in each standby site."""
+    if spec.standbys is not None and not spec.standby_sites:
+        raise UsageError("--standbys requires --standby-site")
+    counts: dict[str, int] = {}
+    for site in spec.standby_sites:
+        size = len(spec.hosts_in(site))
+        if not size:
+            raise UsageError(f"--standby-site {site} is unknown: add --site {site}=HOST,HOST,...")
+        usual = max(each for each in REPLICA_COUNTS if each <= min(voters, size))
+        counts[site] = usual if spec.standbys is None else spec.standbys
+        if counts[site] not in REPLICA_COUNTS or counts[site] > size:
+            raise UsageError(
+                f"--standbys must be 1, 3 or 5, and at most the number of hosts in {site} "
+                f"({size}), not {counts[site]}"
+            )
+    if (total := voters + sum(counts.values())) > MEMBERS_MAX:
+        raise UsageError(
+            f"a broker group has at most {MEMBERS_MAX} replicas in all sites together, not "
+            f"{total}: lower --standbys or --replicas"
+        )
+    return counts
+
+
+def _spread(spec: PlanSpec, hosts: Sequence[str], count: int, taken: Counter[str]) -> list[str]:
+    """Choose hosts evenly from their sites, preferring those with the fewest replicas."""
+    chosen: list[str] = []
+    for _ in range(count):
+        used = Counter(spec.sites[host] for host in chosen)
+        free = [host for host in hosts if host not in chosen]
+        chosen.append(min(free, key=lambda host: (used[spec.sites[host]], taken[host])))
+    return chosen
+
+
 def plan_text(plan: Mapping[str, Any]) -> str:
     """Render a cluster plan as TOML, with an introductory comment."""
     return _HEAD + render_toml(plan)
 
 
-def _groups(hosts: Sequence[str], count: int, replicas: int) -> Iterator[dict[str, Any]]:
+def _groups(
+    spec: PlanSpec, count: int, replicas: int, standbys: Mapping[str, int]
+) -> Iterator[dict[str, Any]]:
     """Yield the `[[groups]]` tables of a cluster plan."""
+    hosts = spec.voting_hosts
     taken = Counter[str]()  # replicas per host
     leads = Counter[str]()  # preferred leaders per host
     for number in range(count):
-        chosen = [hosts[(number * replicas + each) % len(hosts)] for each in range(replicas)]
+        if spec.sites:
+            chosen = _spread(spec, hosts, replicas, taken)
+        else:
+            chosen = [hosts[(number * replicas + each) % len(hosts)] for each in range(replicas)]
+        for site, size in standbys.items():
+            chosen += _spread(spec, spec.hosts_in(site), size, taken)
         group = group_layout(number, chosen, [_ports(taken[host]) for host in chosen])
+        placed = (
+            replace(each, site=spec.sites.get(host), standby=host not in hosts or None)
+            for host, each in zip(chosen, group.replicas, strict=True)
+        )
+        group = replace(group, replicas=tuple(placed))
         taken.update(chosen)
         preferred = None
         if count > 1 and replicas > 1:
-            host = min(chosen, key=lambda each: leads[each])
+            host = min(chosen[:replicas], key=lambda each: leads[each])
             leads[host] += 1
             preferred = group.replicas[chosen.index(host)].id
         yield _table(group, preferred)
@@ -239,7 +354,9 @@ def _group(
         texts = own.get(member.id, {})
         mine = {key: text for key, text in texts.items() if shared.get(key) != text}
         entry = {"id": member.id, "address": member.address, "raft_address": member.raft_address}
-        replicas.append({**entry, **_typed(mine)})
+        site = next((each.site for each in group.replicas if each.id == member.id), "")
+        role = {"site": site or None, "standby": member.is_standby or None}
+        replicas.append({**entry, **without_nones(role.items()), **_typed(mine)})
     return {"broker_name": group.name, **_typed(shared), "replicas": replicas}
 
 

@@ -120,6 +120,8 @@ def plan_layout(plan: ClusterPlan) -> Layout:
                         id=entry["id"],
                         address=entry["address"],
                         raft_address=entry["raft_address"],
+                        site=entry.get("site"),
+                        standby=entry.get("standby"),
                     )
                     for entry in group["replicas"]
                 ),
@@ -304,13 +306,18 @@ def describe_leader(group: GroupStatus, here: Collection[str] = ()) -> str:
         return f"{group.name} serves, led by {group.leader}"
     if starting := [r.id for r in group.replicas if not r.answers and r.id in here]:
         return f"{group.name}: still starting on this host: {', '.join(starting)}"
-    silent = [f"{r.id} ({r.address})" for r in group.replicas if not r.answers]
-    needed = len(group.replicas) // 2 + 1
-    if len(group.replicas) - len(silent) < needed:
+    awaited = [r for r in group.replicas if not r.is_standby]
+    has_standbys, needed = len(awaited) < len(group.replicas), len(awaited) // 2 + 1
+    who = f"{needed} of its {len(awaited)} {'voters' if has_standbys else 'replicas'}"
+    if has_standbys and all(r.durable_index == 0 for r in group.replicas if r.answers):
+        awaited, needed = list(group.replicas), len(group.replicas)
+        who = "for its first election, all its replicas and standbys"
+    silent = [f"{r.id} ({r.address})" for r in awaited if not r.answers]
+    if len(awaited) - len(silent) < needed:
         return (
-            f"{group.name} has no leader yet: {needed} of its {len(group.replicas)} replicas must "
-            f"run and reach each other, but there is no answer from {' and '.join(silent)}. Start "
-            "them there with `dledger cluster start`, and let these ports through the firewall"
+            f"{group.name} has no leader yet: {who} must run and reach each other, but there is no "
+            f"answer from {' and '.join(silent)}. Start them there with `dledger cluster start`, "
+            "and let these ports through the firewall"
         )
     entries = ", ".join(replica.raft_address for replica in group.replicas)
     return (

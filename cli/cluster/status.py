@@ -11,6 +11,7 @@ from typing import Any
 
 from cli.cluster import probe
 from cli.cluster.layout import Layout
+from cli.cluster.roles import Roles, StandbyLag, read_roles
 from cli.errors import CommandError, StartError
 from dledger.errors import DLedgerError
 from dledger.model import Role
@@ -35,13 +36,17 @@ class ReplicaStatus:
     Attributes:
         alive: Whether its process is running or it responds.
         role: `leader`, `follower` or `candidate`.
-        member: `voter`, or `learner` while it catches up.
+        member: `voter`, `standby`, or `learner` while it catches up.
         incarnation: A number that increases when the replica is rebuilt.
         serving: Whether it is the leader and accepts writes, having applied its term's first entry.
         members: The addresses of its broker group's members by ID, as it knows them.
         grpc_address: The address advertised to gRPC clients, if any.
         certificate_days: The days until its certificates expire, if it has any.
         refusal: The reason, if it denied access.
+        site: Its site, or "".
+        is_standby: Its role according to the best informed replica, or else the cluster plan.
+        lag: For a standby, its lag according to the leader.
+        roles: The roles in its broker group, as it knows them.
     """
 
     id: str
@@ -62,24 +67,44 @@ class ReplicaStatus:
     grpc_address: str | None = None
     certificate_days: int | None = None
     refusal: str = ""
+    site: str = ""
+    is_standby: bool = False
+    lag: StandbyLag | None = None
+    roles: Roles = field(default_factory=Roles)
 
     @property
     def answers(self) -> bool:
         """Whether the replica reported its role."""
         return self.role is not None
 
+    def site_json(self) -> dict[str, Any]:
+        """Return the JSON fields `site` and `standby`, as far as they apply."""
+        lag = self.lag
+        standby = {
+            "connected": lag and lag.is_connected,
+            "lag_seconds": lag and lag.seconds,
+            "lag_bytes": lag and lag.size_bytes,
+        }
+        fields = {"site": self.site, "standby": self.is_standby and standby}
+        return {name: value for name, value in fields.items() if value}
+
 
 @dataclass(frozen=True, kw_only=True)
 class GroupStatus:
     """The status of a broker group.
 
-    `leader` is the replica that accepts writes. If several claim to, the highest term wins.
+    `leader` is the replica that accepts writes. If several claim to, the newest wins.
     """
 
     name: str
     term: int | None
     leader: str | None
     replicas: tuple[ReplicaStatus, ...]
+
+    @property
+    def roles(self) -> Roles:
+        """The roles according to the best informed replica."""
+        return _best_informed(self.replicas).roles if self.replicas else Roles()
 
     def replica(self, replica_id: str) -> ReplicaStatus:
         """Return the status of one replica."""
@@ -101,9 +126,11 @@ class ClusterStatus:
     def to_json(self) -> dict[str, Any]:
         """Return the documented output of `dledger status --json`."""
         content = asdict(self)
-        for group in content["groups"]:
-            for replica in group["replicas"]:
-                del replica["term"], replica["serving"], replica["members"]
+        for group, source in zip(content["groups"], self.groups, strict=True):
+            for replica, status in zip(group["replicas"], source.replicas, strict=True):
+                for name in ("term", "serving", "members", "site", "is_standby", "lag", "roles"):
+                    del replica[name]
+                replica.update(status.site_json())
                 if not replica["refusal"]:
                     del replica["refusal"]
         return content
@@ -118,6 +145,8 @@ class ReplicaTarget:
     address: str
     raft_address: str
     pid: int | None
+    site: str = ""
+    is_standby: bool = False
 
 
 def replica_targets(
@@ -136,6 +165,8 @@ def replica_targets(
             address=replica.address,
             raft_address=replica.raft_address,
             pid=pid(replica.id),
+            site=replica.site or "",
+            is_standby=bool(replica.standby),
         )
         for group, replica in layout.replicas()
     ]
@@ -184,6 +215,8 @@ def query_replica(target: ReplicaTarget, timeout_s: float) -> ReplicaStatus:
             pid=target.pid,
             alive=target.pid is not None or bool(refusal),
             refusal=refusal,
+            site=target.site,
+            is_standby=target.is_standby,
         )
     role = table.get("raftRole", "").lower()
     return ReplicaStatus(
@@ -204,6 +237,8 @@ def query_replica(target: ReplicaTarget, timeout_s: float) -> ReplicaStatus:
         members=probe.member_addresses(table),
         grpc_address=table.get("grpcAddress") or None,
         certificate_days=_number(table.get("certificateDaysLeft")),
+        site=table.get("site") or target.site,
+        roles=read_roles(table),
     )
 
 
@@ -255,7 +290,7 @@ def check_majorities(layout: Layout, failures: Mapping[str, str]) -> None:
 def wait_ready(
     replicas: Sequence[ReplicaTarget], timeout_s: float, report: Callable[[str], None]
 ) -> None:
-    """Wait until each replica is a voter and has applied its leader's commit index.
+    """Wait until each replica is a voter or a standby, and has applied its leader's commit index.
 
     This is what a broker's `/ready` endpoint checks. The commit index is sampled once per replica,
     when its leader first responds.
@@ -321,7 +356,7 @@ def _why_behind(table: dict[str, str], wanted: int | None) -> str:
     """Return why a replica is not ready, or "" if it is."""
     if not table:
         return "does not answer yet"
-    if table.get("raftMember") != "voter":
+    if table.get("raftMember") not in ("voter", "standby"):
         return "not a voter yet: still catching up"
     if wanted is None or not table.get("raftLeader"):
         return "its broker group has no leader"
@@ -381,7 +416,7 @@ def _with_members(group: GroupStatus, timeout_s: float) -> GroupStatus:
     answering = [replica for replica in group.replicas if replica.answers]
     if not answering:
         return group
-    informed = max(answering, key=lambda r: (r.id == group.leader, r.commit_index or 0))
+    informed = _best_informed(answering)
     ids = {address: member_id for member_id, address in informed.members.items()}
     replicas = [
         replica if replica.answers else replace(replica, id=ids.get(replica.address, replica.id))
@@ -413,19 +448,36 @@ def _groups(answers: Iterable[tuple[str, ReplicaStatus]]) -> tuple[GroupStatus, 
 
 
 def group_status(name: str, replicas: Sequence[ReplicaStatus]) -> GroupStatus:
-    """Return a broker group's status. If several replicas claim to lead, the highest term wins."""
-    serving = [replica for replica in replicas if replica.serving]
-    leader = max(serving, key=_term, default=None)
+    """Return a broker group's status. A forced switch outranks terms, and a term older ones."""
+    if not any(replica.answers for replica in replicas):
+        return GroupStatus(name=name, term=None, leader=None, replicas=tuple(replicas))
+    informed = _best_informed(replicas)
+    roles = informed.roles
+    terms = [it.term for it in replicas if it.roles.switched_ms == roles.switched_ms]
     return GroupStatus(
         name=name,
-        term=max((replica.term for replica in replicas if replica.term is not None), default=None),
-        leader=leader.id if leader else None,
-        replicas=tuple(replicas),
+        term=max((term for term in terms if term is not None), default=None),
+        leader=informed.id if informed.serving else None,
+        replicas=tuple(
+            replace(
+                replica,
+                site=replica.site or roles.sites.get(replica.id, ""),
+                is_standby=replica.id in roles.standbys,
+                lag=roles.lags.get(replica.id),
+            )
+            for replica in replicas
+        ),
     )
 
 
-def _term(replica: ReplicaStatus) -> int:
-    return replica.term or 0
+def _best_informed(replicas: Sequence[ReplicaStatus]) -> ReplicaStatus:
+    """Return the leader, or else the replica with the newest view of its broker group."""
+
+    def rank(it: ReplicaStatus) -> tuple[int, ...]:
+        term = (it.term or 0) if it.serving else 0
+        return it.answers, it.roles.switched_ms, it.serving, term, it.commit_index or 0
+
+    return max(replicas, key=rank)
 
 
 def _number(text: str | None) -> int | None:

@@ -15,6 +15,7 @@ import typer
 from cli.cluster import probe
 from cli.cluster.layout import GROUPS_MAX, ClusterSpec, LocalLayout, group_name, plan, without_group
 from cli.cluster.local_files import load_layout, restoring
+from cli.cluster.roles import read_roles
 from cli.errors import CommandError, UsageError
 from cli.options import (
     DEFAULT_DATA,
@@ -282,6 +283,7 @@ def restore(
     for name in (name for name, each in manifests.items() if each.retired_ms is not None):
         part = "part" if name in existing else "no longer part"
         print_notice(f"{name} has been retired: at the restored time it was {part} of the cluster")
+    _name_standby_sites(configs)
     _warn_of_shorter_retention(manifests, configs)
     print_notice("stop all consumers before the first start, or they can skip new messages")
     if json_output:
@@ -293,6 +295,14 @@ def restore(
         )
     elif data is not None:
         print_line(f"start it: {command_line('up', data=str(data))}")
+
+
+def _name_standby_sites(configs: Sequence[BrokerConfig]) -> None:
+    if standing := {it.site for each in configs for it in each.replicas if it.standby}:
+        print_notice(
+            f"the replicas in {', '.join(sorted(standing))} begin as standbys, whatever switches "
+            "preceded the backup: restore them too, from the same backup"
+        )
 
 
 def _warn_of_shorter_retention(
@@ -504,6 +514,9 @@ def _source(
     Prefer the replica of the previous backup, so that the copy is incremental, then the leader.
     """
     running = _running(here[0])
+    # A replica that has missed a forced switch has another log, whatever its term.
+    switched = {each: read_roles(table).switched_ms for each, table in running.items()}
+    running = {each: running[each] for each in running if switched[each] == max(switched.values())}
     leaders = _leaders(running)
     if not leaders:
         raise CommandError(
@@ -512,6 +525,8 @@ def _source(
     leader = max(leaders, key=lambda table: int(table.get("raftTerm", 0)))
     _check_leadership(name, leader, running)
     mine = [settings for settings in here if settings.replica_id in running]
+    if not mine and any(settings.replica_id in switched for settings in here):
+        raise CommandError(f"cannot back up {name}: its replica here has missed a forced switch")
     if not mine:
         raise CommandError(
             f"cannot back up {name}: none of its replicas is running on this machine"

@@ -439,6 +439,8 @@ def add_replica(
     In a cluster started with `dledger up`, the replica is also configured and started. With a
     cluster plan, add the replica to the plan first and run this on its host, where it is prepared
     and started. With --config, only its data directory is prepared, and you start the process.
+
+    A replica with a site takes the current role of that site: voter or standby.
     """
     if config is not None:
         rejoin(config, nameserver, json_output=json_output, group=group)

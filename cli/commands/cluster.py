@@ -76,11 +76,33 @@ RootOption = Annotated[
 
 
 InitHosts = Annotated[
-    str,
+    str | None,
     typer.Option(
         "--hosts",
         metavar="A,B,C",
         help="Host names or addresses, reachable from all hosts and clients.",
+    ),
+]
+Sites = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--site",
+        metavar="NAME=A,B,C",
+        help="A site and its hosts, instead of --hosts. Repeat it for each site.",
+    ),
+]
+StandbySites = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--standby-site", metavar="NAME", help="A site whose replicas are standbys, not voters."
+    ),
+]
+Standbys = Annotated[
+    int | None,
+    typer.Option(
+        "--standbys",
+        help="Standbys per broker group in a standby site: 1, 3 or 5. Default: as many as voters, "
+        "if the site has enough hosts.",
     ),
 ]
 Groups = Annotated[
@@ -95,14 +117,14 @@ InitReplicas = Annotated[
     int | None,
     typer.Option(
         "--replicas",
-        help=("Replicas per broker group: 1, 3 or 5. Default: 3, or 1 on a single host."),
+        help=("Voters per broker group: 1, 3 or 5. Default: 3, or 1 on a single host."),
     ),
 ]
 Nameservers = Annotated[
     int | None,
     typer.Option(
         "--nameservers",
-        help="Number of nameservers. Default: one on each of the first three hosts.",
+        help="Number of nameservers. Default: up to three, and as many for each standby site.",
     ),
 ]
 NameserverHosts = Annotated[
@@ -130,7 +152,10 @@ Secure = Annotated[
 
 @app.command("init")
 def init(
-    hosts: InitHosts,
+    hosts: InitHosts = None,
+    sites: Sites = None,
+    standby_sites: StandbySites = None,
+    standbys: Standbys = None,
     groups: Groups = None,
     replicas: InitReplicas = None,
     nameservers: Nameservers = None,
@@ -148,10 +173,16 @@ def init(
     each.
     """
     from broker.cluster.plan import ClusterPlan
-    from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text, split_hosts
+    from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text, split_hosts, split_sites
 
+    if (hosts is None) == (not sites):
+        raise UsageError("give either --hosts A,B,C, or --site NAME=A,B,C for each site")
+    placed = split_sites(sites or ())
     wanted = PlanSpec(
-        hosts=split_hosts(hosts),
+        hosts=list(placed) if hosts is None else split_hosts(hosts),
+        sites=placed,
+        standby_sites=list(dict.fromkeys(standby_sites or ())),
+        standbys=standbys,
         groups=groups,
         replicas=replicas,
         nameservers=nameservers,
@@ -341,8 +372,14 @@ def _ensure_plan(path: Path, hosts: str) -> Path:
 
 
 def _print_plan(plan: ClusterPlan) -> None:
-    rows = [[entry.host, entry.id, "", entry.address] for entry in plan.nameservers]
-    rows += [[r.host, r.id, r.broker_name, r.address] for r in plan.replicas()]
+    rows = [[entry.host, entry.id, "", entry.address, entry.site, ""] for entry in plan.nameservers]
+    rows += [
+        [r.host, r.id, r.broker_name, r.address, r.site, "standby" if r.standby else "voter"]
+        for r in plan.replicas()
+    ]
     order = plan.hosts()
     rows.sort(key=lambda row: order.index(row[0]))
-    print_table(["host", "process", "group", "address"], rows)
+    columns = ["host", "process", "group", "address"]
+    if any(row[len(columns)] for row in rows):
+        columns += ["site", "initial role"]
+    print_table(columns, [row[: len(columns)] for row in rows])

@@ -16,6 +16,7 @@ from cli.options import (
     file_option,
     local_replica_groups,
     nameserver_list,
+    site_plan,
 )
 from cli.output import print_json, print_line
 from dledger.net.addresses import is_loopback, join_address, split_address
@@ -74,7 +75,7 @@ def console(
     except ModuleNotFoundError as error:
         raise CommandError(MISSING) from error
     server = ConsoleServer(
-        Cluster(nameservers=addresses, planned=planned),
+        Cluster(nameservers=addresses, planned=planned, site_plan=site_plan(nameserver, data)),
         host_port=host_port,
         hosts=hosts,
         certificate=tls,

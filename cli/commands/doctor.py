@@ -16,11 +16,13 @@ from cli.options import (
     NameserverOption,
     local_replica_groups,
     nameserver_list,
+    site_plan,
 )
 from cli.output import print_json, print_line, print_notice, print_table
 from dledger.findings import Finding, Kind, Level, Verdict, verdict
 
 if TYPE_CHECKING:
+    from broker.cluster.plan import ClusterPlan
     from cli.diagnosis.cluster_status import ClusterStatus
 
 _SHOWN = {Level.GOOD: "ok", Level.WARNING: "look", Level.PROBLEM: "BAD"}
@@ -41,7 +43,7 @@ def doctor(
     json_output: JsonOption = False,
     before_restart: BeforeRestart = False,
 ) -> None:
-    """Check servers, disks, limits, quotas, clocks, versions, settings, users and consumers.
+    """Check servers, sites, disks, limits, quotas, clocks, versions, settings, users and consumers.
 
     The most important finding comes first. Exit code 0: no problem was found; 4: a problem was
     found; 1: no nameserver responds, or your user may not inspect any replica and no finding
@@ -49,7 +51,7 @@ def doctor(
     """
     addresses = nameserver_list(nameserver, data)
     planned = local_replica_groups(nameserver, data)
-    found = asyncio.run(_run_checks(addresses, planned))
+    found = asyncio.run(_run_checks(addresses, planned, site_plan(nameserver, data)))
     if not found.has_routes and not found.refusals:
         raise CommandError(found.denial or f"no nameserver answers at {';'.join(addresses)}")
     if found.denial and not any(f.advice and f.kind != Kind.SENDS for f in found.reported):
@@ -114,7 +116,9 @@ def _print_findings(findings: Sequence[Finding]) -> None:
         print_line(f"  see docs/{advice.page}")
 
 
-async def _run_checks(nameservers: Sequence[str], planned: Mapping[str, str]) -> ClusterStatus:
+async def _run_checks(
+    nameservers: Sequence[str], planned: Mapping[str, str], plan: ClusterPlan | None
+) -> ClusterStatus:
     from cli.diagnosis.cluster_status import collect_status
     from dledger.client.credentials import client_credentials
     from dledger.remoting.client import RemotingClient
@@ -122,6 +126,6 @@ async def _run_checks(nameservers: Sequence[str], planned: Mapping[str, str]) ->
 
     remoting = RemotingClient(tls=client_tls(), credentials=client_credentials())
     try:
-        return await collect_status(remoting, nameservers, planned)
+        return await collect_status(remoting, nameservers, planned, site_plan=plan)
     finally:
         await remoting.close()

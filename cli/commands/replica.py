@@ -76,9 +76,10 @@ def rebuild(
     """Rebuild a replica with damaged or lost data from the other replicas.
 
     The replica is removed from its broker group and its data is moved aside. It rejoins as a new
-    member, copies everything from the leader, and then votes again. The other replicas must form a
-    majority without it. Its process is stopped and started for you under `dledger up`, systemd or
-    `dledger cluster start`. With --config or --prepare, stop and start it yourself.
+    member, copies everything from the leader, and then votes again unless its site is on standby.
+    The other replicas must form a majority without it. Its process is stopped and started for you
+    under `dledger up`, systemd or `dledger cluster start`. With --config or --prepare, stop and
+    start it yourself.
     """
     if prepare:
         if config is not None:
@@ -121,9 +122,9 @@ def wait(
 ) -> None:
     """Wait until this host's replicas are up to date, before you restart the next host.
 
-    A replica is up to date when it is a voter and has applied everything committed before this
-    command started. The command then gives a restarted nameserver a few seconds to learn the
-    routes, also on a host that has no replica.
+    A replica is up to date when it is a voter or a standby, and has applied everything committed
+    before this command started. The command then gives a restarted nameserver a few seconds to
+    learn the routes, also on a host that has no replica.
     """
     layout, local = _local_replicas(cluster, data)
     targets = [each for each in local if replica in (None, each.id)]
@@ -157,7 +158,7 @@ def _local_replicas(cluster: Path | None, data: Path) -> tuple[Layout, list[Repl
 def join_planned(
     cluster: Path | None, replica: str | None, timeout_s: float, group: str | None = None
 ) -> str:
-    """Start a replica of a cluster plan as a new Raft member, and return its ID once it votes.
+    """Start a replica of a cluster plan as a new Raft member, and return its ID once it is ready.
 
     Args:
         cluster: The value of `--cluster`.
@@ -236,7 +237,9 @@ def _join_again(
                 f"{source} names the data directory {directory}, which is not in {Path.cwd()}; "
                 f"run this where {entry.id} is started"
             )
-        member = members.join(entry.id, entry.address, entry.raft_address, directory)
+        member = members.join(
+            entry.id, entry.address, entry.raft_address, directory, settings.replicas
+        )
     if json_output:
         print_json({"replica": entry.id, "incarnation": member.incarnation})
     else:

@@ -9,9 +9,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cli.cluster.status import GroupStatus, ReplicaStatus
 from cli.commands.cluster import PlanOption, load
-from cli.errors import CommandError, ExitCode
-from cli.options import ExplicitYesOption, JsonOption
+from cli.commands.up import query_servers
+from cli.errors import CommandError, ExitCode, UsageError
+from cli.options import (
+    ExplicitYesOption,
+    JsonOption,
+    NameserverOption,
+    nameserver_list,
+    selected_plan,
+)
 from cli.output import confirm, print_json, print_line, print_notice, print_table
 from dledger.errors import DLedgerError
 
@@ -29,6 +37,56 @@ Messages that only the former voters have are missing. Next:
      DATA/exported-TIME/TOPIC.jsonl, and rejoin as standbys.
   3. Send those that you need again with `dledger produce TOPIC --format json`.
 See docs/operations/sites.md#when-the-old-site-returns"""
+
+
+@app.command("list")
+def list_(
+    cluster: PlanOption = None, nameserver: NameserverOption = None, json_output: JsonOption = False
+) -> None:
+    """Show the servers of each site, their current roles and the lag of the standbys.
+
+    Only the cluster plan has the sites of the nameservers.
+    """
+    plan = selected_plan(nameserver) if cluster is None else load(cluster)[1]
+    own = plan.nameserver_addresses if plan else None
+    status = query_servers(nameserver_list(nameserver or own), plan)
+    replicas = [(group, each) for group in status.groups for each in group.replicas]
+    if not any(each.site for _, each in replicas):
+        raise UsageError("no replica has a site: see docs/operations/sites.md#plan-the-sites")
+    alive = {each.address: each.alive for each in status.nameservers}
+    nameservers = plan.nameservers if plan else []
+    rows: list[list[object]] = []
+    found = []
+    for site in sorted({each.site for _, each in replicas} | {it.site for it in nameservers}):
+        servers = [(it, alive.get(it.address)) for it in nameservers if it.site == site]
+        members = [(it, group.name, _role(group, it)) for group, it in replicas if it.site == site]
+        rows += [[site, it.id, "", "nameserver", is_up, ""] for it, is_up in servers]
+        rows += [[site, it.id, name, role, it.alive, it.lag] for it, name, role in members]
+        found.append(
+            {
+                "name": site,
+                "nameservers": [{"address": it.address, "alive": is_up} for it, is_up in servers],
+                "replicas": [
+                    {"id": it.id, "group": name, "role": role, "alive": it.alive, **it.site_json()}
+                    for it, name, role in members
+                ],
+            }
+        )
+    if json_output:
+        print_json(found)
+    else:
+        print_table(["site", "server", "group", "role", "responds", "standby lag"], rows)
+
+
+def _role(group: GroupStatus, replica: ReplicaStatus) -> str:
+    roles = group.roles
+    if not roles.voters:
+        return "unknown"  # the flag in the cluster plan is outdated after a switch
+    if replica.id == group.leader:
+        return "leader"
+    if replica.id in roles.voters:
+        return "leaving voter" if replica.id in roles.leaving else "voter"
+    return "standby" if replica.is_standby else "learner"
 
 
 @app.command("switch")

@@ -7,12 +7,12 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import FrameType
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -51,6 +51,9 @@ from cli.shell_quoting import command_line
 from cli.web.background import BackgroundConsole, is_installed
 from dledger.runtime.platforms import HANGUP
 from dledger.tls.expiry import WARNING_DAYS
+
+if TYPE_CHECKING:
+    from broker.cluster.plan import ClusterPlan
 
 _WATCH_S = 1.0
 _CHECK_S = 0.25
@@ -214,7 +217,7 @@ def status(
     ] = False,
     json_output: JsonOption = False,
 ) -> None:
-    """Show every nameserver and replica: role, term, log positions.
+    """Show every nameserver and replica: role, term, log positions, site and standby lag.
 
     Exit code 0: every broker group has a leader; 4: a broker group has none; 1: no nameserver
     responds and there is no cluster plan.
@@ -235,6 +238,22 @@ def status(
         return
     if not current.is_serving:
         raise typer.Exit(ExitCode.VIOLATION)
+
+
+def query_servers(addresses: Sequence[str], planned: ClusterPlan | None) -> ClusterStatus:
+    """Return the status of the servers that the nameservers, the leaders or the plan know."""
+    targets = discover(addresses)
+    if planned is not None:
+        from cli.cluster.plan_host import plan_layout
+
+        own = replica_targets(plan_layout(planned))
+        own_addresses = {replica.address for replica in own}
+        targets = own + [each for each in targets if each.address not in own_addresses]
+    current = with_members(with_remembered(query_cluster(addresses, targets)))
+    if planned is None and not any(server.alive for server in current.nameservers):
+        text = f"no nameserver answers at {';'.join(addresses)}"
+        raise CommandError(text, ExitCode.FAILED)
+    return current
 
 
 # --- private ------------------------------------------------------------------------------------
@@ -407,20 +426,7 @@ def _query_status(data: Path, nameserver: str | None) -> ClusterStatus:
     """Return the status of the cluster that `--data` or `--nameserver` selects."""
     if selected_layout(nameserver, data) is not None:
         return LocalCluster(data).status()
-    addresses = nameserver_list(nameserver, data)
-    planned = selected_plan(nameserver, data)
-    targets = discover(addresses)
-    if planned is not None:
-        from cli.cluster.plan_host import plan_layout
-
-        own = replica_targets(plan_layout(planned))
-        own_addresses = {replica.address for replica in own}
-        targets = own + [each for each in targets if each.address not in own_addresses]
-    current = with_members(with_remembered(query_cluster(addresses, targets)))
-    if planned is None and not any(server.alive for server in current.nameservers):
-        text = f"no nameserver answers at {';'.join(addresses)}"
-        raise CommandError(text, ExitCode.FAILED)
-    return current
+    return query_servers(nameserver_list(nameserver, data), selected_plan(nameserver, data))
 
 
 def _print_status(status: ClusterStatus) -> None:
@@ -429,6 +435,7 @@ def _print_status(status: ClusterStatus) -> None:
         [[server.address, "alive" if server.alive else "down"] for server in status.nameservers],
     )
     for group in status.groups:
+        has_sites = any(each.site or each.is_standby for each in group.replicas)
         print_table(
             [
                 "replica",
@@ -441,12 +448,13 @@ def _print_status(status: ClusterStatus) -> None:
                 "applied",
                 "durable",
                 "log MB",
+                *(["site", "standby lag"] if has_sites else []),
             ],
             [
                 [
                     replica.id,
                     replica.role or _state(replica),
-                    replica.member or "-",
+                    "standby" if replica.is_standby else replica.member or "-",
                     replica.address,
                     replica.raft_address,
                     str(replica.pid or "-"),
@@ -454,11 +462,14 @@ def _print_status(status: ClusterStatus) -> None:
                     replica.applied_index,
                     replica.durable_index,
                     None if replica.log_bytes is None else replica.log_bytes / 1e6,
+                    *([replica.site, replica.lag and str(replica.lag)] if has_sites else []),
                 ]
                 for replica in group.replicas
             ],
             title=f"{group.name}  term {group.term or '-'}  leader {group.leader or 'none'}",
         )
+        if leaving := group.roles.leaving:
+            print_notice(f"{group.name} is switching; to become standbys: {', '.join(leaving)}")
         for replica in group.replicas:
             if replica.refusal:
                 print_notice(f"{replica.id} was not checked: {replica.refusal}")

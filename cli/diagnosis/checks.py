@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
+from cli.cluster.roles import Roles, read_roles
 from cli.output import duration
 from cli.shell_quoting import command_line
 from dledger.codes import DEAD_LETTER_PREFIX
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     from dledger.remoting.bodies.backlogs import PendingLoss, RetentionRisks
 
 ENTRIES_BEHIND_MAX = 10_000
+STANDBY_LAG_MAX_S = 30
 CLOCK_APART_MAX_MS = 500
 FREE_INODES_MIN = 100
 DISK_USED_MAX = 0.85
@@ -58,6 +61,16 @@ CHECKS: Final[Mapping[str, Check]] = {
         "a nameserver does not know a follower, or is not yet in the leader's settings",
     ),
     Kind.LAG: Check("", f"a replica is more than {ENTRIES_BEHIND_MAX:,} entries behind"),
+    Kind.SWITCH: Check(
+        "",
+        "a switch is in progress, or has reached only some broker groups; only a forced switch "
+        "can replace the voters that do not respond",
+    ),
+    Kind.STANDBY: Check(
+        "a former leader has missed a forced switch",
+        f"a standby is disconnected, or more than {STANDBY_LAG_MAX_S} s behind",
+    ),
+    Kind.SITES: Check("", "the cluster would not survive the loss of a site"),
     Kind.DISK: Check(
         "a disk is full, so writes are refused",
         f"a disk is more than {DISK_USED_MAX:.0%} full, or recently caused early deletions",
@@ -133,6 +146,7 @@ class Observation:
         settings: The settings that must match across the broker group, as strings.
         nameservers: The nameservers in the replica's settings.
         known_as: The replica's id according to its peers.
+        site: Its site according to itself or its peers, or "".
     """
 
     group: str
@@ -145,6 +159,17 @@ class Observation:
     settings: Mapping[str, str] = field(default_factory=dict)
     nameservers: Collection[str] = ()
     known_as: str = ""
+    site: str = ""
+
+    @cached_property
+    def roles(self) -> Roles:
+        """The roles in its broker group, as far as the replica knows them."""
+        return read_roles(self.table or {})
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """The key by which the current leader outranks a former one."""
+        return self.roles.switched_ms, self.number("raftTerm")
 
     @property
     def name(self) -> str:
@@ -217,6 +242,24 @@ def diagnose(
     return findings
 
 
+def best_informed(members: Sequence[Observation]) -> Observation:
+    """Return a broker group's leader, or else the replica with the newest view of the group."""
+    return max(
+        members,
+        key=lambda it: (it.roles.switched_ms, it.serves, it.rank, it.number("commitIndex")),
+    )
+
+
+def _leader(members: Sequence[Observation]) -> Observation | None:
+    informed = best_informed(members)
+    return informed if informed.serves else None
+
+
+def _without_standbys(members: Sequence[Observation]) -> list[Observation]:
+    standbys = best_informed(members).roles.standbys
+    return [each for each in members if each.name not in standbys]
+
+
 def prevents_restart(finding: Finding) -> bool:
     """Return whether a finding makes it unsafe to stop one more host.
 
@@ -234,8 +277,7 @@ def majority_risks(replicas: Sequence[Observation]) -> Iterator[str]:
     """
     for group in sorted({each.group for each in replicas}):
         members = [each for each in replicas if each.group == group]
-        serving = (each for each in members if each.serves)
-        leader = max(serving, key=lambda each: each.number("raftTerm"), default=None)
+        leader, members = _leader(members), _without_standbys(members)
         if leader is None:
             yield f"{group}: no replica is known to serve as leader"
             continue
@@ -276,8 +318,7 @@ def _nameservers(
 
 
 def _quorum(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
-    leaders = [each for each in members if each.serves]
-    leader = max(leaders, key=lambda each: each.number("raftTerm"), default=None)
+    leader, members = _leader(members), _without_standbys(members)
     silent = [each.name for each in members if not each.is_responding]
     learners = _learners(leader)
     members = [each for each in members if not _is_removed(each, leader)]
@@ -339,6 +380,7 @@ def _learners(leader: Observation | None) -> set[str]:
 
 
 def _lag(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
+    members = _without_standbys(members)
     answering = [each for each in members if "appliedIndex" in (each.table or {})]
     if not answering:
         return
@@ -428,8 +470,7 @@ def _except(members: Sequence[Observation], known: Sequence[Observation]) -> str
 def _routes(
     group: str, members: Sequence[Observation], nameservers: Mapping[str, Routes | None]
 ) -> Iterable[Finding]:
-    serving = [each for each in members if each.serves]
-    leader = max(serving, key=lambda each: each.number("raftTerm"), default=None)
+    leader, members = _leader(members), _without_standbys(members)  # standbys do not register
     if leader is None:
         return
     # Without a common address, the leader may only have other names for the same nameservers.

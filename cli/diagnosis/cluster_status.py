@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -23,6 +23,7 @@ from cli.diagnosis.checks import (
     diagnose,
     retention_findings,
 )
+from cli.diagnosis.sites import site_findings
 from cli.shell_quoting import command_line
 from dledger.clock import Clock, SystemClock
 from dledger.codes import (
@@ -44,6 +45,9 @@ from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
 
+if TYPE_CHECKING:
+    from broker.cluster.plan import ClusterPlan
+
 TIMEOUT_S: Final = 2.0
 REPORT_TIMEOUT_S: Final = 5.0  # a leader examines all its topics, and may ask its peers
 AGREEMENT_VALID_S: Final = 60.0
@@ -64,6 +68,7 @@ class ClusterStatus:
         reported: The findings of the leaders about the topics and groups that the user may see.
         agreement: The findings of the comparison of the broker groups.
         compared_s: The monotonic time of that comparison.
+        nameserver_sites: The site of each nameserver by address, if the cluster plan has sites.
     """
 
     nameservers: Mapping[str, Routes | None]
@@ -76,6 +81,7 @@ class ClusterStatus:
     reported: Sequence[Finding] = ()
     agreement: Sequence[Finding] = ()
     compared_s: float = 0.0
+    nameserver_sites: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def has_routes(self) -> bool:
@@ -90,7 +96,7 @@ class ClusterStatus:
         }
         return {
             each.group: each.address
-            for each in sorted(self.replicas, key=lambda each: each.number("raftTerm"))
+            for each in sorted(self.replicas, key=lambda each: each.rank)
             if each.serves or (each.denial and each.address in routed)
         }
 
@@ -117,6 +123,10 @@ class ClusterStatus:
             auth_errors=self.auth_errors,
             refusals=self.refusals,
         )
+        responding = [*_responding(self.nameservers), *self.auth_errors, *self.refusals]
+        # The cluster plan may have nameservers that were not queried.
+        responding += self.nameserver_sites.keys() - self.nameservers.keys()
+        found += site_findings(self.replicas, self.nameserver_sites, responding)
         if self.denial and self.has_routes:  # say so once, not for each replica and check
             found = [each for each in found if not each.is_unknown]
             found.append(unknown(Kind.RIGHTS, f"the replicas were not checked: {self.denial}"))
@@ -130,6 +140,7 @@ async def collect_status(
     clock: Clock | None = None,
     *,
     previous: ClusterStatus | None = None,
+    site_plan: ClusterPlan | None = None,
 ) -> ClusterStatus:
     """Query all nameservers and replicas. A server that fails to respond becomes a finding.
 
@@ -140,6 +151,7 @@ async def collect_status(
         clock: The clock with which the replicas' clocks are compared.
         previous: The last result. Comparing the broker groups is costly, so if they agreed then,
             that counts for `AGREEMENT_VALID_S`.
+        site_plan: The cluster plan, if it has sites.
     """
     clock = clock or SystemClock()
     results = await asyncio.gather(*(_routes(remoting, each) for each in nameservers))
@@ -154,6 +166,10 @@ async def collect_status(
     if not status.has_routes:
         return status
     replicas = await _observe_all(remoting, _replica_groups(known, planned), clock)
+    if site_plan is not None:
+        replicas += await _observe_unregistered(remoting, site_plan, replicas, clock)
+        sites = {each.address: each.site for each in site_plan.nameservers}
+        status = replace(status, nameserver_sites=sites)
     status = replace(status, replicas=replicas)
     (differences, subscription_errors), remembered, reported = await asyncio.gather(
         _differences(remoting, [each.address for each in replicas if each.serves]),
@@ -285,10 +301,23 @@ async def _observe_all(
             for address in _members(observation):
                 groups_by_address.setdefault(address, observation.group)
     names = {a: name for each in observed.values() for a, name in _members(each).items()}
-    return [
+    sites = {(it.group, n): site for it in observed.values() for n, site in it.roles.sites.items()}
+    found = [
         replace(observed[address], known_as=names.get(address, ""))
         for address in sorted(observed, key=lambda a: (groups_by_address[a], a))
     ]
+    return [replace(each, site=sites.get((each.group, each.name), "")) for each in found]
+
+
+async def _observe_unregistered(
+    remoting: RemotingClient, plan: ClusterPlan, known: Sequence[Observation], clock: Clock
+) -> list[Observation]:
+    """Query the broker groups that no nameserver knows, because only their standbys may be left."""
+    groups = {each.group for each in known}
+    others = {it.address: it.broker_name for it in plan.replicas() if it.broker_name not in groups}
+    found = await _observe_all(remoting, others, clock)
+    running = {each.group for each in found if each.roles.standbys}
+    return [each for each in found if each.group in running]
 
 
 async def _observe(remoting: RemotingClient, group: str, address: str, clock: Clock) -> Observation:

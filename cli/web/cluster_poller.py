@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from broker.cluster.plan import ClusterPlan
 from cli.diagnosis.cluster_status import TIMEOUT_S, ClusterStatus, collect_status
 from cli.web.charts import History
 from cli.web.overview import Overview, make_overview
@@ -61,10 +62,12 @@ class Cluster:
     Attributes:
         nameservers: The nameservers' addresses.
         planned: The broker group of each replica address in the cluster plan.
+        site_plan: The cluster plan, if it has sites.
     """
 
     nameservers: Sequence[str]
     planned: Mapping[str, str] = field(default_factory=dict)
+    site_plan: ClusterPlan | None = None
 
 
 class ClusterPoller:
@@ -286,7 +289,13 @@ class ClusterPoller:
         try:
             (backlogs, missing, error), examination = await asyncio.gather(
                 self._backlogs(),
-                collect_status(self._remoting, nameservers, planned, previous=self._status),
+                collect_status(
+                    self._remoting,
+                    nameservers,
+                    planned,
+                    previous=self._status,
+                    site_plan=self._cluster.site_plan,
+                ),
             )
         except DLedgerError as failure:
             logger.warning("cannot poll the cluster's status: error=%s", failure)

@@ -9,13 +9,14 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.diagnosis.causes import State, of_hold, plural
-from cli.diagnosis.checks import Observation
+from cli.diagnosis.checks import Observation, best_informed
 from cli.web.charts import Sample
 from dledger.codes import EXCHANGE_SUFFIX, REPLIES_SUFFIX
 from dledger.findings import LONG_MS, REFUSAL_RECENT_MS, Finding, Level, Verdict, verdict
 from dledger.remoting.bodies.backlogs import Hold
 
 if TYPE_CHECKING:
+    from cli.cluster.roles import Roles, StandbyLag
     from cli.diagnosis.cluster_status import ClusterStatus
     from dledger.remoting.bodies.backlogs import Backlogs, ClientInfo, GroupBacklog, TopicBacklog
 
@@ -133,8 +134,9 @@ class ReplicaRow:
     """A replica's figures.
 
     Attributes:
-        role: `leader`, `follower`, `candidate`, `silent` or `unknown`. Figures that a replica did
-            not report are None.
+        role: `leader`, `follower`, `standby`, `candidate`, `silent` or `unknown`. Figures that a
+            replica did not report are None.
+        lag: For a standby, its lag according to the leader.
         disk: Disk usage in percent, or None if it is unknown.
         behind: The number of committed entries that the replica has not applied.
         sends, reads: Messages per second over the last minute.
@@ -144,6 +146,8 @@ class ReplicaRow:
     name: str
     address: str
     role: str
+    site: str = ""
+    lag: StandbyLag | None = None
     disk: int | None = None
     behind: int | None = None
     version: str = ""
@@ -154,8 +158,8 @@ class ReplicaRow:
 
     @property
     def is_well(self) -> bool:
-        """Whether the replica is a leader or a follower."""
-        return self.role in ("leader", "follower")
+        """Whether the replica is a leader, a follower or a standby."""
+        return self.role in ("leader", "follower", "standby")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -283,7 +287,7 @@ def make_overview(
     for group in sorted({each.group for each in examination.replicas}):
         members = [each for each in examination.replicas if each.group == group]
         newest = max(each.number("commitIndex") for each in members)
-        rows = [_replica(each, newest) for each in members]
+        rows = [_replica(each, newest, best_informed(members).roles) for each in members]
         brokers[group] = sorted(rows, key=lambda row: row.name)
     groups = merged(backlogs)
     # A client connects to every broker group, from a different port each time.
@@ -381,16 +385,19 @@ def _topics(
     }
 
 
-def _replica(seen: Observation, newest: int) -> ReplicaRow:
-    table = seen.table
+def _replica(seen: Observation, newest: int, roles: Roles) -> ReplicaRow:
+    table, lag = seen.table, roles.lags.get(seen.name)
     if table is None:
         role = "unknown" if seen.is_responding else "silent"
-        return ReplicaRow(name=seen.name, address=seen.address, role=role)
+        return ReplicaRow(name=seen.name, address=seen.address, role=role, site=seen.site, lag=lag)
     ratio = _number(table.get("commitLogDiskRatio", ""))
+    role = table.get("raftRole", "").lower() or "unknown"
     return ReplicaRow(
         name=seen.name,
         address=seen.address,
-        role=table.get("raftRole", "").lower() or "unknown",
+        role="standby" if role == "follower" and seen.name in roles.standbys else role,
+        site=seen.site,
+        lag=lag,
         disk=None if ratio is None else round(ratio * PERCENT),
         behind=max(0, newest - seen.number("appliedIndex")) if "appliedIndex" in table else None,
         version=table.get("programVersion", ""),

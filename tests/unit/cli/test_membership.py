@@ -42,8 +42,10 @@ class Group:
         self._pending = self.known.without(name)
         raise BrokerResponseError(1, "no majority; the outcome is unknown", definite=False)
 
-    def add_replica(self, _group: str, name: str, *addresses: str) -> GroupConfiguration:
-        self._pending = self.known.with_learner(name, *addresses)
+    def add_replica(
+        self, _group: str, name: str, *addresses: str, standby: bool
+    ) -> GroupConfiguration:
+        self._pending = self.known.with_learner(name, *addresses, is_standby=standby)
         raise BrokerResponseError(1, "no majority; the outcome is unknown", definite=False)
 
 

@@ -1,0 +1,134 @@
+"""Tests of the commands in a cluster with a voting site and a standby site."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from dledger import Message, Producer
+from dledger.config import render_toml
+from dledger.testing import LocalCluster
+from tests.support.commands import run_command
+from tests.support.ports import free_port_base
+from tests.support.waiting import wait_until
+
+
+def write_plan(cluster: LocalCluster, path: Path, nameservers: dict[str, str]) -> Path:
+    """Write the plan of a test cluster. `nameservers` has the address of each site's."""
+
+    def entry(name: str) -> dict[str, object]:
+        config = cluster._hosts[name].config
+        return {**vars(config.replica), "data_directory": str(config.data_directory)}
+
+    groups = [
+        {"broker_name": name, "replicas": [*map(entry, cluster.replicas(name))]}
+        for name in cluster.groups
+    ]
+    servers = [{"id": site, "address": at, "site": site} for site, at in nameservers.items()]
+    path.write_text(
+        render_toml({"data_directory": str(path.parent), "nameservers": servers, "groups": groups})
+    )
+    return path
+
+
+def as_json(*words: object, code: int | None = 0, nameserver: str | None = None) -> Any:
+    return json.loads(run_command(*words, "--json", code=code, nameserver=nameserver).stdout)
+
+
+@pytest.fixture
+def pairs() -> Iterator[LocalCluster]:
+    """Two broker groups, each with a voter in the east and a standby in the west."""
+    with LocalCluster(1, 2, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        cluster.wait_until_replicated()
+        yield cluster
+
+
+def test_planned_and_forced_switch_need_no_nameserver(pairs: LocalCluster, tmp_path: Path) -> None:
+    plan = write_plan(pairs, tmp_path / "plan.toml", {"east": f"127.0.0.1:{free_port_base()}"})
+    with Producer("p", nameserver=pairs.nameserver) as producer:
+        for queue in producer.queues("t"):
+            producer.send(Message("t", b"x"), queue=queue)
+    switch = ["site", "switch", "--cluster", plan]
+    for _ in range(2):
+        done = as_json(*switch, "west")
+        assert [each["voters"] for each in done["groups"]] == [["broker-a-1"], ["broker-b-1"]]
+    pairs.wait_until_replicated()
+
+    pairs.kill("broker-a-1")
+    done = as_json(*switch, "east", "--timeout", 5, code=3)
+    assert [each["leader"] for each in done["groups"]] == ["broker-b-0"]
+    assert "force the switch" in done["failed"]["broker-a"]
+
+    refused = run_command(*switch, "east", "--force", code=130).stderr.decode()
+    assert "broker-a will continue from the log of broker-a-0" in refused
+    assert "broker-b has a leader" in refused
+    forced = run_command(*switch, "east", "--force", stdin=b"y\n")
+    assert b"+00:00 (entry " in forced.stdout
+    assert b"no force was needed" in forced.stdout
+    assert b"exported-TIME" in forced.stderr
+    assert pairs.leader("broker-a") == "broker-a-0"
+
+
+def test_status_and_doctor_follow_the_standbys(
+    pairs: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def findings(level: str) -> list[str]:
+        found = as_json("doctor", code=None, nameserver=pairs.nameserver)["findings"]
+        own = (each for each in found if each["kind"] != "disk")  # it is this machine's
+        return [each["text"] for each in own if each["level"] == level]
+
+    def standby() -> Any:
+        return as_json("status", nameserver=pairs.nameserver)["groups"][0]["replicas"][1]
+
+    wait_until(lambda: findings("warning") + findings("problem") == [])
+    wait_until(
+        lambda: standby()["standby"] == {"connected": True, "lag_seconds": 0, "lag_bytes": 0}
+    )
+    shown = run_command("cluster", "show", nameserver=pairs.nameserver).stdout.decode()
+    assert shown.count('site = "west"\nstandby = true') == 2
+
+    monkeypatch.chdir(tmp_path)
+    write_plan(pairs, tmp_path / "dledger.toml", {"west": pairs.nameserver})
+    assert (
+        "the cluster survives the loss of east after a forced switch of broker-a, broker-b"
+        in findings("good")
+    )
+    [warning] = findings("warning")
+    assert "does not survive the loss of west: no nameserver" in warning
+    assert as_json("replica", "wait", "broker-a-1") == {"ready": ["broker-a-1"]}
+
+    pairs.kill("broker-a-1")
+    with Producer("p", nameserver=pairs.nameserver) as producer:
+        producer.send(Message("t", b"x"))
+    wait_until(lambda: "standby broker-a-1 is disconnected" in str(findings("warning")))
+    assert findings("problem") == []
+    assert (standby()["site"], standby()["standby"]["connected"]) == ("west", False)
+    east, west = as_json("site", "list")
+    assert [each["role"] for each in east["replicas"]] == ["leader", "leader"]
+    assert [(each["role"], each["alive"]) for each in west["replicas"]] == [
+        ("standby", False),
+        ("standby", True),
+    ]
+
+    pairs.kill_site("east")
+    wait_until(lambda: "broker-b: its standbys in west respond" in str(findings("warning")))
+
+
+def test_a_rebuilt_replica_keeps_the_role_that_a_switch_gave_it(tmp_path: Path) -> None:
+    with LocalCluster(1, sites=["east", "west"]) as cluster:
+        plan = write_plan(cluster, tmp_path / "plan.toml", {"west": cluster.nameserver})
+        cluster.switch_site("west")
+        cluster.stop("broker-a-0")
+        run_command("replica", "rebuild", "broker-a-0", "--prepare", "--cluster", plan)
+        cluster.restart("broker-a-0")
+        run_command("replica", "wait", "broker-a-0", "--cluster", plan, "--timeout", 20)
+        east, _ = as_json("site", "list", "--cluster", plan)
+        assert east["replicas"][0]["role"] == "standby"
+
+        backup = ["backup", tmp_path / "copy", "--cluster", plan, "--replica", "broker-a-0"]
+        assert [each["replica"] for each in as_json(*backup)] == ["broker-a-0"]
