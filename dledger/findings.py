@@ -303,7 +303,7 @@ CATALOG: Final[Mapping[str, Advice]] = {
     ),
     Kind.SWITCH: Advice(
         "operations/sites.md#switch-as-planned",
-        "start the replicas that are to vote, and complete the switch with `dledger site switch`",
+        "start the missing replicas, and run `dledger site switch` if the votes are to move",
     ),
     Kind.STANDBY: Advice(
         "operations/monitoring.md#watch-the-standbys",

@@ -309,7 +309,7 @@ def describe_leader(group: GroupStatus, here: Collection[str] = ()) -> str:
     awaited = [r for r in group.replicas if not r.is_standby]
     has_standbys, needed = len(awaited) < len(group.replicas), len(awaited) // 2 + 1
     who = f"{needed} of its {len(awaited)} {'voters' if has_standbys else 'replicas'}"
-    if has_standbys and all(r.durable_index == 0 for r in group.replicas if r.answers):
+    if has_standbys and all(r.term == 0 for r in group.replicas if r.answers):
         awaited, needed = list(group.replicas), len(group.replicas)
         who = "for its first election, all its replicas and standbys"
     silent = [f"{r.id} ({r.address})" for r in awaited if not r.answers]

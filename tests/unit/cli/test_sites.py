@@ -164,13 +164,13 @@ def test_a_forced_switch_outranks_a_higher_term() -> None:
 
 
 @pytest.mark.parametrize(
-    ("durable_index", "text"), [(0, "all its replicas and standbys must"), (7, "2 of its 3 voters")]
+    ("term", "text"), [(0, "all its replicas and standbys must"), (7, "2 of its 3 voters")]
 )
-def test_only_the_first_election_needs_the_standbys(durable_index: int, text: str) -> None:
-    running = status_of("a", durable_index=durable_index, roles=Roles(standbys=("s",)))
+def test_only_the_first_election_needs_the_standbys(term: int, text: str) -> None:
+    running = status_of("a", term=term, roles=Roles(standbys=("s",)))
     found = describe_leader(group_status("g", [running, *(status_of(n, None) for n in "bcs")]))
     assert text in found
-    assert ("s (s)" in found) == (durable_index == 0)
+    assert ("s (s)" in found) == (term == 0)
 
 
 def test_a_joining_replica_takes_the_current_role_of_its_site() -> None:
