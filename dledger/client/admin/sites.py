@@ -122,7 +122,7 @@ class Sites:
         *,
         force: bool = False,
         timeout_s: float = SWITCH_TIMEOUT_S,
-        report: Callable[[str], None] = lambda _text: None,
+        report: Callable[[str], None] | None = None,
     ) -> SwitchResult:
         """Make some replicas the voters of a broker group, and all others its standbys.
 
@@ -147,7 +147,7 @@ class Sites:
                 f"invalid active replicas {sorted(active)}: expected some of {sorted(addresses)}"
             )
         switch = _Switch(self, self._session, broker_name, addresses, sorted({*active}), force)
-        return await switch.run(timeout_s, report)
+        return await switch.run(timeout_s, report or (lambda _text: None))
 
 
 class _StalledError(RequestTimeoutError):
