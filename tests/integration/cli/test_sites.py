@@ -48,7 +48,10 @@ def pairs() -> Iterator[LocalCluster]:
         yield cluster
 
 
-def test_planned_and_forced_switch_need_no_nameserver(pairs: LocalCluster, tmp_path: Path) -> None:
+def test_planned_and_forced_switch_need_no_nameserver(
+    pairs: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dledger.client.admin.sites._PATIENCE_S", 5.0)
     plan = write_plan(pairs, tmp_path / "plan.toml", {"east": f"127.0.0.1:{free_port_base()}"})
     with Producer("p", nameserver=pairs.nameserver) as producer:
         for queue in producer.queues("t"):
@@ -60,7 +63,7 @@ def test_planned_and_forced_switch_need_no_nameserver(pairs: LocalCluster, tmp_p
     pairs.wait_until_replicated()
 
     pairs.kill("broker-a-1")
-    done = as_json(*switch, "east", "--timeout", 5, code=3)
+    done = as_json(*switch, "east", code=3)
     assert [each["leader"] for each in done["groups"]] == ["broker-b-0"]
     assert "force the switch" in done["failed"]["broker-a"]
 

@@ -21,7 +21,7 @@ def settings(name):
         nameservers=[],
         data_directory=name,
         replica=SimpleNamespace(address=name),
-        replicas=[SimpleNamespace(id=n, address=n) for n in "abc"],
+        replicas=[SimpleNamespace(id=n, address=n, standby=False) for n in "abc"],
     )
 
 
