@@ -82,6 +82,8 @@ restore:
   snapshots: {}
   # The time to restore, such as 2026-01-31T12:00:00Z. Required with several broker groups.
   until: ""
+  # Restore to that time even if the backup shows that a clock was wrong around it.
+  ignoreClockErrors: false
 
 # Allow a change that interrupts a running cluster. Pass it with --set, for one upgrade.
 allowDowntime: false

@@ -24,7 +24,7 @@ initContainers:
           exit
         fi
         dledger restore /backup/groups --cluster=/etc/dledger/dledger.toml --replica="$POD_NAME" \
-          ${UNTIL:+--until="$UNTIL"}
+          ${UNTIL:+--until="$UNTIL"}{{ if $restore.ignoreClockErrors }} --ignore-clock-errors{{ end }}
         echo "$SNAPSHOT $UNTIL" >"$marker"
     workingDir: /var/lib/dledger
     env:
