@@ -94,5 +94,5 @@ def _sync(path: Path) -> None:
     if path.is_dir():
         sync_directory(path)
     else:
-        with path.open("ab") as file:
+        with open_private(path, "ab") as file:
             sync_file(file.fileno())
