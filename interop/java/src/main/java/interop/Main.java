@@ -27,6 +27,7 @@ public final class Main {
         LaterCases.register(known);
         QueryCases.register(known);
         FailoverCases.register(known);
+        SiteCases.register(known);
         ToldCases.register(known);
         if (arguments.length < 3) {
             System.err.println("usage: NAMESERVER PREFIX CASE...; cases: " + known.keySet());

@@ -1,0 +1,1 @@
+"""Two sites in network namespaces: send latency with standbys, and switches under load."""
