@@ -284,6 +284,8 @@ class PullHandlers(Service):
         """
         header = command.header(PullMessageHeader)
         if (self._replay_to and self._is_replaying()) or self._lacks_log() or self._is_cut_off():
+            if self._context.is_standby:
+                self._attach_subscription(connection, command, header)
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
         pull = self._admit(connection, command, header)
         self._complete_reset(pull)
@@ -291,6 +293,28 @@ class PullHandlers(Service):
             self._defer(pull, self._start)
         else:
             self._start(pull)
+
+    def _attach_subscription(
+        self, connection: Connection, command: Command, header: PullMessageHeader
+    ) -> None:
+        """Add the filter from the consumer's heartbeat to a pull that will be forwarded.
+
+        After a planned switch, the new leader gets the first heartbeat of RocketMQ's clients only
+        when they have refreshed their routes. Until then it would refuse pulls without a filter.
+        """
+        group = self._context.clients.consumer_group(header.consumer_group)
+        member = None if group is None else group.members.get(connection.id)
+        wanted = None if member is None else member.subscriptions.get(header.topic)
+        if (
+            not header.sys_flag & _SUBSCRIPTION
+            and isinstance(wanted, SubscriptionData)
+            and wanted.expression
+            and wanted.version >= header.sub_version
+        ):
+            command.ext["sysFlag"] = str(header.sys_flag | _SUBSCRIPTION)
+            command.ext["subscription"] = wanted.expression
+            command.ext["expressionType"] = wanted.expression_type
+            command.raw_ext = None  # the raw fields are now out of date
 
     def _defer(self, pull: Pull, serve: Callable[[Pull], None]) -> None:
         target = self._resets.target(pull.queue_key)

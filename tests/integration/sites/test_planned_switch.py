@@ -1,5 +1,6 @@
 """Standbys, and planned switches between two sites."""
 
+import asyncio
 import json
 import random
 import threading
@@ -9,7 +10,9 @@ import pytest
 from dledger import Admin, Message, Producer, PushConsumer
 from dledger.client.admin import sites
 from dledger.errors import BrokerResponseError, RequestTimeoutError
+from dledger.message import iter_stored
 from dledger.testing import LocalCluster
+from tests.support.brokers import TestClient
 from tests.support.waiting import wait_until
 
 
@@ -128,3 +131,17 @@ def test_a_single_voter_can_switch_to_a_single_standby():
         for site, name in (("west", "broker-a-1"), ("east", "broker-a-0")):
             [result] = cluster.switch_site(site)
             assert (result.leader, result.voters) == (name, (name,))
+
+
+async def test_a_consumer_that_only_the_former_site_knows_goes_on_pulling(cluster):
+    client = TestClient(cluster.address(cluster.leader()))
+    try:
+        for tag in "ab":
+            await client.send("t", tag.encode(), properties={"TAGS": tag})
+        await client.heartbeat("c1", "g", {"t": "b"}, version=5)
+        await asyncio.to_thread(cluster.switch_site, "west")
+        await asyncio.to_thread(cluster.wait_until_replicated)
+        pulled = await client.pull("t", sys_flag=0, sub_version=5)
+        assert [message.body for message in iter_stored(pulled.body)] == [b"b"], pulled.remark
+    finally:
+        await client.close()
