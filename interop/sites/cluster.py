@@ -231,15 +231,15 @@ class Cluster:
         )["groups"]
         return groups
 
-    def admin(self, function: Callable[[AsyncAdmin], Awaitable[T]], site: str = "") -> T:
-        """Call a function with a new admin on the control host, which uses one or both sites."""
+    def admin(self, function: Callable[[AsyncAdmin], Awaitable[T]], site: str = "", host: str = CONTROL) -> T:
+        """Call a function with a new admin, which uses the nameserver of one site or both."""
 
         async def call() -> T:
             nameserver = self.nameserver_of(site) if site else self.nameserver
             async with AsyncAdmin(nameserver=nameserver, tls=self.tls) as admin:
                 return await function(admin)
 
-        return self.sites.run(CONTROL, call)
+        return self.sites.run(host, call)
 
     def nameserver_of(self, site: str) -> str:
         """Return the address of a site's nameserver."""
@@ -267,7 +267,7 @@ class Cluster:
                         lags[name] = lag["seconds"] if lag["is_connected"] else None
             return lags
 
-        return self.admin(ask)
+        return self.admin(ask, host=EAST)  # the link out of the east may be narrow
 
     def wait_standbys(self, site: str) -> None:
         """Wait until the standbys are exactly the replicas of a site, and have caught up."""

@@ -11,6 +11,7 @@ Exit codes: 0 if all checks pass, 1 otherwise. After a failure, the logs and dat
 from __future__ import annotations
 
 import argparse
+import logging
 import shutil
 import sys
 import tempfile
@@ -72,6 +73,7 @@ def _run(given: argparse.Namespace, directory: Path, report: Report) -> None:
 def main() -> int:
     """Run the chosen parts and return the exit code."""
     given, report = _arguments(), Report()
+    logging.getLogger("dledger").setLevel(logging.ERROR)  # servers are absent on purpose
     directory = Path(tempfile.mkdtemp(prefix="dledger-sites-"))
     try:
         _run(given, directory, report)
