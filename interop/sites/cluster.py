@@ -231,7 +231,9 @@ class Cluster:
         )["groups"]
         return groups
 
-    def admin(self, function: Callable[[AsyncAdmin], Awaitable[T]], site: str = "", host: str = CONTROL) -> T:
+    def admin(
+        self, function: Callable[[AsyncAdmin], Awaitable[T]], site: str = "", host: str = CONTROL
+    ) -> T:
         """Call a function with a new admin, which uses the nameserver of one site or both."""
 
         async def call() -> T:
