@@ -35,6 +35,7 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import (
     FlowControlError,
     InvalidParameterError,
+    NotLeaderError,
     RequestError,
 )
 from dledger.member_events import Change
@@ -76,6 +77,7 @@ RELEASE_S = 0.5
 # several times.
 RELEASE_REMINDERS = 3
 _PLACEHOLDER_ID = "nobody"
+_EXT_MEMBERS = "dlMembers"
 # Version ordinal of Java 5.1.3, the first that fails pending requests on a closed connection.
 _JAVA_5_1_3 = 439
 
@@ -193,16 +195,29 @@ class ClientHandlers(Service):
             self._notify_later(header.consumer_group)
         connection.reply(command)
 
-    @handles(Code.GET_CONSUMER_LIST_BY_GROUP, at=HandledBy.LEADER, requires=[on_group(SEE)])
+    @handles(
+        Code.GET_CONSUMER_LIST_BY_GROUP, at=HandledBy.HERE_THEN_LEADER, requires=[on_group(SEE)]
+    )
     def consumer_list(self, connection: Connection, command: Command) -> None:
         """Respond with a consumer group's client IDs, optionally for one topic. Leader only.
 
+        After a planned switch, RocketMQ's clients are known only in the former site until they have
+        refreshed their routes. A leader that knows no member uses the forwarding standby's list.
+
         Raises:
+            NotLeaderError: The leader must respond.
             GroupOfflineError: The group has no consumers.
             GroupNotFoundError, TeamCountError: It cannot have any, because it may not be created.
         """
         header = command.header(GetConsumerListHeader)
         ids = self._context.clients.client_ids(header.consumer_group, header.topic)
+        if not (raft := self._context.raft).is_serving:
+            if ids and self._context.is_standby:
+                command.ext[_EXT_MEMBERS] = "\n".join(ids)
+                command.raw_ext = None  # the raw fields are now out of date
+            raise NotLeaderError(raft.leader_id, raft.term)
+        if not ids and (members := command.ext.get(_EXT_MEMBERS)):
+            ids = members.split("\n")
         if header.consumer_group in self._released and _resumes_by_release(command):
             ids = [_PLACEHOLDER_ID]
         if not ids:

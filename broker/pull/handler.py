@@ -659,7 +659,12 @@ class PullHandlers(Service):
                 return None, compile_sql(header.subscription)
             return parse_tag_expression(header.subscription), None
         group = self._context.clients.consumer_group(header.consumer_group)
+        filters_itself = language_of(command) == _FILTERS_TAGS_ITSELF
         if group is None:
+            # A standby attaches no filter while its own is outdated: see the version check below.
+            is_forwarded = EXT_FORWARDED in command.ext
+            if is_forwarded and filters_itself and not is_sql(header.expression_type):
+                return None, None
             raise SubscriptionNotFoundError("the consumer's group info not exist")
         config = self._context.store.group(header.consumer_group)
         member = group.members.get(connection_id)
@@ -677,7 +682,6 @@ class PullHandlers(Service):
             self._context, connection_id, header.consumer_group, header.topic, own, is_pull=True
         )
         by_sql = is_sql(wanted.expression_type)
-        filters_itself = language_of(command) == _FILTERS_TAGS_ITSELF
         if EXT_FORWARDED in command.ext and group.has_several_filters(header.topic):
             # Its member is unknown. A refusal lasts until the client finds the leader.
             if filters_itself and not is_sql(header.expression_type):

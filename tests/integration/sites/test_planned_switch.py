@@ -7,10 +7,13 @@ import threading
 
 import pytest
 
+from broker.forwarding import EXT_LANGUAGE
 from dledger import Admin, Message, Producer, PushConsumer
 from dledger.client.admin import sites
+from dledger.codes import RequestCode
 from dledger.errors import BrokerResponseError, RequestTimeoutError
 from dledger.message import iter_stored
+from dledger.remoting.bodies.lists import decode_consumer_ids
 from dledger.testing import LocalCluster
 from tests.support.brokers import TestClient
 from tests.support.waiting import wait_until
@@ -143,5 +146,11 @@ async def test_a_consumer_that_only_the_former_site_knows_goes_on_pulling(cluste
         await asyncio.to_thread(cluster.wait_until_replicated)
         pulled = await client.pull("t", sys_flag=0, sub_version=5)
         assert [message.body for message in iter_stored(pulled.body)] == [b"b"], pulled.remark
+        listed = await client.call(RequestCode.GET_CONSUMER_LIST_BY_GROUP, {"consumerGroup": "g"})
+        assert listed.code == 0, listed.remark
+        assert decode_consumer_ids(listed.body) == ["c1"]
+        # After a rebalance, Java's pulls are ahead of its heartbeat. It filters tags itself.
+        ahead = await client.pull("t", sys_flag=0, sub_version=6, ext={EXT_LANGUAGE: "JAVA"})
+        assert [message.body for message in iter_stored(ahead.body)] == [b"a", b"b"], ahead.remark
     finally:
         await client.close()
