@@ -75,7 +75,9 @@ async def _alternate(clusters: list[Cluster], turns: int) -> list[list[float]]:
         return [latencies for _, latencies in series]
 
 
-def _compare(without: list[float], with_them: list[float], has_target: bool, report: Report) -> None:
+def _compare(
+    without: list[float], with_them: list[float], has_target: bool, report: Report
+) -> None:
     def ratio(name: str, percent: int) -> tuple[float, str]:
         base, own = (statistics.quantiles(it, n=100)[percent - 1] for it in (without, with_them))
         return own / base, f"{name}: {own:.2f} ms / {base:.2f} ms without = {own / base:.2f}"
