@@ -3,13 +3,14 @@
     DATA/exported-<time of the switch>/TOPIC.jsonl           the messages of a topic, in order
     DATA/exported-<time of the switch>/prepared/TOPIC.jsonl  those of open transactions
 
-Each line has its message ID as deduplication id, so that the exports of all replicas can be sent
+Each line has a deduplication id that is the same on all replicas, so that their exports can be sent
 one after another. The log has only a digest of an id that the producer gave.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import logging
 import shutil
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from broker.sites.lost_messages import LostMessage, LostMessages
+from dledger.message import ReceivedMessage
 from dledger.message.json_format import message_to_json
 from dledger.runtime.private_files import make_folder, open_private
 from store.durable_io import sync_directory, sync_file
@@ -84,10 +86,22 @@ def _append(directory: Path, batch: list[LostMessage], now_ms: int) -> None:
 def _line(lost: LostMessage, now_ms: int) -> str:
     message = lost.message
     fields = message_to_json(message)
-    fields["dedup_id"] = message.message_id
+    fields["dedup_id"] = _dedup_id(message)
+    if message.flag:
+        fields["flag"] = message.flag
     if lost.due_ms > now_ms:
         fields["delay"] = (lost.due_ms - now_ms) / 1000
     return json.dumps(fields) + "\n"
+
+
+def _dedup_id(message: ReceivedMessage) -> str:
+    """Return an id that a message shares only with its half message.
+
+    The message ID would not do: RocketMQ's clients keep it if a message object is sent again.
+    """
+    offset = message.prepared_transaction_offset or message.physical_offset
+    text = f"{message.broker_name} {offset} {message.born_timestamp_ms} {message.unique_key}"
+    return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
 
 
 def _sync(path: Path) -> None:

@@ -39,6 +39,7 @@ _CONTENT: Final = frozenset(
         "tags",
         "keys",
         "properties",
+        "flag",
         "shard_key",
         "delay",
         "dedup_id",
@@ -110,6 +111,7 @@ class MessageParser:
             tags=_field(content, "tags", str, "") or self.tag,
             keys=list(dict.fromkeys([*keys, *self.keys])),
             properties={**self.properties, **properties},
+            flag=_field(content, "flag", int, 0),
         )
         return Outgoing(
             message=_in_lite_topic(message, _field(content, "lite_topic", str, self.lite_topic)),

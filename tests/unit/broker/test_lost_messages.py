@@ -1,12 +1,18 @@
 """The part of a log that a forced switch has lost, and the messages in it."""
 
+import asyncio
+import json
+from types import SimpleNamespace
+
 import pytest
 
 from broker.disk.join_marker import Joining, begin_rejoining, finish_rejoining, read_joining
 from broker.replicated.move_command import MoveBuilder, MovedMessage
-from broker.sites.lost_messages import LostMessages, first_lost_index
+from broker.sites.export import export
+from broker.sites.lost_messages import LostMessage, LostMessages, first_lost_index
+from cli.streams.message_parser import MessageParser
 from dledger.group_origin import ForcedSwitch, LogPosition
-from dledger.message import encode_stored
+from dledger.message import ReceivedMessage, encode_stored
 from dledger.remoting.bodies.membership import GroupConfiguration
 from store.log.record import LogEntry
 
@@ -79,3 +85,27 @@ def test_a_crash_while_the_former_data_is_moved_aside_does_not_lose_the_new_iden
     assert finish_rejoining(tmp_path, "3") is None
     assert read_joining(tmp_path) == joining
     assert {path.name for path in tmp_path.iterdir()} == {"old-1", "old-2", "join"}
+
+
+def lines_of(directory, *changes):
+    """Export messages that have the same message ID, and return the lines."""
+    fields = {"topic": "t", "body": b"", "properties": {"UNIQ_KEY": "AB"}}
+    batch = [LostMessage(ReceivedMessage(**fields, **each)) for each in changes]
+    asyncio.run(export(SimpleNamespace(batches=lambda: [batch]), directory / "exported", 0))
+    return (directory / "exported" / "t.jsonl").read_bytes().splitlines()
+
+
+def test_only_a_commit_and_its_half_message_share_a_deduplication_id(tmp_path):
+    lines = lines_of(
+        tmp_path,
+        {"physical_offset": 100},
+        {"physical_offset": 200},
+        {"physical_offset": 300, "prepared_transaction_offset": 200},
+    )
+    first, half, commit = (json.loads(line)["dedup_id"] for line in lines)
+    assert first != half == commit
+
+
+def test_an_exported_message_keeps_its_flag(tmp_path):
+    [line] = lines_of(tmp_path, {"flag": -7})
+    assert MessageParser(topic="t", is_json=True).read(line).message.flag == -7
