@@ -502,9 +502,11 @@ class PopHandlers(Service):
             ):
                 return low
             if request.since_ms is None:
-                return (request.ends or {}).get(queue_id, low)
-            queue = GroupQueue(request.group, topic.name, queue_id)
-            return end_at_subscription(self._context, self._reader, queue, request.since_ms)
+                end = (request.ends or {}).get(queue_id, low)
+            else:
+                queue = GroupQueue(request.group, topic.name, queue_id)
+                end = end_at_subscription(self._context, self._reader, queue, request.since_ms)
+            return self._context.rewinds.start_offset(topic.topic_id, queue_id, end)
 
         return QueueView(store, request.criteria, topic, queue_id, first_offset, pending)
 

@@ -8,7 +8,8 @@ would skip the new messages at the same offsets. So the command:
 * records the *kept end* of each queue, for consumers that neither of these reaches
   (`broker.runtime.rewinds`).
 
-Pops need nothing: the leader chooses their offsets, and a lost lease matches no new one.
+The leader chooses the offsets of pops, and a lost lease matches no new one. Only a consumer group
+whose start was lost needs the kept end.
 
 Rows in `offset_epochs`, under the empty group name. Requires `Level.DATA_IN_LOG`:
 

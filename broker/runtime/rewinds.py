@@ -50,7 +50,7 @@ class Rewinds(Service):
         switch_epoch = forced_switch.epoch_of_switch(store.rows)
         if not switch_epoch:
             return None
-        is_recent = forced_switch.is_recent(store.rows, self._group_ms())
+        is_recent = self._is_recent()
         if switch_epoch != self._epoch or not is_recent:
             self._epoch = switch_epoch
             self._trusted.clear()
@@ -59,13 +59,26 @@ class Rewinds(Service):
         if key in self._trusted.get(connection_id, ()):
             return None
         stored = store.consumer_offset(group, topic.name, queue_id)
-        offset_min = store.queue_bounds(topic_id, queue_id)[0]
-        kept = max(forced_switch.kept_end(store.rows, topic_id, queue_id), offset_min)
+        kept = self._kept_end(topic_id, queue_id)
         if offset > max(kept, stored or 0):
             return kept if stored is None else stored
         if is_pull:
             self._trusted.setdefault(connection_id, set()).add(key)
         return None
+
+    def start_offset(self, topic_id: int, queue_id: int, latest: int) -> int:
+        """Return where a consumer group without an offset begins, if it asks for the latest one.
+
+        The switch may have lost the record of its earlier start.
+        """
+        return min(latest, self._kept_end(topic_id, queue_id)) if self._is_recent() else latest
+
+    def _is_recent(self) -> bool:
+        return forced_switch.is_recent(self._store.rows, self._group_ms())
+
+    def _kept_end(self, topic_id: int, queue_id: int) -> int:
+        offset_min = self._store.queue_bounds(topic_id, queue_id)[0]
+        return max(forced_switch.kept_end(self._store.rows, topic_id, queue_id), offset_min)
 
     def on_connection_lost(self, connection_id: int) -> None:
         """Forget a connection."""
