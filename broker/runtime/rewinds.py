@@ -3,6 +3,7 @@
 RocketMQ's clients and consumers that store their own offsets do not say in which generation they
 read an offset. For `REWIND_MS`, an offset beyond both the queue's kept end and the stored consumer
 offset is therefore doubted, until the same connection has pulled from one that is not.
+Physical offsets are assigned again too, so a request that names one must match its message.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from broker.replicated import forced_switch
 from broker.replicated.offset_resets import Key
 from broker.service import Service
 from broker.system_topics import is_tool_group
+from dledger.message import ReceivedMessage
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
 
@@ -72,6 +74,17 @@ class Rewinds(Service):
         The switch may have lost the record of its earlier start.
         """
         return min(latest, self._kept_end(topic_id, queue_id)) if self._is_recent() else latest
+
+    def is_other_message(self, stored: ReceivedMessage, *message_ids: str) -> bool:
+        """Return whether a request means a lost message, at whose position another is stored.
+
+        Args:
+            stored: The message at the position that the request names.
+            message_ids: The IDs that the request states, or "".
+        """
+        named = set(filter(None, message_ids))
+        own = stored.message_id, stored.offset_message_id
+        return bool(named) and named.isdisjoint(own) and self._is_recent()
 
     def _is_recent(self) -> bool:
         return forced_switch.is_recent(self._store.rows, self._group_ms())

@@ -650,9 +650,14 @@ class TransactionHandlers:
         connection.reply(command)
 
     def _check_sender(self, command: Command, header: EndTransactionHeader) -> None:
-        """Authorize the request against the half message's topic, which the header may omit."""
+        """Check that the request means this half message, and authorize it for that topic."""
         topic, opener = header.topic, ""
         half = self._service.half_at(header.queue_offset, header.physical_offset)
         if half is not None:
             topic, opener = target_queue(half)[0], half.properties.get(Property.OPENER, "")
         self._context.require(command, *needs_to_end(topic, opener, principal_of(command)[0]))
+        named = header.message_id, header.transaction_id
+        if half is not None and self._context.rewinds.is_other_message(half, *named):
+            raise TransactionStateError(
+                f"a forced switch has lost the transaction at offset {header.queue_offset}"
+            )

@@ -153,7 +153,7 @@ class BrokerRedelivery:
             physical_offset=message.physical_offset,
             group=self.group,
             delay_level=delay_level(rejection),
-            origin_message_id=message.offset_message_id,
+            origin_message_id=message.message_id,
             origin_topic=message.properties.get(Property.RETRY_TOPIC, message.topic),
             max_reconsume_times=self._reconsume_max,
             # A lone surrogate cannot be encoded as UTF-8.

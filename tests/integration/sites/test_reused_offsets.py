@@ -37,3 +37,50 @@ def test_a_popping_group_whose_start_may_be_lost_skips_no_new_message(cluster):
     options = {"subscriptions": {"t": "*"}, "consume_from": "latest"}
     with SimpleConsumer("pops", nameserver=cluster.nameserver, **options) as consumer:
         assert numbers(consumer.receive(10, wait_s=5)) == [10, 11, 12, 13, 14]
+
+
+def call(cluster, code, fields):
+    async def run():
+        client = TestClient(cluster.address(cluster.leader()))
+        try:
+            return (await client.call(code, fields)).code
+        finally:
+            await client.close()
+
+    return asyncio.run(run())
+
+
+def test_the_rollback_of_a_lost_transaction_does_not_end_another(cluster):
+    cluster.create_topic("orders", queue_count=1)
+    codes = []
+
+    def roll_back_another(_message, half):
+        fields = {
+            "producerGroup": "tx",
+            "tranStateTableOffset": half.queue_offset,
+            "commitLogOffset": int(half.offset_message_id[-16:], 16),
+            "commitOrRollback": TransactionState.ROLLBACK.value,
+            "msgId": "AB" * 16,
+        }
+        codes.append(call(cluster, RequestCode.END_TRANSACTION, fields))
+        return TransactionState.COMMIT
+
+    with TransactionProducer(
+        "tx", checker=lambda _: TransactionState.UNKNOWN, nameserver=cluster.nameserver
+    ) as producer:
+        producer.send(Message("orders", b"1"), roll_back_another)
+    assert codes == [ResponseCode.SYSTEM_ERROR]
+    assert numbers(read(cluster, "orders")) == [1]
+
+
+def test_the_failure_of_a_lost_message_does_not_dead_letter_another(cluster):
+    message = read(cluster)[-1]
+
+    def send_back(message_id):
+        fields = {"offset": message.physical_offset, "group": "reader", "delayLevel": -1}
+        code = RequestCode.CONSUMER_SEND_MESSAGE_BACK
+        return call(cluster, code, {**fields, "originMsgId": message_id})
+
+    assert send_back("AB" * 16) != ResponseCode.SUCCESS
+    for own in (message.message_id, message.offset_message_id, ""):
+        assert send_back(own) == ResponseCode.SUCCESS
