@@ -31,6 +31,7 @@ from broker.runtime.statistics import Counters
 from broker.service import Service
 from broker.tasks import Tasks
 from dledger.codes import (
+    EXT_BORN_HOST,
     EXT_FORWARDED,
     EXT_LEADER_ADDRESS,
     EXT_NO_FORWARD,
@@ -127,7 +128,6 @@ def _wake_waiter(waiter: asyncio.Future[None]) -> None:
         waiter.set_result(None)
 
 
-EXT_BORN_HOST = "dlBornHost"
 EXT_LANGUAGE = "dlLanguage"
 EXT_ONCE = "dlOnce"
 _ID_MARK = f"{Property.UNIQUE_KEY}\x01"
@@ -147,6 +147,8 @@ SENDS = (
     RequestCode.SEND_MESSAGE_V2,
     RequestCode.SEND_BATCH_MESSAGE,
 )
+# Requests for which the leader must tell clients apart; see also `broker.runtime.rewinds`.
+_WITH_CLIENT_ADDRESS = (*SENDS, *_PULLS, RequestCode.UPDATE_CONSUMER_OFFSET)
 
 
 def language_of(command: Command) -> str:
@@ -341,7 +343,7 @@ class Forwarder(Service):
         ext: dict[str, object] = {**command.ext, EXT_FORWARDED: "1", **on_behalf_of(command)}
         if command.language != LANGUAGE:
             ext[EXT_LANGUAGE] = command.language
-        if command.code in SENDS:
+        if command.code in _WITH_CLIENT_ADDRESS:
             ext[EXT_BORN_HOST] = f"{connection.peer_host}:{connection.peer_port}"
         try:
             if command.is_oneway:

@@ -299,6 +299,7 @@ class Refusal(StrEnum):
 # EXT_NO_FORWARD: do not forward the request; respond with a definite "not leader" error and the
 # leader's address.
 # EXT_FORWARDED: the request was already forwarded once and must not be forwarded again.
+# EXT_BORN_HOST: the address of the client whose send, pull or offset commit was forwarded.
 # EXT_OUTCOME: set on an error response. OUTCOME_REFUSED means that the operation did not and will
 # not take effect; OUTCOME_UNKNOWN means that it still may.
 # EXT_REFUSAL: the `Refusal` of an error response, if clients need more than its code.
@@ -328,6 +329,7 @@ class Refusal(StrEnum):
 # EXT_DUE_MS: in the response to such a batch, the due time of each message, separated by commas.
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
+EXT_BORN_HOST = "dlBornHost"
 EXT_OUTCOME = "dlOutcome"
 EXT_REFUSAL = "dlRefusal"
 EXT_ADVISED_COUNT = "dlAdvisedCount"

@@ -166,7 +166,7 @@ class OffsetHandlers:
         if EXT_BY_HAND not in command.ext:
             key = header.consumer_group, topic.topic_id, header.queue_id
             rewound = self._context.rewinds.target(
-                connection.id, key, topic, offset, header.offset_epoch
+                connection.id, command, key, topic, offset, header.offset_epoch
             )
             offset = offset if rewound is None else rewound
         if self._skips_future_messages(topic, header.queue_id, offset):

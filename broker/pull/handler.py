@@ -374,6 +374,7 @@ class PullHandlers(Service):
         """Return where a pull must continue because its offset may predate a forced switch."""
         return self._context.rewinds.target(
             pull.connection.id,
+            pull.command,
             pull.queue_key,
             pull.topic,
             pull.offset,

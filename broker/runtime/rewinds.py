@@ -14,8 +14,10 @@ from broker.replicated import forced_switch
 from broker.replicated.offset_resets import Key
 from broker.service import Service
 from broker.system_topics import is_tool_group
+from dledger.codes import EXT_BORN_HOST
 from dledger.message import ReceivedMessage
 from dledger.model import TopicConfig
+from dledger.remoting.commands import Command
 from store.state.state_store import StateStore
 
 
@@ -25,12 +27,13 @@ class Rewinds(Service):
     def __init__(self, store: StateStore, group_ms: Callable[[], int]) -> None:
         self._store = store
         self._group_ms = group_ms
-        self._trusted: dict[int, set[Key]] = {}
+        self._trusted: dict[int, set[tuple[str, Key]]] = {}  # with the client, if forwarded
         self._epoch = 0  # of the switch to which `_trusted` refers
 
     def target(
         self,
         connection_id: int,
+        command: Command,
         key: Key,
         topic: TopicConfig,
         offset: int,
@@ -42,6 +45,7 @@ class Rewinds(Service):
 
         Args:
             connection_id: The request's connection.
+            command: The request. A replica forwards those of all its clients on one connection.
             key: The consumer group and the queue.
             topic: The queue's topic.
             offset: The offset that the consumer pulls from or commits.
@@ -58,14 +62,15 @@ class Rewinds(Service):
             self._trusted.clear()
         if not is_recent or (epoch or 0) >= switch_epoch or is_tool_group(group):
             return None
-        if key in self._trusted.get(connection_id, ()):
+        reader = command.ext.get(EXT_BORN_HOST, ""), key
+        if reader in self._trusted.get(connection_id, ()):
             return None
         stored = store.consumer_offset(group, topic.name, queue_id)
         kept = self._kept_end(topic_id, queue_id)
         if offset > max(kept, stored or 0):
             return kept if stored is None else stored
         if is_pull:
-            self._trusted.setdefault(connection_id, set()).add(key)
+            self._trusted.setdefault(connection_id, set()).add(reader)
         return None
 
     def start_offset(self, topic_id: int, queue_id: int, latest: int) -> int:

@@ -22,7 +22,7 @@ from broker.context import BrokerContext
 from broker.dedup.admission import Admission, Found
 from broker.dedup.table import IdTable
 from broker.delays.admission import Delays
-from broker.forwarding import EXT_BORN_HOST, EXT_ONCE, language_of
+from broker.forwarding import EXT_ONCE, language_of
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
 from broker.messages.half_messages import is_half
@@ -40,6 +40,7 @@ from broker.transactions.service import TransactionService, half_topic_config
 from dledger.codes import (
     DEAD_LETTER_PREFIX,
     DEDUP_ID_PROPERTY,
+    EXT_BORN_HOST,
     EXT_DEDUPLICATED,
     EXT_DELAYED,
     EXT_DUE_MS,

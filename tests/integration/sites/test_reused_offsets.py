@@ -84,3 +84,17 @@ def test_the_failure_of_a_lost_message_does_not_dead_letter_another(cluster):
     assert send_back("AB" * 16) != ResponseCode.SUCCESS
     for own in (message.message_id, message.offset_message_id, ""):
         assert send_back(own) == ResponseCode.SUCCESS
+
+
+def test_members_behind_one_forwarding_replica_are_each_taken_back(cluster):
+    async def run():
+        first, second = (TestClient(cluster.address("broker-a-0")) for _ in range(2))
+        try:
+            pulls = (first, 2), (second, 5), (first, 5)
+            return [(await client.pull("t", at, group="all")).code for client, at in pulls]
+        finally:
+            await first.close()
+            await second.close()
+
+    found, moved = ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED
+    assert asyncio.run(run()) == [found, moved, found]
