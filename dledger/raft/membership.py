@@ -401,11 +401,17 @@ class Membership:
 
     def _set_origin(self, origin: GroupOrigin) -> None:
         stored = self._stored
-        before, stored.origin = stored.origin, origin
+        before = stored.origin, stored.met
+        if origin.switched_ms != (stored.origin or GroupOrigin()).switched_ms:
+            # The new generation may assign the later incarnations again, to other directories.
+            first_unsure = stored.committed.next_incarnation
+            stored.met = {name: met for name, met in stored.met.items() if met[0] < first_unsure}
+            self._unconfigured_peers = {}
+        stored.origin = origin
         try:
             self._save()
         except StoreError:
-            stored.origin = before
+            stored.origin, stored.met = before
             raise
 
     # --- Peer admission -------------------------------------------------------------------------

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from dledger.errors import DLedgerError, PeerRefusedError, ReplicaSupersededError
+from dledger.raft.interfaces import Identity
 from dledger.raft.membership import stored_supersession
 from tests.support.raft_group import RaftGroup
 from tests.support.virtual_loop import run_virtual
@@ -161,5 +162,23 @@ def test_a_superseded_replica_stays_fenced_without_its_peers():
         assert stored_supersession(group.logs["r0"].members).switches == [*origin.switches]
         with pytest.raises(ReplicaSupersededError):
             await group.start(["r0"])
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("name", ["r3", "r4"])
+def test_a_lost_incarnation_can_be_assigned_again(name):
+    async def main():
+        group = await started()
+        for lost in EAST:
+            group.crash(lost)
+        rebuilt = Identity("r0", 1, "rebuilt in the lost time", "r0:1")
+        group.nodes[name].admit(rebuilt)
+        force(group, "r3", WEST)
+        await group.put(b"second")
+        await group.converged()
+        origin = group.nodes[name].identity.origin
+        group.nodes[name].admit(rebuilt._replace(directory_id="rejoined", origin=origin))
+        await group.stop()
 
     run_virtual(main())
