@@ -2,6 +2,7 @@
 
     DATA/exported-<time of the switch>/TOPIC.jsonl           the messages of a topic, in order
     DATA/exported-<time of the switch>/prepared/TOPIC.jsonl  those of open transactions
+    DATA/exported-<time of the switch>/failed/TOPIC.jsonl    those of a retry or dead-letter topic
 
 Each line has a deduplication id that is the same on all replicas, so that their exports can be sent
 one after another. The log has only a digest of an id that the producer gave.
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from broker.sites.lost_messages import LostMessage, LostMessages
+from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.message import ReceivedMessage
 from dledger.message.json_format import message_to_json
 from dledger.runtime.private_files import make_folder, open_private
@@ -29,6 +31,7 @@ from store.state.lmdb_env import store_errors
 logger = logging.getLogger(__name__)
 
 PREPARED: Final = "prepared"
+FAILED: Final = "failed"
 _PROGRESS_S: Final = 5.0
 
 
@@ -76,6 +79,8 @@ def _append(directory: Path, batch: list[LostMessage], now_ms: int) -> None:
     lines: defaultdict[Path, list[str]] = defaultdict(list)
     for lost in batch:
         folder = directory / PREPARED if lost.is_prepared else directory
+        if lost.message.topic.startswith(GROUP_TOPIC_PREFIXES):
+            folder = directory / FAILED
         lines[folder / f"{lost.message.topic}.jsonl"].append(_line(lost, now_ms))
     for path, texts in lines.items():
         make_folder(path.parent)

@@ -1,7 +1,8 @@
 """The messages that a forced switch has dropped from a replica's log.
 
-The broker's own copies are left out: retries, dead letters, deliveries of delayed messages and
-routed tasks. Their originals are either lost too, or are processed again in the new generation.
+Deliveries of delayed messages are left out, as are copies whose entry also acknowledges the
+original, such as routed tasks. Their originals are either lost too, or are processed again in the
+new generation. Other retries and dead letters may have their originals in another broker group.
 """
 
 from __future__ import annotations
@@ -21,7 +22,6 @@ from broker.replicated.state_machine import Buffer
 from broker.replicated.timer_commands import decode_timer_move
 from broker.replicated.transaction_table import HALF_TOPIC, attached_end_offset
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
-from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.errors import DLedgerError
 from dledger.group_origin import ForcedSwitch
 from dledger.message import Property, ReceivedMessage, decode_stored
@@ -84,8 +84,7 @@ class LostMessages:
         index = max(self.first_index, self._log.first_index)
         while entries := self._log.read_entries(index, _STEP_ENTRIES, _STEP_BYTES):
             index += len(entries)
-            found = (lost for entry in entries for lost in self._in_entry(entry.body))
-            yield [lost for lost in found if _is_sent_by_client(lost.message)]
+            yield [lost for entry in entries for lost in self._in_entry(entry.body)]
         yield list(self._prepared.values())
 
     def _in_entry(self, body: Buffer) -> Iterator[LostMessage]:
@@ -143,7 +142,3 @@ class LostMessages:
         for half_offset in half_offsets:
             if half_offset is not None:
                 self._prepared.pop(half_offset, None)
-
-
-def _is_sent_by_client(message: ReceivedMessage) -> bool:
-    return not message.topic.startswith(GROUP_TOPIC_PREFIXES)

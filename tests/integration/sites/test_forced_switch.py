@@ -233,7 +233,7 @@ def test_lost_leases_and_acknowledgements_are_delivered_again(cluster):
         assert take(4) == [1, 2, 4, 5]
 
 
-def test_the_export_has_what_clients_sent_and_none_of_the_brokers_copies(cluster):
+def test_the_export_has_what_clients_sent_and_keeps_retries_apart(cluster):
     cluster.create_topic("chats", lite=True)
     with Producer("p", nameserver=cluster.nameserver) as producer:
         producer.send(Message("t", b"kept delay"), delay=60)
@@ -269,7 +269,9 @@ def test_the_export_has_what_clients_sent_and_none_of_the_brokers_copies(cluster
     assert [line["lite_topic"] for line in exported(cluster, "chats")] == ["ann"]
     assert [line["body"] for line in exported(cluster, "prepared/t")] == ["open"]
     directory = cluster.exported_files("t")[0].parent
-    assert {path.name for path in directory.iterdir()} == {"t.jsonl", "chats.jsonl", "prepared"}
+    assert {path.name for path in directory.glob("*.jsonl")} == {"t.jsonl", "chats.jsonl"}
+    [retry] = exported(cluster, "failed/%RETRY%g")
+    assert retry["properties"]["RETRY_TOPIC"] == "t"
 
     for topic in ("t", "chats"):
         lines = "".join(json.dumps(line) + "\n" for line in exported(cluster, topic)).encode()
