@@ -104,7 +104,7 @@ def _dedup_id(message: ReceivedMessage) -> str:
 
     The message ID would not do: RocketMQ's clients keep it if a message object is sent again.
     """
-    offset = message.prepared_transaction_offset or message.physical_offset
+    offset = max(message.prepared_transaction_offset, 0) or message.physical_offset
     text = f"{message.broker_name} {offset} {message.born_timestamp_ms} {message.unique_key}"
     return hashlib.blake2b(text.encode(errors="replace"), digest_size=16).hexdigest()
 

@@ -43,6 +43,7 @@ class SiteHandlers:
         """Respond with this replica's own view of its broker group."""
         context, raft = self._context, self._context.raft
         is_settled = raft.configuration.index <= raft.commit_index
+        leaderless_s = self._leaderless_s()
         state = ReplicaState(
             broker_name=context.config.broker_name,
             replica_id=context.config.replica_id,
@@ -51,7 +52,8 @@ class SiteHandlers:
             position=raft.position,
             is_serving=raft.is_serving,
             leader_address=context.address_of(raft.leader_id) or "",
-            leaderless_s=self._leaderless_s(),
+            leaderless_s=leaderless_s,
+            last_time_ms=self._last_time_ms() if leaderless_s >= LEADERLESS_MIN_S else None,
         )
         connection.reply(command, body=encode_body(state))
 

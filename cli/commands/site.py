@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -164,9 +163,9 @@ def _kept_text(result: SwitchResult) -> str:
     kept = result.kept
     if kept is None:
         return "unknown" if result.is_forced else "all: no force was needed"
-    when = "time unknown"
-    if kept.time_ms is not None:
-        when = datetime.fromtimestamp(kept.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    from broker.backup.files import moment_text
+
+    when = "time unknown" if kept.time_ms is None else moment_text(kept.time_ms)
     return f"{when} (entry {kept.index} of {kept.replica_id})"
 
 

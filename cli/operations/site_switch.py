@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+from broker.backup.files import moment_text
 from broker.cluster.plan import ClusterPlan
 from cli.errors import UsageError
 from dledger.client.admin.client import AsyncAdmin
@@ -118,6 +119,8 @@ def describe_force(
         return
     voters = ", ".join(sorted(state.replica_id for state in survivors))
     yield f"{name} will continue from the log of {survivors[0].replica_id}; voters: {voters}"
+    if (last_ms := survivors[0].last_time_ms) is not None:
+        yield f"{name} will lose everything after {moment_text(last_ms)}"
     for leader in leaders:
         yield (
             f"warning: {leader.replica_id} still responds as the leader of {name}. What it "

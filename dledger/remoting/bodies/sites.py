@@ -23,6 +23,8 @@ class ReplicaState(Struct, frozen=True, kw_only=True):
         is_serving: Whether it is the leader.
         leader_address: The address of the leader that it follows, or "".
         leaderless_s: How long it has been running without a leader.
+        last_time_ms: The time of its last entry that has one. None if unknown, or if the replica
+            cannot take part in a forced switch yet.
     """
 
     broker_name: str
@@ -33,6 +35,7 @@ class ReplicaState(Struct, frozen=True, kw_only=True):
     is_serving: bool
     leader_address: str
     leaderless_s: float
+    last_time_ms: int | None = None
 
 
 class SwitchSite(Struct, frozen=True):

@@ -199,3 +199,7 @@ def test_force_warns_of_a_former_leader_and_of_a_minority() -> None:
     assert lines[0] == "g will continue from the log of w1; voters: w1"
     assert "e1 still responds as the leader" in lines[1]
     assert "only 1 of the 3 replicas" in lines[2]
+    dated = msgspec.structs.replace(standby, last_time_ms=1_800_000_000_000)
+    assert [*describe_force("g", ["w1"], {"w1": dated})][1].startswith(
+        "g will lose everything after 2027-01-1"
+    )
