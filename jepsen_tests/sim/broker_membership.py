@@ -32,6 +32,9 @@ class BrokerOperator(Operator):
         member = joined.member(host.name)
         if member is None:
             raise LookupError(f"{host.name} is not a member of {joined}")
-        joining = Joining(host.name, member.incarnation, describe(joined))
+        leader = self._world.leader()
+        is_switched = leader is not None and self._world.oracle.generation_of(leader.name)
+        origin = leader.app.node.identity.origin if leader is not None and is_switched else None
+        joining = Joining(host.name, member.incarnation, describe(joined, origin=origin))
         with unwatched():
             write_joining(state_directory(self._world) / host.name, joining)

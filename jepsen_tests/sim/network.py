@@ -29,6 +29,8 @@ class Network(NetworkState):
     ) -> None:
         super().__init__(loop, random, delay_s=delay_s, jitter_s=jitter_s)
         self._next_id = 1
+        self._distances: dict[tuple[str, str], float] = {}  # added latency that is not a fault
+        self.severed: set[tuple[str, str]] = set()  # cut links that `heal` leaves alone
         self._next_port = 40_000
         loop.network = self
 
@@ -43,6 +45,11 @@ class Network(NetworkState):
         self.links[name, name] = LinkState(0.00002, 0.0)
         self.machines[name] = machine
         self.by_address[address] = machine
+
+    def set_distance(self, sender: str, receiver: str, delay_s: float) -> None:
+        """Add latency to a link for good."""
+        self._distances[sender, receiver] = delay_s
+        self.links[sender, receiver].delay_s = self.delay_s + delay_s
 
     def cut(self, sender: str, receiver: str) -> None:
         """Block traffic from `sender` to `receiver`."""
@@ -61,7 +68,7 @@ class Network(NetworkState):
     def heal(self) -> None:
         """Restore all cut links. Streams resume after a retransmission delay."""
         for pair, link in self.links.items():
-            if link.is_cut:
+            if link.is_cut and pair not in self.severed:
                 link.is_cut = False
                 silence = self.loop.time() - link.cut_at
                 for pipe in list(self.pipes.get(pair, {}).values()):
@@ -78,7 +85,8 @@ class Network(NetworkState):
                 for pipe in list(self.pipes.get(pair, {}).values()):
                     pipe.flush_throttled()
             if pair[0] != pair[1]:
-                link.delay_s, link.jitter_s = self.delay_s, self.jitter_s
+                link.delay_s = self.delay_s + self._distances.get(pair, 0.0)
+                link.jitter_s = self.jitter_s
 
     def reset_connections(self, a: str, b: str) -> int:
         """Reset all connections between two machines and return the endpoint count."""

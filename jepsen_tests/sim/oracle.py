@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from dledger.checksum import crc32
+from dledger.group_origin import ForcedSwitch, LogPosition
 from dledger.raft.member_configuration import CONFIGURATION_TYPE, decode_entry
 from jepsen_tests.sim.loop import VirtualLoop
 
@@ -22,8 +23,42 @@ class Violation:
     text: str
 
 
+@dataclass
+class _Generation:
+    """What has happened in one generation of a group.
+
+    Attributes:
+        committed: By index: the entry's term and checksum, the first process to apply it, and that
+            process's term then.
+        voters: By a configuration's index and term.
+        leaders: By term.
+    """
+
+    committed: dict[int, tuple[int, int, str, int]] = field(default_factory=dict)
+    voters: dict[tuple[int, int], tuple[str, ...]] = field(default_factory=dict)
+    leaders: dict[int, str] = field(default_factory=dict)
+
+    def continued_from(self, kept: LogPosition) -> _Generation:
+        """Return the generation that a forced switch begins from one replica's log."""
+        shared = (
+            at for at, it in self.committed.items() if it[0] == kept.term and at <= kept.index
+        )
+        last = max(kept.commit_index, max(shared, default=0))
+        return _Generation(
+            {at: entry for at, entry in self.committed.items() if at <= last},
+            {at: voters for at, voters in self.voters.items() if at[0] <= kept.index},
+        )
+
+
 class Oracle:
-    """An omniscient observer of a group's applied entries, elections and acknowledgements."""
+    """An omniscient observer of a group's applied entries, elections and acknowledgements.
+
+    The invariants hold within each generation. A generation is named by the time of the forced
+    switch that began it, and the first one by 0.
+
+    Attributes:
+        serving_generation: The latest generation that has had a serving leader.
+    """
 
     def __init__(self, loop: VirtualLoop, start_s: float, replicas: Sequence[str]) -> None:
         self._loop = loop
@@ -31,15 +66,13 @@ class Oracle:
         self._logs: dict[str, Any] = {}  # the log that each replica opened last
         self._boots: dict[str, int] = {}  # the host's boot count when the log was opened
         self._held: dict[str, dict[int, int]] = {}  # per replica: entry index to term
-        # by a configuration's (index, term)
-        self._voters: dict[tuple[int, int], tuple[str, ...]] = {}
+        self._generations = {0: _Generation()}
+        self._entered: dict[str, int] = {}  # each replica's generation, unless it is the first
+        self.serving_generation = 0
         self._installed: dict[str, int] = {}  # applied index of the last installed snapshot
         self._truncating: dict[str, int] = {}  # last index after a truncation in progress
         self._start_s = start_s
         self.violations: list[Violation] = []
-        # By index: the entry's term and checksum, the first process to apply it, and its term then.
-        self._committed: dict[int, tuple[int, int, str, int]] = {}
-        self._leaders: dict[int, str] = {}
         self._acknowledged: dict[int, int] = {}  # highest acknowledged index, by entry term
         self._commit: dict[str, int] = {}
         self._terms: dict[str, int] = {}
@@ -53,11 +86,32 @@ class Oracle:
 
     def restart(self) -> None:
         """Forget the group's past, because a restored group replaces it."""
-        known: Any
         for replica in list(self._logs):
             self.forget(replica)
-        for known in (self._voters, self._committed, self._leaders, self._acknowledged):
-            known.clear()
+        self._generations, self._entered, self.serving_generation = {0: _Generation()}, {}, 0
+        self._acknowledged.clear()
+
+    def entered(self, replica: str, switches: Sequence[ForcedSwitch]) -> None:
+        """Record the forced switches that a replica has made or followed."""
+        name = 0
+        for switch in switches:
+            if switch.at_ms not in self._generations:
+                self._generations[switch.at_ms] = self._generations[name].continued_from(
+                    switch.kept
+                )
+            name = switch.at_ms
+        self._entered[replica] = name
+
+    def generation_of(self, replica: str) -> int:
+        """Return a replica's generation."""
+        return self._entered.get(replica, 0)
+
+    def is_outdated(self, replica: str) -> bool:
+        """Return whether a forced switch has begun a later generation than a replica's."""
+        return self.generation_of(replica) < max(self._generations)
+
+    def _generation(self, replica: str) -> _Generation:
+        return self._generations[self._entered.get(replica, 0)]
 
     def forget(self, replica: str) -> None:
         """Forget a replica that was wiped and rejoins as a new incarnation."""
@@ -82,7 +136,8 @@ class Oracle:
     def applied(self, process: str, before: int, entries: Sequence[Any]) -> None:
         """Check that entries are applied in order and match on all replicas."""
         expected = max(before, 1) + 1
-        committed = self._committed
+        replica = process.partition("#")[0]
+        committed = self._generation(replica).committed
         newest = None
         for entry in entries:
             index = entry.index
@@ -101,13 +156,15 @@ class Oracle:
                     f"entry {index} is of term {known[0]} on {known[2]} "
                     f"but of term {entry.term} on {process}",
                 )
-        if newest is not None:
+        # The replicas that stored an entry of a former generation may have left it since.
+        if newest is not None and not self.is_outdated(replica):
             self._check_majority(newest.index, newest.term, f"{process} applied")
 
     def serving(self, process: str, replica: str, term: int, node: Any, log: Any) -> None:
         """Check Election Safety and Leader Completeness when a leader starts serving."""
         self.elections += 1
-        other = self._leaders.setdefault(term, replica)
+        self.serving_generation = max(self.serving_generation, self.generation_of(replica))
+        other = self._generation(replica).leaders.setdefault(term, replica)
         if other != replica:
             self.violated("one-leader", f"{other} and {replica} lead in term {term}")
         # A paused leader may learn of its election late. It must have the entries acknowledged in
@@ -120,7 +177,7 @@ class Oracle:
                 f"but {index} was acknowledged",
             )
             return
-        known = self._committed.get(index)
+        known = self._generation(replica).committed.get(index)
         if known is not None and log.term_at(index) not in (None, known[0]):
             self.violated("leader-complete", f"{process} leads with another entry {index}")
 
@@ -195,16 +252,16 @@ class Oracle:
 
         def noted_append(index: int, term: int, body: Any) -> None:
             append(index, term, body)
-            self._note(index, term, body, held)
+            self._note(replica, index, term, body, held)
 
         def noted_append_records(entries: Sequence[Any]) -> None:
             append_records(entries)
             for entry in entries:
-                self._note(entry.index, entry.term, entry.body, held)
+                self._note(replica, entry.index, entry.term, entry.body, held)
 
         def truncate_from(index: int) -> None:
             for at in range(index, log.last_index + 1):
-                known = self._committed.get(at)
+                known = self._generation(replica).committed.get(at)
                 # A replica still in an earlier term was not part of the committing quorum. It may
                 # drop the entry and will receive it again.
                 if known is not None and log.term_at(at) == known[0] and log.term >= known[3]:
@@ -231,11 +288,11 @@ class Oracle:
         log = self._logs.get(process.partition("#")[0])
         return 0 if log is None else log.term
 
-    def _note(self, index: int, term: int, body: Any, held: dict[int, int]) -> None:
+    def _note(self, replica: str, index: int, term: int, body: Any, held: dict[int, int]) -> None:
         """Record a written entry, and its voters if it is a configuration."""
         held[index] = term
         if body[0] == CONFIGURATION_TYPE:
-            self._voters[index, term] = decode_entry(body, index, term).voters
+            self._generation(replica).voters[index, term] = decode_entry(body, index, term).voters
 
     def _electorates(self, index: int, term: int) -> list[tuple[str, ...]]:
         """Return the voter sets of which at least one must have committed an entry.
@@ -243,15 +300,16 @@ class Oracle:
         These are the latest committed configuration and any later configuration in a log that holds
         the entry, because a configuration takes effect as soon as it is written.
         """
-        committed = self._committed
-        places = [at for at in self._voters if committed.get(at[0], (None,))[0] == at[1]]
+        latest = self._generations[max(self._generations)]
+        committed = latest.committed
+        places = [at for at in latest.voters if committed.get(at[0], (None,))[0] == at[1]]
         newest = max(places, default=None)
-        found = [self._initial_voters if newest is None else self._voters[newest]]
+        found = [self._initial_voters if newest is None else latest.voters[newest]]
         for held in self._held.values():
             if held.get(index) == term:
                 found += [
                     voters
-                    for (at, of), voters in self._voters.items()
+                    for (at, of), voters in latest.voters.items()
                     if held.get(at) == of and (newest is None or at > newest[0])
                 ]
         return found
@@ -263,6 +321,7 @@ class Oracle:
         holders = [
             replica
             for replica, log in self._logs.items()
+            if not self.is_outdated(replica)
             if index < log.first_index
             or (log.durable_index >= index and self._held[replica].get(index) == term)
         ]
@@ -282,7 +341,7 @@ class Oracle:
 
     def acknowledged(self, index: int, log: Any) -> None:
         """Check and record an entry that was acknowledged to a client. `log` is the leader's."""
-        known = self._committed.get(index)
+        known = self._generations[0].committed.get(index)
         if known is not None:
             term = known[0]
         else:

@@ -13,6 +13,7 @@ from dledger.errors import (
     DiskFullError,
     InvariantError,
     ReplicaRemovedError,
+    ReplicaSupersededError,
     StoreError,
 )
 from dledger.raft.config import RaftConfig
@@ -71,6 +72,7 @@ class World:
         ignores_sync: bool = False,
         write_trace: Callable[[str], None] | None = None,
         beside: World | None = None,
+        standbys: int = 0,
     ) -> None:
         self.loop = loop
         self.plan = plan
@@ -86,8 +88,8 @@ class World:
         )
         self.start_s = loop.time()
         letter, subnet = ("s", 3) if beside else ("r", 0)
-        names = [f"{letter}{number}" for number in range(plan.replicas)]
-        self.oracle = Oracle(loop, self.start_s, names)
+        names = [f"{letter}{number}" for number in range(plan.replicas + standbys)]
+        self.oracle = Oracle(loop, self.start_s, names[: plan.replicas])
         self.history: list[Record] = beside.history if beside else []
         self.watchers: list[Callable[[], None]] = []  # called after each observation of the nodes
         self.outside: set[str] = set()  # replicas removed and not yet voters again
@@ -177,6 +179,8 @@ class World:
         if isinstance(error, ReplicaRemovedError) and self.plan.changes_gap_s:
             host.refused = str(error)
             self.outside.add(host.name)
+        elif isinstance(error, ReplicaSupersededError) and self.oracle.is_outdated(host.name):
+            pass  # it rejoins at its next start
         elif isinstance(error, StoreError) and host.is_edited:
             pass  # expected: the edited [[replicas]] is rejected, then restored
         elif isinstance(error, CorruptRecordError) and host.damaged:
@@ -242,12 +246,13 @@ class World:
         host.disk.crash_in, host.disk.crash_from = operations, None
 
     def leader(self) -> Host | None:
-        """Return the serving leader with the highest term, or None."""
+        """Return the serving leader with the highest term in the latest generation, or None."""
         best: Host | None = None
-        term = -1
+        term, oracle = -1, self.oracle
         for host in self.hosts.values():
             node = host.app.node if host.is_running and not host.is_paused else None
-            if node is not None and node.is_serving and node.term > term:
+            is_current = oracle.generation_of(host.name) == oracle.serving_generation
+            if node is not None and node.is_serving and node.term > term and is_current:
                 best, term = host, node.term
         return best
 

@@ -4,6 +4,7 @@
     run        executes it: `senders`, `relays`, `members` and `operator` use the public API
     progress   requires that backlogs drain, sends succeed and disks empty after the last step
     census     reports what the brokers store and delete
+    sites      checks the fence between generations, while `switches` loses and changes sites
     ledger     judges the run by the promises of `docs/guarantees.md`
     tools      runs `message explain`, `consumer why` and `doctor`, which the ledger judges too
     shrink     reduces a failing scenario to a few steps

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
+from broker.replicated.forced_switch import RewindConsumers
 from broker.replicated.metadata_commands import DeleteTopic, TrimQueues
 from dledger.errors import DLedgerError
 from dledger.message import Property, decode_stored
@@ -28,7 +29,10 @@ from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.retention import check_released
 from jepsen_tests.sim.world import World
 
-_DELETING: Final = (CommandType.TRIM_QUEUES, CommandType.TRIM_LOG, CommandType.DELETE_TOPIC)
+_DELETING: Final = (
+    *(CommandType.TRIM_QUEUES, CommandType.TRIM_LOG, CommandType.DELETE_TOPIC),
+    CommandType.REWIND_CONSUMERS,  # it begins a generation, which lacks the lost messages
+)
 _RESERVED_SHARE: Final = 0.85  # the most that the reserves of a small disk can take
 
 _Queue = tuple[int, int]  # topic id and queue id
@@ -44,6 +48,8 @@ class Census:
         self._topics = {ABANDONED, *(topic.name for topic in journal.scenario.topics)}
         self._groups = [group.name for group in journal.scenario.groups]
         self._copies: dict[_Queue, list[Copy]] = {}  # those that are still stored
+        self._seen: list[tuple[_Queue, Copy]] = []  # the deleted ones too
+        self._generation = 0
         self._ends: dict[_Queue, int] = {}
         self._removals: dict[_Queue, list[tuple[int, Removal]]] = {}  # with their end offsets
         self._applied_index = 0
@@ -62,13 +68,21 @@ class Census:
         if self._are_disks_short():
             self._journal.short_disks[self._broker_name].append(self._journal.now())
         leader = self._world.leader()
-        if leader is not None and leader.app.node.applied_index > self._applied_index:
+        if leader is None or self._is_former(leader):
+            return
+        if leader.app.node.applied_index > self._applied_index:
             self._applied_index = leader.app.node.applied_index
             self._update(leader.app.broker.store, leader.app.broker.log)
 
+    def _is_former(self, host: Host) -> bool:
+        return self._world.oracle.generation_of(host.name) < self._generation
+
     def _are_disks_short(self) -> bool:
         """Return whether the leader may find no majority of replicas that have space."""
-        hosts = self._world.hosts.values()
+        hosts, count = list(self._world.hosts.values()), self._world.plan.replicas
+        return self._is_site_short(hosts[:count]) or self._is_site_short(hosts[count:])
+
+    def _is_site_short(self, hosts: Sequence[Host]) -> bool:
         short = sum(_is_short(host) for host in hosts)
         faults = self._journal.scenario.faults - {"disk-full", "disk-full-leader", "clock-jump"}
         may_be_unavailable = faults or self._world.outside
@@ -81,7 +95,10 @@ class Census:
     def record_deletions(self, entries: Sequence[Any], store: Any, log: Any) -> None:
         """Record what the entries delete, before the first replica applies them."""
         for entry in filter(self.drops, entries):
-            if entry.index <= self._restored_index:
+            if entry.index <= self._restored_index or self._is_former(self._owner(log)):
+                continue
+            if entry.body[0] == CommandType.REWIND_CONSUMERS:
+                self._begin_generation(entry, store, log)
                 continue
             if entry.index >= self._deleting_index:  # another replica may have a damaged log
                 self._update(store, log)
@@ -99,6 +116,42 @@ class Census:
                 queues = [queue for queue in store.queues if queue[0] == topic.topic_id]
                 ends = {queue: store.queues[queue][1] for queue in queues}
                 self._remove(store, log, ends, "topic-deleted")
+
+    def _owner(self, log: Any) -> Host:
+        brokers = (host.app.broker for host in self._world.hosts.values() if host.app)
+        return next(it.host for it in brokers if it and it.opened and it.opened.log is log)
+
+    def _begin_generation(self, entry: Any, store: Any, log: Any) -> None:
+        """Return to the state that a forced switch has kept, and forget the copies that it lost."""
+        command = decode_entry(entry.body)
+        if not isinstance(command, RewindConsumers) or command.switched_ms <= self._generation:
+            return
+        self._generation, self._applied_index = command.switched_ms, 0
+        self._deleting_index = entry.index
+
+        def is_deleted(queue: _Queue, offset: int) -> bool:
+            return store.topic_by_id(queue[0]) is None or offset < store.queue_bounds(*queue)[0]
+
+        for queue, removals in self._removals.items():
+            removals[:] = [each for each in removals if is_deleted(queue, each[0] - 1)]
+        earlier = [(copy, dict(copy.passed_s)) for _, copy in self._seen]
+        self._seen = [
+            (queue, copy)
+            for queue, copy in self._seen
+            if copy.removal is not None and is_deleted(queue, copy.position.offset)
+        ]
+        self._copies, self._ends = {}, {}
+        self._update(store, log)
+        kept = {id(copy) for _, copy in self._seen}
+        for copy, passed_s in earlier:
+            if id(copy) in kept:
+                copy.passed_s = {name: passed_s.get(name, at) for name, at in copy.passed_s.items()}
+            else:
+                copies = self._journal.copies[copy.id]
+                copies[:] = [each for each in copies if each is not copy]
+                if not copies:
+                    self._journal.lost_s[copy.id] = self._journal.now()
+                self._world.trace.note(self._broker_name, f"lost {copy.id} at {copy.position}")
 
     def catch_up(self) -> None:
         """Record all that the leader has acknowledged. There must be one."""
@@ -121,6 +174,7 @@ class Census:
     def restart(self, last_index: int) -> None:
         """Look for all messages again, in a restored log that ends at an index."""
         self._copies, self._ends, self._removals = {}, {}, {}
+        self._seen, self._generation = [], 0
         self._applied_index, self._deleting_index, self._restored_index = 0, 0, last_index
 
     def _update(self, store: Any, log: Any) -> None:
@@ -152,6 +206,7 @@ class Census:
             copies.append(copy)
         copy.body, copy.passed_s = body, {}
         copy.only_for = message.properties.get(Property.ONLY_FOR_GROUP, "")
+        self._seen.append((queue, copy))
         self._ends[queue] = position.offset + 1
         removals = self._removals.get(queue, ())
         copy.removal = next((each for end, each in removals if position.offset < end), None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import shutil
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -32,6 +33,7 @@ from jepsen_tests.sim.application.scenario import (
     ReplaceReplica,
     Scenario,
 )
+from jepsen_tests.sim.application.sites import SiteBroker, Sites
 from jepsen_tests.sim.broker_client import LEADER_POLL_S, NAMESERVER, NAMESERVER_PORT
 from jepsen_tests.sim.broker_server import BrokerServer, state_directory
 from jepsen_tests.sim.file_faults import watched
@@ -52,6 +54,7 @@ OFFSET_FILES: Final = "offsets"  # the directory of broadcasting consumers
 OUT_OF_SERVICE: Final = "its broker group is out of service"  # value of `Host.refused`
 _DISK_UNIT_BYTES: Final = 4 * SEGMENT_BYTES
 _REPORTED_S: Final = 4.0  # how long a leader keeps the state of a refusal
+_SITE_DELAY_S: Final = 0.04  # in each direction
 _RETRY_S: Final = 0.2
 _LEADER_CALL_S: Final = 10.0
 
@@ -61,6 +64,8 @@ class ApplicationServer(BrokerServer):
 
     def __init__(self, scenario: Scenario, broker_name: str, world: World, host: Host) -> None:
         super().__init__(world, host)
+        if scenario.cluster.standbys:
+            self.broker_class = SiteBroker
         self._cluster = scenario.cluster
         self._broker_name = broker_name
 
@@ -70,6 +75,7 @@ class ApplicationServer(BrokerServer):
         return replace(
             config,
             broker_name=self._broker_name,
+            replicas=Sites.of(self.world).placed(config.replicas),
             auto_create_topics=False,
             store=replace(
                 config.store,
@@ -93,6 +99,7 @@ class SimulatedCluster:
     Attributes:
         worlds: Both broker groups by name, also while one is out of service.
         running: The broker groups in service.
+        sites: The sites of each broker group.
     """
 
     def __init__(self, loop: VirtualLoop, scenario: Scenario, settings: Settings) -> None:
@@ -103,6 +110,7 @@ class SimulatedCluster:
         self.worlds: dict[str, World] = {}
         self.running: dict[str, World] = {}
         self.censuses: dict[str, Census] = {}
+        self.sites: dict[str, Sites] = {}
         for name in BROKER_NAMES:
             self.worlds[name] = self._make_world(name, settings)
         first = self.worlds[BROKER_NAMES[0]]
@@ -113,6 +121,10 @@ class SimulatedCluster:
         self.network.add_machine("ns", NAMESERVER)
         for number, name in enumerate(MACHINES):
             self.network.add_machine(name, f"10.0.2.{number + 1}")
+        near, far = ([it for each in self.sites.values() for it in each.hosts[at]] for at in (0, 1))
+        for one, other in itertools.product(near, far):
+            self.network.set_distance(one.name, other.name, _SITE_DELAY_S)
+            self.network.set_distance(other.name, one.name, _SITE_DELAY_S)
         self.clock = HostClock(loop)  # of the clients
         self._random = Random(f"keys/{scenario.seed}")
         self._nameserver: Process | None = None
@@ -139,7 +151,9 @@ class SimulatedCluster:
             engine_class=settings.engine_class,
             write_trace=settings.write_trace,
             beside=next(iter(self.worlds.values()), None),
+            standbys=cluster.standbys,
         )
+        self.sites[name] = Sites(world, name, self.journal)
         census = self.censuses[name] = Census(world, name, self.journal)
         world.dropped = census  # type: ignore[attr-defined]
         world.watchers.append(census.observe)
@@ -183,7 +197,10 @@ class SimulatedCluster:
         """Start a nameserver and broker groups."""
         config = NameserverConfig(host=NAMESERVER, port=NAMESERVER_PORT)
         self._nameserver = self.process("ns")
-        self._nameserver.spawn(NameserverServer(config, HostClock(self.loop)).start())
+        server = NameserverServer(config, HostClock(self.loop))
+        self._nameserver.spawn(server.start())
+        for sites in self.sites.values():
+            sites.restart(server.handlers._routes)
         for name in names:
             self.start_broker_group(name)
         await self.take_census()

@@ -1,8 +1,8 @@
 """Faults of released versions that needed several features, planted again as positive controls.
 
-Each undoes one fix. No scenario is written for one: the seeds are the regular ones, and `needs`
-only saves the time of those that lack a feature without which the fault cannot show, or that
-have unrelated faults.
+Each undoes one fix, or one safeguard of a forced switch. No scenario is written for one: the seeds
+are the regular ones, and `needs` only saves the time of those that lack a feature without which the
+fault cannot show, or that have unrelated faults.
 """
 
 from __future__ import annotations
@@ -25,9 +25,11 @@ from broker.messages.delays import Schedule
 from broker.migration.imports import ImportHandlers
 from broker.other_groups import OlderVersionError
 from broker.repair.scrubber import Scrubber
-from broker.replicated import id_ranges, lite_commands
+from broker.replicated import id_ranges, lite_commands, state_machine
+from broker.replicated.forced_switch import RewindConsumers
 from broker.runtime.timer_bodies import TimerBodies
 from broker.send import unacknowledged
+from broker.sites import lost_messages
 from broker.topics import topic_handlers
 from broker.topics.consumption import Consumption, implicit_groups
 from broker.topics.task_queues import TaskQueues
@@ -38,7 +40,9 @@ from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.leasing.leases import LeaseManager
 from dledger.message import ReceivedMessage
 from dledger.outbox import new_rows
+from dledger.raft.membership import Membership
 from jepsen_tests.sim.regression_controls import Regression, application_fault, patched
+from nameserver.handlers import NameserverHandlers
 from store.log.segment import Segment
 
 _describe_all: Any = peer_reports._describe_all
@@ -106,6 +110,27 @@ async def _evict_by_position(
         if minimum > self._context.store.queue_bounds(*queue)[0]:
             minimums.append((queue, minimum))
     return Eviction(minimums, ends[:count], 0)
+
+
+# --- Sites --------------------------------------------------------------------------------------
+
+_follow: Any = Membership.follow
+_first_lost_index: Any = lost_messages.first_lost_index
+
+
+def _follow_unless_term_is_higher(self: Membership, origin: Any, position: Any) -> bool:
+    if origin.switches and position.term > origin.switches[-1].kept.term:
+        return False
+    return bool(_follow(self, origin, position))
+
+
+def _votes_in_any_generation(self: Membership) -> bool:
+    own = self.current.member(self.identity.replica_id)
+    return own is not None and own.is_voter and own.incarnation == self.identity.incarnation
+
+
+def _first_lost_but_one(log: Any, switches: Any) -> int:
+    return int(_first_lost_index(log, switches)) + 1
 
 
 # --- Others -------------------------------------------------------------------------------------
@@ -274,5 +299,35 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "`consumer why` reports a lag for a broadcasting group",
         "broadcasting",
         (Reasons, "lagging_queues", _lagging_even_if_broadcasting),
+    ),
+    "term-outranks-generation": application_fault(
+        "a replica with a higher term ignores a forced switch",
+        "forced-switch",
+        (Membership, "follow", _follow_unless_term_is_higher),
+        (Membership, "yield_to", lambda *_: None),
+    ),
+    "former-voters-campaign": application_fault(
+        "a replica that has followed a forced switch campaigns with its former configuration",
+        "forced-switch",
+        (Membership, "is_voter", property(_votes_in_any_generation)),
+    ),
+    "route-by-term": application_fault(
+        "a nameserver compares only terms, and not generations",
+        "forced-switch",
+        (NameserverHandlers, "_check_generation", lambda *_: (0, 0)),
+    ),
+    "consumers-not-rewound": application_fault(
+        "running consumers keep their offsets after a forced switch",
+        "forced-switch",
+        (
+            state_machine,
+            "_WITH_EFFECTS",
+            {**state_machine._WITH_EFFECTS, RewindConsumers: lambda *_: None},
+        ),
+    ),
+    "export-incomplete": application_fault(
+        "an export omits the first lost entry",
+        "forced-switch",
+        (lost_messages, "first_lost_index", _first_lost_but_one),
     ),
 }

@@ -26,6 +26,7 @@ class Draft:
     """A scenario under construction."""
 
     random: Random
+    seconds: float = SECONDS
     cluster: Cluster = field(default_factory=Cluster)
     topics: list[Topic] = field(default_factory=list)
     groups: list[Group] = field(default_factory=list)
@@ -33,7 +34,7 @@ class Draft:
 
     def add(self, step_class: type[Step], *, at_s: float | None = None, **values: Any) -> Step:
         """Add a step, by default at a random time."""
-        at_s = self.random.uniform(0.0, SECONDS) if at_s is None else min(at_s, SECONDS)
+        at_s = self.random.uniform(0.0, SECONDS) if at_s is None else min(at_s, self.seconds)
         step = step_class(at_s=round(at_s, 2), number=len(self.steps) + 1, **values)
         self.steps.append(step)
         return step

@@ -13,7 +13,7 @@ from hashlib import blake2b
 from random import Random
 from typing import Final, get_args
 
-from jepsen_tests.sim.application import evidence, fatal_messages
+from jepsen_tests.sim.application import evidence, fatal_messages, site_features
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.draft import PRIORITIES, SECONDS, Draft
 from jepsen_tests.sim.application.evidence import Evidence
@@ -543,6 +543,8 @@ FEATURES: Final = (
     ),
     Feature("bulk-traffic", _bulk_traffic),
     Feature("lite-purges", _lite_purges),
+    Feature("forced-switch", site_features.draw_forced, evidence.operated("force-switch"), 0.7),
+    Feature("planned-switch", site_features.draw_planned, evidence.operated("switch"), 0.5),
 )
 # The product refuses these on one topic. The names are in the order of `FEATURES`.
 REFUSED_PAIRS: Final = frozenset(
@@ -571,9 +573,10 @@ def _fraction(text: str) -> float:
 
 
 def is_focused(seed: int, needs: Set[str]) -> bool:
-    """Return whether a seed has some features, and no others that need three replicas."""
+    """Return whether a seed has some features, and no others that need several replicas."""
     chosen = chosen_features(seed)
-    return needs <= chosen and (chosen - needs).isdisjoint({*FAULTS, "replace-replica"})
+    replicated = {*FAULTS, "replace-replica", "forced-switch", "planned-switch"}
+    return needs <= chosen and (chosen - needs).isdisjoint(replicated)
 
 
 def draw_scenario(seed: int) -> Scenario:
@@ -585,7 +588,7 @@ def draw_scenario(seed: int) -> Scenario:
             feature.draw(draft)
     return Scenario(
         seed=seed,
-        seconds=SECONDS,
+        seconds=draft.seconds,
         cluster=draft.cluster,
         topics=tuple(draft.topics),
         groups=tuple(draft.groups),

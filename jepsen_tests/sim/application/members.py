@@ -313,7 +313,7 @@ class Member:
         """Process a message. What goes wrong depends only on the message and the attempt."""
         group = self._group
         deliveries = self._journal.deliveries[group.name, delivery.id]
-        attempt = next(at for at, each in enumerate(deliveries) if each is delivery)
+        attempt = next((at for at, each in enumerate(deliveries) if each is delivery), 0)
         random = Random(f"handler/{self._cluster.scenario.seed}/{group.name}/{delivery.id}")
         crashes, hangs, fails = (
             random.random() < share for share in (group.crashes, group.hangs, group.fails)

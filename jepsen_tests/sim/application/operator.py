@@ -33,6 +33,7 @@ from jepsen_tests.sim.application.ledger.rewind import rewind
 from jepsen_tests.sim.application.members import Member
 from jepsen_tests.sim.application.scenario import BROKER_NAMES, Group, Step, Topic, describe
 from jepsen_tests.sim.application.senders import Senders
+from jepsen_tests.sim.application.switches import Switch
 from jepsen_tests.sim.broker_membership import BrokerOperator
 from jepsen_tests.sim.world import LivenessError, definite
 
@@ -355,14 +356,26 @@ class Operator:
     @_run.register
     async def _replace_replica(self, step: steps.ReplaceReplica) -> None:
         world = self._cluster.running.get(step.broker_name)
-        if world is None or len(world.hosts) == 1:
+        hosts = self._cluster.sites[step.broker_name].active
+        if world is None or len(hosts) == 1:
             return
         random = Random(f"replace/{self._scenario.seed}/{step.number}")
-        hosts = list(world.hosts.values())
         host = next((each for each in hosts if each.damaged), random.choice(hosts))
         rebuilder = BrokerOperator(world, random)
         self._rebuilders.append(rebuilder)
         await rebuilder.rebuild(host, world.loop.time() + _REBUILD_S)
+
+    @_run.register
+    async def _switch_site(self, step: steps.SwitchSite) -> None:
+        if not self._scenario.cluster.standbys:
+            return
+        while any(world.outside for world in self._cluster.running.values()):
+            await self.finish()  # a switch needs all its replicas to be members
+            for name, world in self._cluster.running.items():
+                if self._cluster.sites[name].is_settled():
+                    world.outside.clear()
+            await asyncio.sleep(_RETRY_S)
+        await Switch(self._cluster, self.admin, step, self._repeat).run()
 
     @_run.register
     async def _restore(self, step: steps.Restore) -> None:

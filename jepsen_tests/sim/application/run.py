@@ -9,7 +9,8 @@ from random import Random
 
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.cluster import SimulatedCluster
-from jepsen_tests.sim.application.ledger import rules
+from jepsen_tests.sim.application.ledger import rules, switches
+from jepsen_tests.sim.application.ledger.journal import ALWAYS
 from jepsen_tests.sim.application.members import Member
 from jepsen_tests.sim.application.operator import Operator
 from jepsen_tests.sim.application.pairs import Pair, exercised_pairs
@@ -83,6 +84,9 @@ class Run:
         for member in self._all_members():
             member.start()  # a release may have stopped it
         await self._senders.wait_idle()
+        if self._journal.find("force-switch", during=ALWAYS):
+            await operator.wait(operator.process.spawn(cluster.take_census()))
+            switches.void_lost(self._journal)
         self._journal.drain_s = self._journal.now()
         progress = Progress(cluster, self._senders, operator)
         await progress.drain()
@@ -144,7 +148,10 @@ class Run:
     # --- The verdict --------------------------------------------------------------------------
 
     async def _compare_replicas(self) -> None:
-        for world in self._cluster.running.values():
+        for name, world in self._cluster.running.items():
+            if self._scenario.cluster.standbys:
+                is_settled = self._cluster.sites[name].is_settled
+                await world.wait("only the active site votes", is_settled, CONVERGE_BOUND_S)
             await world.wait("all replicas are equal", world.converged, CONVERGE_BOUND_S)
             hosts = world.healthy()
             if len(hosts) > 1 and not any(host.damaged for host in hosts):

@@ -15,6 +15,7 @@ SEGMENT_BYTES: Final = 64 * 1024
 
 TopicKind = Literal["plain", "priority", "lite"]
 ConsumerKind = Literal["push", "ordered", "broadcasting", "pull", "simple", "lite"]
+Outage = Literal["killed", "powered-off", "isolated", "with-clients", "with-nameserver"]
 SendKind = Literal["single", "batch", "transaction", "dedup-id", "outbox"]
 TEAM_LIMITS: Final = {
     "stored_bytes": 20_000,
@@ -31,6 +32,7 @@ class Cluster:
 
     Attributes:
         broker_groups: The number of broker groups that run from the start.
+        replicas, standbys: The number of replicas in the first site, and in the second.
         ids_max, timers_max: The limits on deduplication ids and on pending delayed messages.
         team_quota: The one of `TEAM_LIMITS` that the application has, if any.
         latency_s: The latency of packets and of disk syncs.
@@ -39,6 +41,7 @@ class Cluster:
 
     broker_groups: int = 1
     replicas: int = 1
+    standbys: int = 0
     retention_s: float = 72 * HOUR_S
     retention_bytes: int = 0
     disk_bytes: int = 0
@@ -48,6 +51,11 @@ class Cluster:
     snapshot_s: float = 300.0
     latency_s: float = 0.001
     relays: int = 1
+
+    @property
+    def has_followers(self) -> bool:
+        """Whether a broker group has several replicas."""
+        return self.replicas + self.standbys > 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -267,6 +275,39 @@ class Restore(OperatorStep):
 
 
 @dataclass(frozen=True, kw_only=True)
+class SwitchSite(OperatorStep):
+    """Move the votes of all broker groups to their standbys, in a planned switch.
+
+    Attributes:
+        crashes: How many replicas of each broker group crash in each phase of the switch.
+        is_interrupted: Whether the operator's first command is killed.
+    """
+
+    crashes: int = 0
+    is_interrupted: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class ForceSwitch(SwitchSite):
+    """Lose the active site, force a switch, and wait until that site has returned as standbys.
+
+    Attributes:
+        lag_s: The longest time for which a standby is cut off before the outage.
+        outage: What happens to the active site. Unless it stops, it stays alive in isolation, or
+            still reaches the clients, or both them and the nameserver.
+        elections: How many elections it holds meanwhile, if it is alive.
+        away_s: The time from the switch until its return.
+        link_s: The further time until it reaches the other site, and not only the nameserver.
+    """
+
+    lag_s: float = 0.0
+    outage: Outage = "killed"
+    elections: int = 0
+    away_s: float = 0.0
+    link_s: float = 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
 class Diagnose(OperatorStep):
     """Run `doctor`, `consumer why`, and `message explain` for some messages."""
 
@@ -313,7 +354,7 @@ class Scenario:
     @property
     def faults(self) -> set[str]:
         """The kinds of its faults."""
-        return {step.kind for step in self.steps if isinstance(step, Fault)} - {"heal"}
+        return {fault_of(step) for step in self.steps} - {"", "heal"}
 
     @property
     def may_lack_room(self) -> bool:
@@ -333,6 +374,15 @@ class Scenario:
             *(f"{step.at_s:5.2f} s  #{step.number:<3} {describe(step)}" for step in self.steps),
             f"{self.seconds:5.2f} s  all faults end, and all members start",
         ]
+
+
+def fault_of(step: Step) -> str:
+    """Return the kind of fault that a step injects, or ""."""
+    if isinstance(step, ForceSwitch):
+        return "site-loss"
+    if isinstance(step, SwitchSite):
+        return "crash-point" if step.crashes else ""
+    return step.kind if isinstance(step, Fault) else ""
 
 
 def non_defaults(part: Any) -> dict[str, Any]:

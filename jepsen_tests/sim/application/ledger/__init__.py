@@ -8,6 +8,7 @@
     limits     when a limit must refuse a send, and when it must not
     rules      all other promises
     rewind     what a restore voids
+    switches   what a forced switch voids, and what its exports must hold
     claims     what the diagnostic tools may say
 
 It imports nothing from the product, so that it cannot share a mistake with it.

@@ -61,7 +61,7 @@ def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float)
     attempts = len(deliveries)
     if group.kind in _LEASING:  # a lease counts, even if its response never reached a handler
         attempts += journal.ends[group.name]
-        attempts += _LOST_RESPONSES_MAX if journal.scenario.cluster.replicas > 1 else 0
+        attempts += _LOST_RESPONSES_MAX if journal.scenario.cluster.has_followers else 0
     return attempts > group.retry_max
 
 

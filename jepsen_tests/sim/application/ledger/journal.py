@@ -33,8 +33,12 @@ Action = Literal[
     "raise-team-quota",
     "retire",
     "restore",
+    "switch",
+    "force-switch",
 ]
-MOVING_OFFSETS: Final[list[Action]] = ["reset-earliest", "reset-latest", "delete-group", "restore"]
+MOVING_OFFSETS: Final[list[Action]] = [
+    *("reset-earliest", "reset-latest", "delete-group", "restore", "force-switch")
+]
 
 
 class Position(NamedTuple):
@@ -246,6 +250,14 @@ class LagReport:
     end_s: float
 
 
+class Exported(NamedTuple):
+    """A message in the export of a replica that a forced switch has superseded."""
+
+    id: str
+    topic: str
+    body: bytes
+
+
 class Journal:
     """Everything that the ledger knows about a run.
 
@@ -253,6 +265,9 @@ class Journal:
         starts: When each member's `start()` returned, by consumer group and topic.
         ends: How many processes of each consumer group's members have ended.
         short_disks: When each broker group was seen with disks that allow early deletion.
+        exported: The messages of all exports.
+        lost_s: When a forced switch last left a message without any copy.
+        trimmed_s: When a replica exported from a log in which retention had deleted lost entries.
         done: The steps that have taken effect, besides sends.
         drain_s: When the last step had ended.
     """
@@ -270,6 +285,9 @@ class Journal:
         self.explanations: list[Explanation] = []
         self.diagnoses: list[Diagnosis] = []
         self.lag_reports: list[LagReport] = []
+        self.exported: list[Exported] = []
+        self.lost_s: dict[str, float] = {}
+        self.trimmed_s: list[float] = []
         self.done: list[Step] = []
         self.drain_s = math.inf
         self._settings: dict[tuple[str, str], list[Setting]] = {}

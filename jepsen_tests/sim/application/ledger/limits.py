@@ -74,7 +74,9 @@ def size_limit(journal: Journal) -> Iterator[str]:
         sizes = [len(body) for body in sent.bodies] or [0]
         if min(sizes) > max(limits) and journal.originals(sent):
             yield f"{sent.topic} has a limit of {max(limits):g}, but stored {min(sizes)} bytes"
-        if SIZE_REFUSAL in sent.error and max(sizes) <= min(limits):
+        # Sends that pile up during an outage share a request, which a retry must not split.
+        is_bound = sent.status == "unknown" and journal.find("force-switch", during=ALWAYS)
+        if SIZE_REFUSAL in sent.error and max(sizes) <= min(limits) and not is_bound:
             yield f"{sent.id} has {max(sizes)} bytes, but: {sent.error}"
 
 

@@ -26,6 +26,7 @@ from jepsen_tests.sim.application.scenario import (
     Restore,
     RetireBrokerGroup,
     Step,
+    SwitchSite,
 )
 
 _DUE_ERROR_S: Final = 0.05
@@ -44,6 +45,8 @@ def one_queue(journal: Journal) -> Iterator[str]:
     changes: tuple[type[Step], ...] = AddBrokerGroup, RetireBrokerGroup, RecreateTopic
     if journal.scenario.cluster.broker_groups > 1:
         changes += Fault, Restore  # a route lacks a broker group that is not registered
+        if journal.scenario.faults:
+            changes += (SwitchSite,)
     if any(isinstance(step, changes) for step in journal.scenario.steps):
         return
     first: dict[tuple[str, str], Copy] = {}

@@ -22,13 +22,13 @@ from jepsen_tests.sim.application.ledger.journal import (
     Removal,
     Sent,
 )
-from jepsen_tests.sim.application.scenario import Fault, Group
+from jepsen_tests.sim.application.scenario import Group, fault_of
 
 ROUNDING_S: Final = 0.005
 SEEN_WITHIN_S: Final = 0.5  # how late the census sees a copy while a leader serves
 TRANSACTION_CHECKS_S: Final = 30.0  # 15 checks, 2 s apart
 _DELIVERING_ANEW: Final[list[Action]] = [
-    *("replay-group", "replay-topic", "reset-earliest", "retire", "restore")
+    *("replay-group", "replay-topic", "reset-earliest", "retire", "restore", "force-switch")
 ]
 _RELEASING: Final[list[Action]] = ["release", "delete-group", "delete-topic"]
 
@@ -227,7 +227,7 @@ def _is_before_start(journal: Journal, group: Group, sent: Sent) -> bool:
     deletions = journal.find("delete-group", "release", group=group.name, during=during)
     created_s = max((each.end_s for each in deletions), default=0.0)
     starts = [at_s for at_s in journal.starts[group.name, sent.topic] if at_s >= created_s]
-    faults = (step.at_s for step in journal.scenario.steps if isinstance(step, Fault))
+    faults = (step.at_s for step in journal.scenario.steps if fault_of(step))
     if min(faults, default=math.inf) < min(starts, default=math.inf):
         # Without a leader, the promise depends on how long the first member stays alive.
         starts = [

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger import attempts, claims, commands, limits, order
+from jepsen_tests.sim.application.ledger import attempts, claims, commands, limits, order, switches
 from jepsen_tests.sim.application.ledger.journal import (
     ROLLED_BACK,
     Copy,
@@ -78,6 +78,7 @@ def same_id(journal: Journal) -> Iterator[str]:
     for (name, message_id), deliveries in journal.deliveries.items():
         ids = {each.unique_key for each in deliveries}
         is_once = len(journal.originals(journal.sent[message_id])) == 1
+        is_once = is_once and all(each.id != message_id for each in journal.exported)
         if len(ids) > 1 and is_once and not journal.find("restore", during=(0.0, math.inf)):
             yield f"{name} got {message_id} with the ids {sorted(ids)}"
 
@@ -169,7 +170,7 @@ def not_late(journal: Journal) -> Iterator[str]:
 
 def not_expired(journal: Journal) -> Iterator[str]:
     """A member that starts after a message's time to live has ended does not get the message."""
-    if journal.scenario.faults or journal.scenario.cluster.replicas > 1:
+    if journal.scenario.faults or journal.scenario.cluster.has_followers:
         return  # a replica that has restarted or fallen behind may deliver it
     if journal.find("restore", during=(0.0, math.inf)):
         return  # the time since the backup does not count
@@ -253,6 +254,7 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "same-id": same_id,
     "retention": retention,
     "stored": stored,
+    "exported": switches.exports,
     "once": once,
     "not-early": not_early,
     "not-late": not_late,

@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from jepsen_tests.sim.application.features import chosen_features, draw_scenario
+from jepsen_tests.sim.application.features import chosen_features, draw_scenario, is_focused
 from jepsen_tests.sim.application.pairs import all_pairs
 from jepsen_tests.sim.explorer import Job, run_seed
 
@@ -26,6 +26,16 @@ def test_seeds_of_the_application_layer(first):
         assert not result.violations, again
     assert sum(result.acknowledged for result in results) > 200
     assert len(set().union(*(result.pairs for result in results))) > 100
+
+
+@pytest.mark.parametrize("feature", ["planned-switch", "forced-switch"])
+def test_seeds_with_switches_between_sites(feature):
+    seeds = (seed for seed in itertools.count(40) if is_focused(seed, {feature}))
+    results = [run_seed(Job(layer="application"), seed) for seed in itertools.islice(seeds, 3)]
+    for result in results:
+        assert not result.violations, Job(layer="application").replay_command(result.seed)
+        assert result.faults[feature] > 0
+    assert any("crash-switching" in result.faults for result in results)
 
 
 def digests(seeds, hash_seed):
@@ -46,6 +56,7 @@ def test_a_seed_fully_determines_the_run():
         return next(seed for seed in itertools.count() if chosen_features(seed) >= {*features})
 
     seeds = [first_with("restore", "outbox"), first_with("retire-broker-group", "ack-and-send")]
+    seeds.append(first_with("forced-switch"))
     assert digests(seeds, "0") == digests(seeds[::-1], "4711")
 
 

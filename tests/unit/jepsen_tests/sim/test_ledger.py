@@ -9,6 +9,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     Delivery,
     Diagnosis,
     Explanation,
+    Exported,
     Failure,
     Journal,
     Labels,
@@ -21,6 +22,7 @@ from jepsen_tests.sim.application.ledger.journal import (
 )
 from jepsen_tests.sim.application.ledger.rewind import rewind
 from jepsen_tests.sim.application.ledger.rules import violations
+from jepsen_tests.sim.application.ledger.switches import void_lost
 from jepsen_tests.sim.application.scenario import Cluster, Group, Scenario, Topic
 
 BACKLOG_ERROR = "its backlog of 2 plus 1 would exceed backlog.messages.max = 2"
@@ -525,3 +527,35 @@ def test_consumer_why_invents_no_cause(cause, broken):
     report = LagReport(group="g", topics={"t"}, causes={cause}, begin_s=5.0, end_s=5.0)
     story.journal.lag_reports.append(report)
     assert story.broken == broken
+
+
+def after_a_forced_switch(story):
+    """Return the rules that are broken once a switch at 3 s has taken effect."""
+    story.journal.operations.append(Operation(action="force-switch", begin_s=1.0, end_s=5.0))
+    void_lost(story.journal)
+    return story.broken
+
+
+@pytest.mark.parametrize(
+    ("exported", "broken"),
+    [
+        ([], ["stored", "delivered"]),
+        ([Exported("m", "t", b"x")], []),
+        ([Exported("m", "t", b"y")], ["exported"]),
+        ([Exported("m", "other", b"x")], ["exported"]),
+    ],
+)
+def test_a_message_that_a_forced_switch_loses_must_be_exported_intact(exported, broken):
+    story = Story()
+    story.send("m")
+    story.journal.exported += exported
+    assert after_a_forced_switch(story) == broken
+
+
+@pytest.mark.parametrize(("delivered_s", "broken"), [(2.0, ["delivered"]), (4.5, [])])
+def test_a_delivery_of_a_lost_message_does_not_count_for_its_new_copy(delivered_s, broken):
+    story = Story()
+    story.send("m")
+    story.journal.lost_s["m"] = 3.0
+    story.deliver(story.store("m", 0, 4.0), delivered_s)
+    assert after_a_forced_switch(story) == broken
