@@ -198,7 +198,7 @@ COMPONENT_FAULTS: dict[str, Regression] = {
     "doctor-is-silent": application_fault(
         "`doctor` does not report a topic that refuses sends",
         "backlog-limit offline-members diagnosis",
-        (BacklogLimits, "refusals", lambda _self: {}),
+        (BacklogLimits, "last_refused", lambda *_: None),
     ),
     "transaction-ends-again": Regression(
         text="a commit or rollback is proposed again after an unknown outcome",

@@ -42,7 +42,7 @@ from dledger.message import ReceivedMessage
 from dledger.outbox import new_rows
 from dledger.raft.membership import Membership
 from jepsen_tests.sim.regression_controls import Regression, application_fault, patched
-from nameserver.handlers import NameserverHandlers
+from nameserver import handlers as nameserver_handlers
 from store.log.segment import Segment
 
 _describe_all: Any = peer_reports._describe_all
@@ -314,7 +314,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     "route-by-term": application_fault(
         "a nameserver compares only terms, and not generations",
         "forced-switch",
-        (NameserverHandlers, "_check_generation", lambda *_: (0, 0)),
+        (nameserver_handlers, "decode_origin", lambda _text: None),
     ),
     "consumers-not-rewound": application_fault(
         "running consumers keep their offsets after a forced switch",

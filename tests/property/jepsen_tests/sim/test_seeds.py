@@ -73,7 +73,11 @@ def test_saved_regression_passes(regression: Regression) -> None:
 # `make check-controls` runs all controls, starting from seed 0.
 QUICK_S, QUICK_SEEDS = 20.0, 25
 QUICK_APPLICATION_S = 10.0  # most of that layer's seeds are skipped, so their number is no cost
-ALWAYS = {"full-disk-refuses-deliveries", "wall-clock-ages"}  # quick only from the recorded seed
+ALWAYS = {  # quick only from the recorded seed
+    *("full-disk-refuses-deliveries", "wall-clock-ages"),
+    *("former-voters-campaign", "consumers-not-rewound"),
+    *("second-set-stored", "lite-purge-incomplete", "second-outputs-in-other-group"),
+}
 MORE_SEEDS = {"raft": 100, "broker": 100, "application": 3000}  # code changes alter a seed
 
 
@@ -90,6 +94,14 @@ def quick_controls() -> list[str]:
 def test_the_table_has_every_control() -> None:
     assert set(recorded_costs()) == set(CONTROLS)
     assert len(quick_controls()) > len(CONTROLS) // 2
+
+
+@pytest.mark.parametrize("name", CONTROLS)
+def test_the_code_that_a_control_replaces_exists(name: str) -> None:
+    settings = Settings(layer=CONTROLS[name].layer)
+    CONTROLS[name].plant(settings)
+    with settings.patches():
+        pass
 
 
 @pytest.mark.parametrize("name", quick_controls())
