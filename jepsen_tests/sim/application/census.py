@@ -118,8 +118,8 @@ class Census:
                 self._remove(store, log, ends, "topic-deleted")
 
     def _owner(self, log: Any) -> Host:
-        brokers = (host.app.broker for host in self._world.hosts.values() if host.app)
-        return next(it.host for it in brokers if it and it.opened and it.opened.log is log)
+        hosts = (host for host in self._world.hosts.values() if host.app and host.app.broker)
+        return next(it for it in hosts if it.app.broker.opened and it.app.broker.opened.log is log)
 
     def _begin_generation(self, entry: Any, store: Any, log: Any) -> None:
         """Return to the state that a forced switch has kept, and forget the copies that it lost."""
