@@ -254,7 +254,17 @@ class Operator:
                     operation.end_s = operation.done_s = self._journal.now()
                     await dead.note_replayed(queue, offset + 1)
 
-        await self._repeat(replay)
+        async def replay_or_make_room() -> None:
+            try:
+                await replay()
+            except DLedgerError as error:
+                # A switch can delay the replay until dead letters have filled a small disk.
+                cluster = self._scenario.cluster
+                if cluster.standbys and cluster.disk_bytes and "disk full" in str(error):
+                    await self._run(steps.DeleteDeadLetters(at_s=step.at_s, number=step.number))
+                raise
+
+        await self._repeat(replay_or_make_room)
 
     @_run.register
     async def _delete_dead_letters(self, _step: steps.DeleteDeadLetters) -> None:
