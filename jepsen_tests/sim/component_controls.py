@@ -13,6 +13,7 @@ import msgspec
 from broker.append.appender import Appender
 from broker.delays.delivery import TimerDelivery
 from broker.disk.snapshot_scheduler import Snapshotter
+from broker.monitoring.topic_findings import TopicFindings
 from broker.offsets.commit_batcher import Committed, OffsetCommits
 from broker.pop.lease_batcher import Done, LeaseBatcher
 from broker.pop.pending_changes import PendingChanges, PoppedMessageKey
@@ -20,7 +21,6 @@ from broker.replicated.group_clock import GroupClock
 from broker.replicated.pop_commands import Ack, Acked, Pop, Popped, _AckedQueue, _Checked
 from broker.replicated.pop_table import RunKey, offsets_of, pack_bits, run_row, unpack_bits
 from broker.replicated.pop_table import runs_by_time as runs_of
-from broker.send.backlog_limits import BacklogLimits
 from broker.topics.queue_changes import TopicChanges
 from broker.transactions.service import TransactionService
 from dledger.errors import DLedgerError
@@ -189,6 +189,11 @@ async def _pretend_to_check_back(*_: Any) -> bool:
 
 _UNKNOWN: dict[str, Any] = {"weights": {"stall": 1.0}, "proposal_timeout_ms": 400}
 
+
+async def _no_findings(*_: Any) -> list[Any]:
+    return []
+
+
 COMPONENT_FAULTS: dict[str, Regression] = {
     "never-checks-back": application_fault(
         "the broker counts check-backs without sending them",
@@ -198,7 +203,7 @@ COMPONENT_FAULTS: dict[str, Regression] = {
     "doctor-is-silent": application_fault(
         "`doctor` does not report a topic that refuses sends",
         "backlog-limit offline-members diagnosis",
-        (BacklogLimits, "last_refused", lambda *_: None),
+        (TopicFindings, "_backlog", _no_findings),
     ),
     "transaction-ends-again": Regression(
         text="a commit or rollback is proposed again after an unknown outcome",
