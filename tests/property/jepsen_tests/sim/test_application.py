@@ -76,7 +76,13 @@ def test_a_failing_seed_shrinks_to_a_readable_scenario():
         scenario = draw_scenario(seed)
         return scenario.cluster.replicas * scenario.cluster.broker_groups, len(scenario.steps)
 
-    seed = min((seed for seed in range(200) if "broadcasting" in chosen_features(seed)), key=cost)
+    def shows_lag(seed):  # retention can delete the messages that make up the false lag
+        chosen = chosen_features(seed)
+        return "broadcasting" in chosen and chosen.isdisjoint(
+            {"short-retention", "topic-retention"}
+        )
+
+    seed = min(filter(shows_lag, range(200)), key=cost)
     ended = sim("--control", "why-broadcast-false-lag", "--first", str(seed), "--shrink")
     assert ended.returncode == 4, ended.stderr
     parts = [line.split()[0] for line in ended.stdout.splitlines() if line[0].isupper()]
