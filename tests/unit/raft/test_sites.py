@@ -6,7 +6,12 @@ import random
 
 import pytest
 
-from dledger.errors import DLedgerError, PeerRefusedError, ReplicaSupersededError
+from dledger.errors import (
+    DLedgerError,
+    LeadershipLostError,
+    PeerRefusedError,
+    ReplicaSupersededError,
+)
 from dledger.raft.interfaces import Identity
 from dledger.raft.membership import stored_supersession
 from tests.support.raft_group import RaftGroup
@@ -41,6 +46,20 @@ def test_empty_voters_do_not_start_a_group_without_their_standbys():
         assert group.leader() is None
         await group.start(["r5"])
         assert (await group.serving_leader()).replica_id in EAST
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_the_copies_on_standbys_commit_nothing():
+    async def main():
+        group = await started()
+        leader = await group.serving_leader()
+        for name in {*EAST} - {leader.replica_id}:
+            group.crash(name)
+        with pytest.raises(LeadershipLostError):
+            await leader.submit(b"\x10on one voter")
+        assert all(group.logs[name].durable_index > leader.commit_index for name in WEST)
         await group.stop()
 
     run_virtual(main())
