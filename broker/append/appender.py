@@ -276,6 +276,11 @@ class Appender:
         return self._pending_bytes
 
     @property
+    def store_timestamp_ms(self) -> int:
+        """The store time of this term's newest message, or 0. It never goes back within a term."""
+        return self._store_timestamp_ms
+
+    @property
     def request_bytes_max(self) -> int:
         """Largest size that the messages of one request may have in a log entry."""
         return self._config.request_bytes_max

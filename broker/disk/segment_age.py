@@ -32,6 +32,7 @@ ENTRIES_SCANNED_MAX: Final = 32
 _NEAR: Final = 10_000
 # Elapsed time that is not replicated is lost if all replicas stop at once.
 TIME_INTERVAL_MS: Final = 60_000
+_SETBACK_MAX_MS: Final = 1000
 EXACT_MARKS_MAX: Final = 5000  # periodic marks within the cluster's retention
 MARKS_PER_RETENTION: Final = 20  # a topic's messages outlive its own retention by at most 5%
 
@@ -89,6 +90,7 @@ class SegmentAges:
         self._newest_ms: dict[int, int | None] = {}
         self._term = 0
         self._marked_count = 0  # see `replicate_time`
+        self._dated_ms = 0  # the wall clock time of this replica's latest mark
 
     async def replicate_time(self, retentions: Sequence[int], message_count: int) -> None:
         """Replicate the broker group's clock and how far the log is complete, if that is due.
@@ -114,7 +116,8 @@ class SegmentAges:
         if is_exact or is_stale:
             complete = log.offset_end
         due_ms = min(TIME_INTERVAL_MS, max(1000, min(retentions) // 50))
-        if held_ms is None or now_ms - held_ms >= due_ms or complete > newest_mark(rows):
+        is_due = held_ms is None or now_ms - held_ms >= due_ms or self._lacks_date()
+        if is_due or complete > newest_mark(rows):
             with self._context.tasks.health.attempt("group-clock"):
                 await self.mark(complete, retentions)
                 if is_exact:
@@ -134,6 +137,19 @@ class SegmentAges:
         wall_ms = self._context.clock.wall_ms() if store.level >= Level.DATA_IN_LOG else 0
         command = TimeSeen(now_ms, complete, max(0, gone), wall_ms)
         await self._context.raft.submit(encode_entry(command))
+        self._dated_ms = wall_ms
+
+    def _lacks_date(self) -> bool:
+        """Return whether a restore to a point in time needs a new reading of the wall clock.
+
+        Other entries do not replace it. Leases advance the group clock without a date, and the
+        store times of messages stand still after the wall clock has gone back.
+        """
+        if self._stores.store.level < Level.DATA_IN_LOG:
+            return False
+        newest_ms = max(self._dated_ms, self._context.appender.store_timestamp_ms)
+        wall_ms = self._context.clock.wall_ms()
+        return not newest_ms - _SETBACK_MAX_MS <= wall_ms < self._dated_ms + TIME_INTERVAL_MS
 
     @property
     def _thins_marks(self) -> bool:

@@ -32,6 +32,72 @@ def restored_count(cluster, backup, until_ms, **options):
         return admin.offset_max(admin.queues("t")[0])
 
 
+@pytest.fixture
+def back_up(tmp_path, monkeypatch):
+    """Return a function that runs a backup on a host with a skewed clock, and returns its time."""
+
+    def run(cluster, skew_ms=0):
+        def wall_ms():
+            return int(cluster.time() * 1000) + skew_ms
+
+        clock = SimpleNamespace(
+            time=lambda: wall_ms() / 1000, monotonic=time.monotonic, sleep=time.sleep
+        )
+        monkeypatch.setattr("cli.commands.backup.time", clock)
+        monkeypatch.setattr(backup_run, "SystemClock", lambda: SimpleNamespace(wall_ms=wall_ms))
+        config = cluster._host("broker-a-0").config
+        manifests = backup_run.back_up_groups(
+            tmp_path,
+            ["broker-a"],
+            cluster.nameserver,
+            lambda name: _back_up_group(name, [config], tmp_path / name),
+        )
+        return manifests["broker-a"].cut.taken_ms
+
+    return run
+
+
+def moment(cluster):
+    """Return a time after all entries so far, and before all later ones."""
+    cluster._clock.skipped_ms += 2
+    at_ms = int(cluster.time() * 1000)
+    cluster._clock.skipped_ms += 2
+    return at_ms
+
+
+def run_retention(cluster):
+    host = cluster._host("broker-a-0")
+    host._loop.run(host._broker.time_skipper._retention.run_once())
+
+
+def test_the_log_is_dated_by_the_wall_clock_alone(tmp_path, back_up):
+    """The group clock makes no reading due here, as when leases keep advancing it."""
+    with LocalCluster(1) as cluster:
+        run_retention(cluster)
+        cluster.create_topic("t", queue_count=1)
+        cluster._clock.skipped_ms += 61_000
+        run_retention(cluster)
+        until_ms = moment(cluster)
+        back_up(cluster)
+        assert restored_count(cluster, tmp_path / "broker-a", until_ms) == 0
+
+
+def test_store_times_do_not_hide_that_the_clock_went_back(tmp_path, back_up):
+    with LocalCluster(1) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        run_retention(cluster)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for skipped_ms in (30_000, 0):
+                cluster._clock.skipped_ms = skipped_ms
+                producer.send(Message("t", b"x"))
+        until_ms = moment(cluster)
+        run_retention(cluster)
+        cluster._clock.skipped_ms += 30_000
+        back_up(cluster)
+        with pytest.raises(WrongClockError):
+            restored_count(cluster, tmp_path / "broker-a", until_ms)
+
+
 def test_a_clock_that_was_ahead_leaves_only_the_backups_own_time(tmp_path):
     with LocalCluster(1) as cluster:
         config = cluster._host("broker-a-0").config
@@ -134,39 +200,21 @@ def test_a_run_that_ends_at_a_cut_records_only_the_cut(tmp_path):
 
 
 @pytest.mark.parametrize("skews_ms", [(8 * HOUR_MS, 0), (0, -8 * HOUR_MS), (HOUR_MS // 3, 0)])
-def test_an_archived_backup_stands_for_its_own_time_only(tmp_path, monkeypatch, skews_ms):
+def test_an_archived_backup_stands_for_its_own_time_only(tmp_path, back_up, skews_ms):
     with LocalCluster(1) as cluster:
-        config, backup = cluster._host("broker-a-0").config, tmp_path / "broker-a"
-
-        def back_up(skew_ms):
-            def wall_ms():
-                return int(cluster.time() * 1000) + skew_ms
-
-            clock = SimpleNamespace(
-                time=lambda: wall_ms() / 1000, monotonic=time.monotonic, sleep=time.sleep
-            )
-            monkeypatch.setattr("cli.commands.backup.time", clock)
-            monkeypatch.setattr(backup_run, "SystemClock", lambda: SimpleNamespace(wall_ms=wall_ms))
-            manifests = backup_run.back_up_groups(
-                tmp_path,
-                ["broker-a"],
-                cluster.nameserver,
-                lambda name: _back_up_group(name, [config], backup),
-            )
-            return manifests["broker-a"].cut.taken_ms
-
+        backup = tmp_path / "broker-a"
         cluster.create_topic("t", queue_count=1)
         with Admin(nameserver=cluster.nameserver) as admin:
             admin.create_topic("bulk", queue_count=1, retention_s=60)
         with Producer("p", nameserver=cluster.nameserver) as producer:
             producer.send(Message("t", b"before"))
-            printed_ms = back_up(skews_ms[0])
+            printed_ms = back_up(cluster, skews_ms[0])
             for _ in range(3):  # the log turns over
                 for _ in range(12):
                     producer.send(Message("bulk", os.urandom(1 << 20)))
                 cluster.advance(minutes=10)
             producer.send(Message("t", b"after"))
-        last_ms = back_up(skews_ms[1])
+        last_ms = back_up(cluster, skews_ms[1])
         assert len(generations(backup)) == 2
         assert restored_count(cluster, backup, printed_ms) == 1
         assert restored_count(cluster, backup, last_ms) == 2

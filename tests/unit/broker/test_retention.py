@@ -269,6 +269,7 @@ class Leader:
         config = config_for(directory, "a", [{"id": "a", "address": "x:1", "raft_address": "x:2"}])
         context: Any = SimpleNamespace(
             config=config,
+            appender=SimpleNamespace(store_timestamp_ms=0),
             clock=self.clock,
             group_clock=self.group_clock,
             raft=self,
