@@ -18,7 +18,7 @@ import logging
 import os
 import shutil
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -36,6 +36,7 @@ from broker.backup.files import (
     read_facts,
     read_first_index,
 )
+from broker.backup.forwarded_outputs import SKEW_MAX_MS
 from broker.backup.manifest import (
     NAME,
     CommitRange,
@@ -108,6 +109,7 @@ def take_backup(
     commit_index: int = 0,
     commit_term: int = 0,
     earlier_index: int = 0,
+    clock_error_ms: int = 0,
     is_retention_known: bool = True,
     progress: Progress | None = None,
 ) -> Manifest:
@@ -123,6 +125,7 @@ def take_backup(
         commit_term: That entry's term.
         earlier_index: An entry that was committed before `taken_ms`. A restore to that time
             includes it, whatever the times in the log say.
+        clock_error_ms: How far the leader's clock differs at least from that of `taken_ms`.
         is_retention_known: Whether `config` has the retention in force. If not, nothing expires.
         progress: Called after each segment.
 
@@ -206,6 +209,8 @@ def take_backup(
             earlier_cuts={at_ms: at for at_ms, at in earlier.items() if at >= log.first_index},
             copies={at_ms: at for at_ms, at in copies.items() if at.low >= log.first_index},
         )
+        errors = (previous.clock_errors if previous else {}) | {taken_ms: clock_error_ms}
+        manifest = _with_clock_errors(manifest, errors)
         with store_errors(target):
             if previous is not None and (loses_cut or not is_continued):
                 generations.archive(target, previous)
@@ -222,6 +227,15 @@ def take_backup(
     finally:
         shutil.rmtree(staging, ignore_errors=True)
         lock.release()
+
+
+def _with_clock_errors(manifest: Manifest, errors: Mapping[int, int]) -> Manifest:
+    """Return a manifest that lists those errors which matter, and belong to one of its records."""
+    times = manifest.commit_ranges()
+    kept = {
+        at: error_ms for at, error_ms in errors.items() if at in times and error_ms > SKEW_MAX_MS
+    }
+    return msgspec.structs.replace(manifest, clock_errors=kept)
 
 
 @contextmanager

@@ -22,7 +22,6 @@ from broker.backup.files import (
     read_first_index,
 )
 from broker.backup.generations import (
-    ARCHIVE,
     Generation,
     generations,
     last_finished,
@@ -37,7 +36,7 @@ from broker.backup.point_in_time import (
     is_undated,
 )
 from broker.backup.replay import replaying
-from broker.backup.restore_point import check_archive_end, check_generations, first_dropped
+from broker.backup.restore_point import check_generations, first_dropped
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, STAGING, Joining, write_joining
 from broker.replicated.commands import encode_entry
@@ -197,8 +196,6 @@ def _stage_generation(
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
         if until_ms is not None and not exact:
             low = first_dropped(manifest, log, until_ms, ignores_clock_errors=ignores_clock_errors)
-            if backup.parent.name == ARCHIVE and not ignores_clock_errors:
-                check_archive_end(manifest, log, until_ms)
         else:
             low = (exact or log.last_index) + 1
         departures = departures_from(log, low)

@@ -3,7 +3,8 @@
 Two kinds of evidence place a time in the log. Each backup records the commit index of its own
 time, which is right whatever the clocks said. Between two backups, only the times of the dated
 entries remain. They decide unless the time goes back anywhere from one backup to the next, or
-since the clock first showed the requested time: one clock was wrong then, and nothing shows which.
+since the clock first showed the requested time, or one of these backups found that its clock and
+the leader's differed: one clock was wrong then, and nothing shows which.
 """
 
 from __future__ import annotations
@@ -57,9 +58,10 @@ def first_dropped(
             (each for each in earlier if each.committed.low <= start), key=_order, default=None
         )
         around = [each for each in dict.fromkeys((first, before, after)) if each is not None]
-        error_ms, end_ms = _setback(_timeline(log, around, start, max(low, high)))
+        setback_ms, last_ms = _setback(_timeline(log, around, start, max(low, high)))
+        error_ms = max([setback_ms, *(manifest.clock_errors.get(it.time_ms, 0) for it in around)])
         # Undated entries, such as deletions, may follow the last time.
-        is_after_all = max(end_ms + _UNDATED_MS_MAX, manifest.taken_ms) <= until_ms
+        is_after_all = max(last_ms + error_ms + _UNDATED_MS_MAX, manifest.taken_ms) <= until_ms
         if low > high or (error_ms > SKEW_MAX_MS and not is_after_all):
             backups_ms = [each.time_ms for each in around]
             raise WrongClockError(_refusal(manifest.broker_name, error_ms, backups_ms))
@@ -83,22 +85,6 @@ def check_generations(manifests: Sequence[Manifest], until_ms: int) -> None:
         seen.update(times)
         if after_ms is None and manifest.taken_ms >= until_ms:
             after_ms = next((each for each in times if each >= until_ms), manifest.taken_ms)
-
-
-def check_archive_end(manifest: Manifest, log: CommitLog, until_ms: int) -> None:
-    """Check that an archived generation's log reaches a time that its backup's time includes.
-
-    A leader dates even an idle log, except in released versions, whose backups have no records.
-
-    Raises:
-        WrongClockError: The log ends well before `until_ms`, so the backup is dated too late.
-    """
-    ranges = manifest.commit_ranges()
-    if not ranges or until_ms in ranges or until_ms > manifest.taken_ms:
-        return
-    for _, at_ms in dated_entries(log, last_dated_index(log, log.last_index) or log.last_index):
-        if (error_ms := until_ms - at_ms - _UNDATED_MS_MAX) > 0:
-            raise WrongClockError(_refusal(manifest.broker_name, error_ms, [max(ranges)]))
 
 
 def _order(record: _Record) -> tuple[CommitRange, int]:
@@ -130,12 +116,12 @@ def _timeline(log: CommitLog, records: list[_Record], low: int, high: int) -> It
 
 
 def _setback(times: Iterator[int]) -> tuple[int, int]:
-    """Return how far the times go back at most, and the latest that the last may stand for."""
+    """Return how far the times go back at most, and the last of them."""
     setback_ms = newest_ms = at_ms = 0
     for at_ms in times:
         newest_ms = max(newest_ms, at_ms)
         setback_ms = max(setback_ms, newest_ms - at_ms)
-    return setback_ms, at_ms + setback_ms
+    return setback_ms, at_ms
 
 
 def _refusal(broker_name: str, error_ms: int, backups_ms: Sequence[int]) -> str:

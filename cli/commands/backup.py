@@ -134,6 +134,8 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
     earlier_index = _committed_index(replicas)
     taken_ms = int(time.time() * 1000)
     settings, leader = _source(name, replicas, preferred)
+    leader_ms = int(leader.get("wallClockMs", taken_ms))  # read between `taken_ms` and now
+    clock_error_ms = max(0, taken_ms - leader_ms, leader_ms - int(time.time() * 1000))
     commit_index = int(leader["commitIndex"])
     with Admin(nameserver=";".join(settings.nameservers)) as admin:
         members = admin.replicas(name)
@@ -148,6 +150,7 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
         commit_index=commit_index,
         commit_term=int(leader["raftTerm"]),  # a serving leader has committed an entry of its term
         earlier_index=earlier_index,
+        clock_error_ms=clock_error_ms,
         is_retention_known=live is not None,
         progress=_Progress(name),
     )

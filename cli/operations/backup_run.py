@@ -61,11 +61,22 @@ def _run(
         cuts = _end_at_cut(manifests, nameserver, copy_timed)
     for name, manifest in manifests.items():
         unprinted = times[name] if cuts else set()  # the cut stands for all copies of its run
+        errors = dict(manifest.clock_errors)
+        error_ms = max(errors.get(at_ms, 0) for at_ms in times[name])
+        if error_ms:
+            print_notice(
+                f"the clocks of this host and of the leader of {name} differ by at least "
+                f"{error_ms / 1000:.1f} s: `restore --until` will refuse the times around this "
+                "backup, except the printed one"
+            )
+            if cuts:
+                errors[cuts[name].taken_ms] = error_ms
         manifests[name] = amend_manifest(
             target / name,
             manifest,
             cut=cuts.get(name),
             copies={at_ms: at for at_ms, at in manifest.copies.items() if at_ms not in unprinted},
+            clock_errors=errors,
             known_groups=sorted(known.union(names)),
             known_ms=manifest.taken_ms,
         )

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.backup.generations import generations
+from broker.backup.generations import archive, generations
 from broker.backup.restore import restore_replica
 from broker.backup.restore_point import WrongClockError
 from broker.disk.join_marker import move_aside
@@ -96,6 +96,33 @@ def test_store_times_do_not_hide_that_the_clock_went_back(tmp_path, back_up):
         back_up(cluster)
         with pytest.raises(WrongClockError):
             restored_count(cluster, tmp_path / "broker-a", until_ms)
+
+
+def test_a_first_backup_records_that_the_leaders_clock_is_behind(tmp_path, back_up, capsys):
+    with LocalCluster(1) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"kept"))
+        until_ms = moment(cluster) + HOUR_MS
+        cluster.delete_topic("t")
+        back_up(cluster, HOUR_MS)
+        assert "leader of broker-a differ by at least" in capsys.readouterr().err
+        with pytest.raises(WrongClockError):
+            restored_count(cluster, tmp_path / "broker-a", until_ms)
+
+
+def test_an_undated_end_of_an_archived_log_is_no_clock_error(tmp_path, back_up):
+    """A log has no dates during an outage, and none while a released version is idle."""
+    with LocalCluster(1, settings={"timing": {"retention_check_s": 600}}) as cluster:
+        backup = tmp_path / "broker-a"
+        cluster.create_topic("t", queue_count=1)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"kept"))
+        cluster._clock.skipped_ms += HOUR_MS
+        until_ms = moment(cluster)
+        back_up(cluster)
+        archive(backup, generations(backup)[-1].manifest)
+        assert restored_count(cluster, backup, until_ms) == 1
 
 
 def test_a_clock_that_was_ahead_leaves_only_the_backups_own_time(tmp_path):

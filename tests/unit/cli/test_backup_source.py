@@ -115,7 +115,9 @@ def back_up(monkeypatch, tmp_path):
 
         def take_backup(*_, **options):
             taken.update(options)
-            return SimpleNamespace(replica_id="b", last_index=7, cut=None, taken_ms=0, copies={})
+            return SimpleNamespace(
+                replica_id="b", last_index=7, cut=None, taken_ms=0, copies={}, clock_errors={}
+            )
 
         client = SimpleNamespace(replicas=lambda _: None)
         monkeypatch.setattr(admin, "Admin", lambda **_: nullcontext(client))
@@ -224,7 +226,8 @@ def test_a_run_without_a_cut_marks_a_group_that_was_retired_before_it(
 ):
     (tmp_path / "b" / "log").mkdir(parents=True)
     manifests = {
-        name: SimpleNamespace(taken_ms=7, cut=None, retired_ms=None, copies={}) for name in "ab"
+        name: SimpleNamespace(taken_ms=7, cut=None, retired_ms=None, copies={}, clock_errors={})
+        for name in "ab"
     }
     responses = iter([known_before, {"a"}, {}])
 
