@@ -36,7 +36,7 @@ from broker.backup.point_in_time import (
     is_undated,
 )
 from broker.backup.replay import replaying
-from broker.backup.restore_point import check_generations, first_dropped
+from broker.backup.restore_point import check_generations, first_dropped, with_earlier_records
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, STAGING, Joining, write_joining
 from broker.replicated.commands import encode_entry
@@ -137,7 +137,7 @@ def _stage(
     if until_ms is not None and not recorded and not ignores_clock_errors:
         check_generations([each.manifest for each in found], until_ms)
     if until_ms is None or (finished.manifest.ends_at_cut(until_ms) and not is_archived):
-        _stage_generation(finished, config, None)
+        _stage_generation(found, finished, config, None)
         if until_ms is not None and not ignores_clock_errors:
             with contextlib.closing(_open_log(config)) as log:
                 first_dropped(finished.manifest, log, until_ms)  # refuses a cut dated too early
@@ -147,7 +147,7 @@ def _stage(
     errors = []
     for generation in reversed(found[: last + 1]):
         try:
-            has_later = _stage_generation(generation, config, until_ms, ignores_clock_errors)
+            has_later = _stage_generation(found, generation, config, until_ms, ignores_clock_errors)
         except OutOfReachError as error:
             errors.append(error)
             continue
@@ -160,12 +160,13 @@ def _stage(
 
 
 def _stage_generation(
+    found: list[Generation],
     generation: Generation,
     config: BrokerConfig,
     until_ms: int | None,
     ignores_clock_errors: bool = False,
 ) -> bool:
-    """Copy a generation to the staging directory and check it.
+    """Copy one of the generations in `found` to the staging directory, and check it.
 
     Returns:
         Whether the generation has a dated entry from after `until_ms`.
@@ -195,7 +196,7 @@ def _stage_generation(
         if log.last_index < manifest.last_index:  # opening truncated it at a corrupt record
             raise BackupError(f"{backup / 'log'} is damaged after entry {log.last_index}")
         if until_ms is not None and not exact:
-            low = first_dropped(manifest, log, until_ms, ignores_clock_errors=ignores_clock_errors)
+            low = _first_dropped(found, generation, log, until_ms, ignores_clock_errors)
         else:
             low = (exact or log.last_index) + 1
         departures = departures_from(log, low)
@@ -222,6 +223,20 @@ def _stage_generation(
     if is_forgotten:
         _fence(config, manifest.taken_ms)
     return has_later
+
+
+def _first_dropped(
+    found: list[Generation],
+    generation: Generation,
+    log: CommitLog,
+    until_ms: int,
+    ignores_clock_errors: bool,
+) -> int:
+    """Return the first entry to drop from a generation, in view of the one before it."""
+    at, manifest = found.index(generation), generation.manifest
+    if at:
+        manifest = with_earlier_records(manifest, found[at - 1].manifest, until_ms)
+    return first_dropped(manifest, log, until_ms, ignores_clock_errors=ignores_clock_errors)
 
 
 def _fence(config: BrokerConfig, fence_id: int) -> None:

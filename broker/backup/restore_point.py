@@ -13,11 +13,14 @@ from collections.abc import Iterator, Sequence
 from heapq import merge
 from typing import Final, NamedTuple
 
+import msgspec
+
 from broker.backup.files import BackupError, moment_text
 from broker.backup.forwarded_outputs import SKEW_MAX_MS
 from broker.backup.manifest import CommitRange, Manifest
 from broker.backup.point_in_time import dated_entries, index_after, last_dated_index
 from broker.disk.segment_age import TIME_INTERVAL_MS
+from dledger.group_origin import GroupOrigin
 from store.log.commit_log import CommitLog
 
 _UNDATED_MS_MAX: Final = 2 * TIME_INTERVAL_MS  # between two dated entries of a running leader
@@ -85,6 +88,26 @@ def check_generations(manifests: Sequence[Manifest], until_ms: int) -> None:
         seen.update(times)
         if after_ms is None and manifest.taken_ms >= until_ms:
             after_ms = next((each for each in times if each >= until_ms), manifest.taken_ms)
+
+
+def with_earlier_records(manifest: Manifest, previous: Manifest, until_ms: int) -> Manifest:
+    """Add the previous generation's records that precede both a generation's log and a time."""
+    if _restore_id(previous) != _restore_id(manifest):
+        return manifest  # the indexes are of another history
+    earlier = {
+        at_ms: committed
+        for at_ms, committed in previous.commit_ranges().items()
+        if at_ms < until_ms and committed.high < manifest.first_index
+    }
+    return msgspec.structs.replace(
+        manifest,
+        copies=earlier | manifest.copies,
+        clock_errors=previous.clock_errors | manifest.clock_errors,
+    )
+
+
+def _restore_id(manifest: Manifest) -> str:
+    return (manifest.configuration.origin or GroupOrigin()).restore_id
 
 
 def _order(record: _Record) -> tuple[CommitRange, int]:

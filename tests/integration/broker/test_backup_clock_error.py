@@ -247,3 +247,25 @@ def test_an_archived_backup_stands_for_its_own_time_only(tmp_path, back_up, skew
         assert restored_count(cluster, backup, last_ms) == 2
         with pytest.raises(WrongClockError):
             restored_count(cluster, backup, min(printed_ms, last_ms) - 1)
+
+
+def test_a_log_is_compared_with_the_archived_backup_before_it(tmp_path, back_up):
+    with LocalCluster(1) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.create_topic("bulk", queue_count=1, retention_s=60)
+        back_up(cluster)
+        cluster._clock.skipped_ms -= HOUR_MS
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for _ in range(3):  # the log turns over
+                for _ in range(12):
+                    producer.send(Message("bulk", os.urandom(1 << 20)))
+                cluster.advance(minutes=2)
+            until_ms = moment(cluster) + HOUR_MS
+            cluster.delete_topic("t")
+            producer.send(Message("bulk", b"dates the deletion"))
+        cluster._clock.skipped_ms += HOUR_MS
+        back_up(cluster)
+        assert len(generations(tmp_path / "broker-a")) == 2
+        with pytest.raises(WrongClockError):
+            restored_count(cluster, tmp_path / "broker-a", until_ms)
