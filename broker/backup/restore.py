@@ -36,7 +36,12 @@ from broker.backup.point_in_time import (
     is_undated,
 )
 from broker.backup.replay import replaying
-from broker.backup.restore_point import check_generations, first_dropped, with_earlier_records
+from broker.backup.restore_point import (
+    check_generations,
+    check_history,
+    first_dropped,
+    with_earlier_records,
+)
 from broker.config import BrokerConfig
 from broker.disk.join_marker import DATA_NAMES, JOIN_FILE, STAGING, Joining, write_joining
 from broker.replicated.commands import encode_entry
@@ -234,9 +239,13 @@ def _first_dropped(
 ) -> int:
     """Return the first entry to drop from a generation, in view of the one before it."""
     at, manifest = found.index(generation), generation.manifest
-    if at:
-        manifest = with_earlier_records(manifest, found[at - 1].manifest, until_ms)
-    return first_dropped(manifest, log, until_ms, ignores_clock_errors=ignores_clock_errors)
+    previous = found[at - 1].manifest if at else None
+    if previous is not None:
+        manifest = with_earlier_records(manifest, previous, until_ms)
+    low = first_dropped(manifest, log, until_ms, ignores_clock_errors=ignores_clock_errors)
+    if previous is not None and until_ms > previous.taken_ms:
+        check_history(manifest, previous, log, low)
+    return low
 
 
 def _fence(config: BrokerConfig, fence_id: int) -> None:

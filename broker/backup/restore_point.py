@@ -18,7 +18,12 @@ import msgspec
 from broker.backup.files import BackupError, moment_text
 from broker.backup.forwarded_outputs import SKEW_MAX_MS
 from broker.backup.manifest import CommitRange, Manifest
-from broker.backup.point_in_time import dated_entries, index_after, last_dated_index
+from broker.backup.point_in_time import (
+    OutOfReachError,
+    dated_entries,
+    index_after,
+    last_dated_index,
+)
 from broker.disk.segment_age import TIME_INTERVAL_MS
 from dledger.group_origin import GroupOrigin
 from store.log.commit_log import CommitLog
@@ -104,6 +109,28 @@ def with_earlier_records(manifest: Manifest, previous: Manifest, until_ms: int) 
         copies=earlier | manifest.copies,
         clock_errors=previous.clock_errors | manifest.clock_errors,
     )
+
+
+def check_history(manifest: Manifest, previous: Manifest, log: CommitLog, low: int) -> None:
+    """Check that a restored cluster's generation does not stand for a time of the former cluster.
+
+    Args:
+        manifest, previous: Those of the generation, and of the one before it.
+        log: The generation's log.
+        low: The first entry to drop, for a time after the previous generation.
+
+    Raises:
+        OutOfReachError: Only restored entries would remain, and the former cluster had more.
+    """
+    origin = manifest.configuration.origin or GroupOrigin()
+    term = log.term_at(low - 1)
+    is_inherited = term is not None and term <= origin.restored_term
+    if is_inherited and origin.restore_id != _restore_id(previous) and previous.last_index >= low:
+        last_ms = max(previous.commit_ranges(), default=previous.taken_ms)
+        raise OutOfReachError(
+            "the requested time lies between the last backup of the former cluster and the start "
+            f"of the restored one: choose a time up to {moment_text(last_ms)}, or after that start"
+        )
 
 
 def _restore_id(manifest: Manifest) -> str:

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from broker.backup.generations import archive, generations
+from broker.backup.point_in_time import OutOfReachError
 from broker.backup.restore import restore_replica
 from broker.backup.restore_point import WrongClockError
 from broker.disk.join_marker import move_aside
@@ -269,3 +270,24 @@ def test_a_log_is_compared_with_the_archived_backup_before_it(tmp_path, back_up)
         assert len(generations(tmp_path / "broker-a")) == 2
         with pytest.raises(WrongClockError):
             restored_count(cluster, tmp_path / "broker-a", until_ms)
+
+
+def test_a_restored_cluster_does_not_stand_for_the_former_ones_times(tmp_path, back_up):
+    def send(count):
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for _ in range(count):
+                producer.send(Message("t", b"x"))
+        return moment(cluster)
+
+    with LocalCluster(1) as cluster:
+        backup = tmp_path / "broker-a"
+        cluster.create_topic("t", queue_count=1)
+        first_ms, second_ms = send(1), send(2)
+        back_up(cluster)
+        unsaved_ms = send(1)
+        assert restored_count(cluster, backup, first_ms) == 1
+        new_ms = send(20)
+        back_up(cluster)
+        assert [restored_count(cluster, backup, at_ms) for at_ms in (second_ms, new_ms)] == [3, 21]
+        with pytest.raises(OutOfReachError, match="former cluster"):
+            restored_count(cluster, backup, unsaved_ms)
