@@ -78,6 +78,11 @@ def newest_manifest(backup: Path) -> Manifest | None:
     return next((manifest for manifest in manifests if manifest is not None), None)
 
 
+def records(backup: Path, time_ms: int) -> bool:
+    """Return whether a broker group was backed up at exactly this time, in any generation."""
+    return any(time_ms in each.manifest.commit_ranges() for each in generations(backup))
+
+
 def archive(backup: Path, manifest: Manifest) -> None:
     """Archive the current generation, after which its files may be replaced.
 

@@ -26,6 +26,7 @@ from broker.backup.generations import (
     generations,
     last_finished,
     newest_manifest,
+    records,
 )
 from broker.backup.manifest import Manifest
 from broker.backup.point_in_time import (
@@ -278,7 +279,7 @@ def _after_retirements(
             )
         elif until_ms is not None and (theirs := newest_manifest(root / name)) is not None:
             is_omitted = theirs.retired_ms is not None and theirs.retired_ms <= until_ms
-            if is_omitted and is_undated(log, low, index):
+            if is_omitted and is_undated(log, low, index) and not records(root / name, until_ms):
                 low = index + 1
     return low
 

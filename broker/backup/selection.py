@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from broker.backup.files import moment_text
 from broker.backup.manifest import Manifest
 from broker.backup.point_in_time import OutOfReachError
 
 
-def existing_groups(manifests: Mapping[str, Manifest], until_ms: int | None) -> list[str]:
+def existing_groups(
+    manifests: Mapping[str, Manifest], until_ms: int | None, recording: Collection[str] = ()
+) -> list[str]:
     """Return the broker groups that had not been retired by a time, or by the newest backup.
 
     One counts as retired only if the copies of all others are newer, and so have its messages.
+    Those in `recording` were backed up at exactly that time, so they existed then.
 
     Raises:
         OutOfReachError: One may have had messages then that neither its copy nor another has.
@@ -23,8 +26,11 @@ def existing_groups(manifests: Mapping[str, Manifest], until_ms: int | None) -> 
     for name, manifest in manifests.items():
         if (
             manifest.retired_ms is None
+            or name in recording
             or reached_ms < manifest.retired_ms
-            or (until_ms is not None and until_ms <= manifest.taken_ms)
+            or (
+                until_ms is not None and until_ms <= min(manifest.taken_ms, manifest.retired_ms - 1)
+            )
         ):
             found.append(name)
         elif until_ms is not None and until_ms < manifest.retired_ms:

@@ -221,7 +221,7 @@ def restore(
     from broker.backup import selection
     from broker.backup.files import moment_text
     from broker.backup.forwarded_outputs import UnknownCopyTimeError
-    from broker.backup.generations import newest_manifest
+    from broker.backup.generations import newest_manifest, records
 
     folders = sorted(path for path in source.iterdir() if (path / "log").is_dir())
     manifests = {path.name: each for path in folders if (each := newest_manifest(path))}
@@ -237,11 +237,12 @@ def restore(
             f"{unfinished[0]} is an unfinished backup: take it again, or move it "
             "away to restore the other broker groups without it"
         )
+    recording = {n for n in groups if until_ms is not None and records(source / n, until_ms)}
     existing = {
-        n: manifests[n] for n in selection.existing_groups(manifests, until_ms)
+        n: manifests[n] for n in selection.existing_groups(manifests, until_ms, recording)
     } or manifests
     _check_one_source(data, config, cluster)
-    forgotten = selection.forgotten_groups(manifests, until_ms)
+    forgotten = selection.forgotten_groups(manifests, until_ms) - recording
     current = {name: each for name, each in existing.items() if name not in forgotten} or existing
     common = command_line("restore", until=moment_text(selection.common_time_ms(current)))
     with ExitStack() as stack:

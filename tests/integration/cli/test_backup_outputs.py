@@ -13,6 +13,7 @@ import pytest
 
 from broker.backup import forwarded_outputs, generations
 from broker.backup import restore as restoring
+from broker.backup.files import moment_text
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
 from cli.commands import backup
@@ -181,6 +182,26 @@ def test_a_retired_broker_group_is_not_restored(old, tmp_path, capsys, caplog):
     shutil.rmtree(tmp_path / "backup" / "broker-a")
     assert restore(tmp_path, "--until", before) == 0
     assert "are missing: broker=broker-a" in capsys.readouterr().err + caplog.text
+
+
+def test_a_backup_that_was_dated_ahead_precedes_a_later_retirement(old, tmp_path):
+    with Producer(**old.place) as producer:
+        producer.send(Message("out", b"kept"))
+    ahead_ms = int(time.time() * 1000) + 3_600_000
+    with mock.patch("cli.operations.backup_run.SystemClock") as clock:
+        clock().wall_ms.return_value = ahead_ms
+        assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    place = ("--nameserver", old.cluster.nameserver)
+    assert dledger("broker-group", "retire", "broker-a", "--grace", 0, *place) == 0
+    old.cluster.stop_one("broker-a-0")
+    old.cluster.drop_group("broker-a")
+    wait_until(lambda: dledger("broker-group", "forget", "broker-a", *place) == 0)
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    assert restore(tmp_path, "--until", moment_text(ahead_ms)) == 0
+    with LocalCluster(tmp_path / "new") as cluster:
+        assert bodies_in(cluster, "out") == [b"kept"]
+        assert asyncio.run(fences(cluster)) == [False, False]
 
 
 @pytest.mark.parametrize("had_returned", [False, True])

@@ -113,6 +113,10 @@ def test_a_time_around_a_retirement_is_refused():
         existing_groups(copies, 101)
 
 
+def test_the_backup_after_a_retirement_omits_the_group_even_if_it_is_dated_earlier():
+    assert existing_groups({"a": copy(500), "b": copy(900, retired_ms=500)}, 500) == ["a"]
+
+
 def test_a_retired_group_is_restored_while_another_copy_may_lack_its_messages():
     copies = {"a": copy(900), "b": copy(499), "c": copy(100, retired_ms=500)}
     assert existing_groups(copies, None) == ["a", "b", "c"]
