@@ -20,6 +20,8 @@ from broker.server import Broker
 from broker.wiring import make_context
 from dledger.errors import DLedgerError, LeadershipLostError, NotLeaderError
 from dledger.model import Role
+from dledger.raft.interfaces import Identity
+from dledger.raft.member_configuration import Member, bootstrap
 from dledger.remoting.commands import Command, encode_ext
 from dledger.remoting.error_responses import error_to_response
 from store.state.state_store import StateStore
@@ -69,6 +71,8 @@ class Log:
 class Raft:
     """Fake Raft node of one leader."""
 
+    identity = Identity("a")
+    configuration = bootstrap([Member(id="a", number=0)])
     leaderless_s = 0.0
     pending_bytes = 0
     durable_index = commit_index = 0
