@@ -103,6 +103,7 @@ FUNCTIONS = {
     "topics/catalog.py:definite_failure": [RACE],
     "transactions/service.py:_check_ended": [NO_SEND] * 2,
     "transactions/service.py:_check_immunity": [NO_SEND],
+    "transactions/service.py:_check_sender": [NO_SEND],
     "transactions/service.py:_commit": [NO_SEND],
     "transactions/service.py:_decode_copy": [NO_SEND],
     "transactions/service.py:end": [NO_SEND] * 4,
