@@ -8,7 +8,8 @@ new generation. Other retries and dead letters may have their originals in anoth
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from broker.interfaces import LogView
@@ -24,7 +25,8 @@ from broker.replicated.transaction_table import HALF_TOPIC, attached_end_offset
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger.errors import DLedgerError
 from dledger.group_origin import ForcedSwitch
-from dledger.message import Property, ReceivedMessage, decode_stored
+from dledger.message import Property, ReceivedMessage, decode_stored, stored_physical_offset
+from dledger.raft.interfaces import LogEntry
 from store.state import keys
 from store.state.timer_rows import TIMER_KEY
 
@@ -64,7 +66,7 @@ def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
 
 
 class LostMessages:
-    """A reader of the lost messages, in the order of the log."""
+    """A reader of the lost messages, each queue's in order."""
 
     def __init__(self, log: LogView, switches: list[ForcedSwitch], broker_name: str) -> None:
         self._log = log
@@ -81,11 +83,35 @@ class LostMessages:
         Raises:
             StoreError: The log cannot be read.
         """
+        if self._deleted:
+            yield from self._moved_batches()
+        for entries in self._entries():
+            yield [lost for entry in entries for lost in self._in_entry(entry.body)]
+        yield list(self._prepared.values())
+
+    def _entries(self) -> Iterator[Sequence[LogEntry]]:
         index = max(self.first_index, self._log.first_index)
         while entries := self._log.read_entries(index, _STEP_ENTRIES, _STEP_BYTES):
             index += len(entries)
-            yield [lost for entry in entries for lost in self._in_entry(entry.body)]
-        yield list(self._prepared.values())
+            yield entries
+
+    def _moved_batches(self) -> Iterator[list[LostMessage]]:
+        """Yield the moved messages whose originals were deleted, each queue's in its order.
+
+        They precede all others of their queues, but their copies can be anywhere in the log.
+        """
+        indexes: dict[tuple[int, int, int], int] = {}  # of the entries, by the place in a queue
+        for entries in self._entries():
+            for entry in entries:
+                if entry.body[0] == CommandType.MOVE_MESSAGES:
+                    for _, moved in decode_move(entry.body):
+                        if stored_physical_offset(moved.stored) in self._deleted:
+                            indexes[moved[:3]] = entry.index
+            yield []
+        for index, places in groupby(sorted(indexes), indexes.__getitem__):
+            [entry] = self._log.read_entries(index, 1, 1)
+            copies = {moved[:3]: moved.stored for _, moved in decode_move(entry.body)}
+            yield [lost for place in places for lost in self._decoded(copies[place], 0)]
 
     def _in_entry(self, body: Buffer) -> Iterator[LostMessage]:
         match body[0]:
@@ -100,9 +126,6 @@ class LostMessages:
                 self._end(map(attached_end_offset, attachments))
             case CommandType.END_HALF_MESSAGES:
                 self._end(half_offset for half_offset, _ in decode_entry(body).ends)
-            case CommandType.MOVE_MESSAGES:
-                for _, moved in decode_move(body):
-                    yield from self._if_deleted(moved.stored, 0)
             case CommandType.MOVE_TIMERS:
                 for key, stored, _ in decode_timer_move(body):
                     yield from self._if_deleted(stored, TIMER_KEY.unpack(key)[0])
@@ -120,7 +143,7 @@ class LostMessages:
                 at += size
 
     def _if_deleted(self, stored: Buffer, due_ms: int) -> Iterator[LostMessage]:
-        original = decode_stored(stored, decompress=False).physical_offset
+        original = stored_physical_offset(stored)
         if original in self._deleted and original not in self._moved:
             self._moved.add(original)
             yield from self._decoded(stored, due_ms)

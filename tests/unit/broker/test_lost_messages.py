@@ -65,7 +65,7 @@ def moved(*physical_offsets):
             body=b"%d" % at,
             properties=b"",
         )
-        command.add(MovedMessage(1, 0, 0, 0, stored))
+        command.add(MovedMessage(1, 0, at, 0, stored))
     return command.encode(0)
 
 
@@ -73,6 +73,13 @@ def test_a_moved_message_is_exported_once_if_its_lost_original_was_deleted():
     log = Log([(2, moved(99, 100, 499)), (2, moved(100, 500))], first_index=50, offset_min=500)
     lost = LostMessages(log, [switch(2, 10, 10, physical_offset=100)], "broker-a")
     assert [each.message.body for batch in lost.batches() for each in batch] == [b"100", b"499"]
+
+
+def test_moved_messages_are_exported_in_the_order_of_their_queue():
+    log = Log([(2, moved(300, 301)), (2, moved(100, 400))], first_index=50, offset_min=500)
+    lost = LostMessages(log, [switch(2, 10, 10, physical_offset=100)], "broker-a")
+    bodies = [each.message.body for batch in lost.batches() for each in batch]
+    assert bodies == [b"100", b"300", b"301", b"400"]
 
 
 def test_a_crash_while_the_former_data_is_moved_aside_does_not_lose_the_new_identity(tmp_path):
