@@ -187,6 +187,11 @@ def messages_of(body: Buffer) -> memoryview | None:
     return rest if type_ == CommandType.DELIVER_TIMERS else None
 
 
+def timer_keys_of(body: Buffer) -> list[bytes]:
+    """Return the timer keys of DELIVER_TIMERS or CANCEL_TIMERS."""
+    return _decode(memoryview(body))[1]
+
+
 def _cancel(batch: WriteBatch, key: bytes, *, is_recall: bool) -> bool:
     """Remove a timer and return whether it existed."""
     timer = batch.timers.get(key)

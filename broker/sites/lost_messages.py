@@ -3,6 +3,7 @@
 Deliveries of delayed messages are left out, as are copies whose entry also acknowledges the
 original, such as routed tasks. Their originals are either lost too, or are processed again in the
 new generation. Other retries and dead letters may have their originals in another broker group.
+If retention has deleted a lost original, its moved, preserved or delivered copy takes its place.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from broker.replicated.messages_command import decode_messages
 from broker.replicated.move_command import decode_move
 from broker.replicated.pop_commands import attached_ack_count
 from broker.replicated.state_machine import Buffer
-from broker.replicated.timer_commands import decode_timer_move
+from broker.replicated.timer_commands import decode_timer_move, messages_of, timer_keys_of
 from broker.replicated.transaction_table import HALF_TOPIC, attached_end_offset
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger.errors import DLedgerError
@@ -129,6 +130,14 @@ class LostMessages:
             case CommandType.MOVE_TIMERS:
                 for key, stored, _ in decode_timer_move(body):
                     yield from self._if_deleted(stored, TIMER_KEY.unpack(key)[0])
+            case CommandType.PRESERVE_HALF_MESSAGES:
+                for _, half in decode_entry(body).messages:
+                    yield from self._if_deleted(half, 0)
+            case CommandType.DELIVER_TIMERS:
+                # The command does not say which of its messages belongs to which timer.
+                originals = (TIMER_KEY.unpack(key)[1] for key in timer_keys_of(body))
+                if any(map(self._is_missing, originals)) and (delivered := messages_of(body)):
+                    yield from self._stored(delivered, {})
 
     def _stored(self, body: Buffer, copies: dict[int, int]) -> Iterator[LostMessage]:
         """Yield the messages of a MESSAGES command, but not `copies`: counts by physical offset."""
@@ -142,9 +151,13 @@ class LostMessages:
                     yield from self._decoded(command.messages[at : at + size], tag_hash)
                 at += size
 
+    def _is_missing(self, original: int) -> bool:
+        """Return whether a lost message was deleted, and no copy of it has been read so far."""
+        return original in self._deleted and original not in self._moved
+
     def _if_deleted(self, stored: Buffer, due_ms: int) -> Iterator[LostMessage]:
         original = stored_physical_offset(stored)
-        if original in self._deleted and original not in self._moved:
+        if self._is_missing(original):
             self._moved.add(original)
             yield from self._decoded(stored, due_ms)
 

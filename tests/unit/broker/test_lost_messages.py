@@ -7,7 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from broker.disk.join_marker import Joining, begin_rejoining, finish_rejoining, read_joining
+from broker.replicated.command_types import CommandType
+from broker.replicated.messages_command import HEAD, RUN
 from broker.replicated.move_command import MoveBuilder, MovedMessage
+from broker.replicated.timer_commands import deliver_prefix
 from broker.sites.export import export
 from broker.sites.lost_messages import LostMessage, LostMessages, first_lost_index
 from cli.streams.message_parser import MessageParser
@@ -15,6 +18,8 @@ from dledger.group_origin import ForcedSwitch, LogPosition
 from dledger.message import ReceivedMessage, encode_stored
 from dledger.remoting.bodies.membership import GroupConfiguration
 from store.log.record import LogEntry
+from store.state.keys import UNIT
+from store.state.timer_rows import timer_key
 
 NO_OP = b"\x01"
 
@@ -51,22 +56,42 @@ def test_the_lost_entries_begin_after_the_last_one_that_is_surely_kept(kept, fir
     assert first_lost_index(log, [switch(*each) for each in kept]) == first_lost
 
 
+def stored_at(physical_offset):
+    numbers = ("queue_id", "flag", "queue_offset", "sys_flag", "reconsume_times")
+    times = ("born_timestamp_ms", "store_timestamp_ms", "prepared_transaction_offset")
+    return encode_stored(
+        **dict.fromkeys(numbers + times, 0),
+        topic=b"t",
+        physical_offset=physical_offset,
+        born_host=bytes(8),
+        store_host=bytes(8),
+        body=b"%d" % physical_offset,
+        properties=b"",
+    )
+
+
 def moved(*physical_offsets):
     command = MoveBuilder()
     for at in physical_offsets:
-        numbers = ("queue_id", "flag", "queue_offset", "sys_flag", "reconsume_times")
-        times = ("born_timestamp_ms", "store_timestamp_ms", "prepared_transaction_offset")
-        stored = encode_stored(
-            **dict.fromkeys(numbers + times, 0),
-            topic=b"t",
-            physical_offset=at,
-            born_host=bytes(8),
-            store_host=bytes(8),
-            body=b"%d" % at,
-            properties=b"",
-        )
-        command.add(MovedMessage(1, 0, at, 0, stored))
+        command.add(MovedMessage(1, 0, at, 0, stored_at(at)))
     return command.encode(0)
+
+
+def delivered(original):
+    stored = bytes(stored_at(original))
+    head = HEAD.pack(CommandType.MESSAGES, 1, 0, 1, 1, 0, 0) + RUN.pack(1, 0, 0, 1)
+    return (
+        deliver_prefix([timer_key(0, original)])
+        + head
+        + UNIT.pack(original, len(stored), 0)
+        + stored
+    )
+
+
+def test_a_delivery_is_exported_only_if_its_lost_original_was_deleted():
+    log = Log([(2, delivered(at)) for at in (99, 100, 500)], first_index=50, offset_min=500)
+    lost = LostMessages(log, [switch(2, 10, 10, physical_offset=100)], "broker-a")
+    assert [each.message.body for batch in lost.batches() for each in batch] == [b"100"]
 
 
 def test_a_moved_message_is_exported_once_if_its_lost_original_was_deleted():

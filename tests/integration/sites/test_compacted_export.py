@@ -1,0 +1,44 @@
+"""The export of a site that has compacted its log while it was cut off."""
+
+import os
+
+from dledger import Admin, Message, Producer, TransactionProducer, TransactionState
+from dledger.testing import LocalCluster
+from tests.integration.sites.test_forced_switch import (
+    bring_back,
+    cut_off_west,
+    exported,
+    lose_east,
+)
+from tests.support.waiting import wait_until
+
+SETTINGS = {
+    "store": {"segment_bytes": 1 << 20},
+    "timing": {"retention_wait_s": 0.5, "retention_check_s": 0.2},
+}
+
+
+def unknown(*_arguments):
+    return TransactionState.UNKNOWN
+
+
+def test_delivered_messages_and_open_transactions_outlive_their_deleted_originals():
+    with LocalCluster(replicas=1, sites=["east", "west"], settings=SETTINGS) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.create_topic("brief", queue_count=1, retention_s=60)
+        cut_off_west(cluster)
+        with TransactionProducer("tx", checker=unknown, nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"open"), unknown)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"delivered"), delay=65)
+            producer.send(Message("t", b"waiting"), delay=3000)
+            for _ in range(24):
+                producer.send(Message("brief", os.urandom(100_000)))
+        cluster.advance(seconds=70)
+        oldest = cluster._home.path / "broker-a-0" / "log" / f"{0:020d}"
+        wait_until(lambda: not oldest.exists())
+        lose_east(cluster)
+        bring_back(cluster)
+        assert sorted(line["body"] for line in exported(cluster)) == ["delivered", "waiting"]
+        assert [line["body"] for line in exported(cluster, "prepared/t")] == ["open"]
