@@ -39,6 +39,11 @@ class LogPosition(msgspec.Struct, frozen=True, order=True, rename="camel"):
         """Whether the replica knows of committed entries that its log lacks."""
         return self.commit_index > self.index
 
+    @property
+    def is_usable(self) -> bool:
+        """Whether a forced switch can continue from this log. An empty one may be of a new disk."""
+        return self.term > 0 and not self.is_catching_up
+
     def covers(self, other: LogPosition) -> bool:
         """Return whether this log is sure to have every entry that another has committed."""
         if other.is_catching_up:

@@ -59,7 +59,7 @@ class SwitchResult:
 
 def choose_survivors(states: Iterable[ReplicaState]) -> list[ReplicaState]:
     """Return the most advanced replica, followed by those whose logs it covers. No I/O."""
-    usable = [state for state in states if not state.position.is_catching_up]
+    usable = [state for state in states if state.position.is_usable]
     usable.sort(key=lambda state: (state.origin.generation, state.position), reverse=True)
     return usable[:1] + [state for state in usable[1:] if _can_follow(state, usable[0])]
 

@@ -203,3 +203,6 @@ def test_force_warns_of_a_former_leader_and_of_a_minority() -> None:
     assert [*describe_force("g", ["w1"], {"w1": dated})][1].startswith(
         "g will lose everything after 2027-01-1"
     )
+    empty = msgspec.structs.replace(standby, position=LogPosition(0, 1, 1))
+    [line] = describe_force("g", ["w1"], {"w1": empty})
+    assert "cannot switch" in line

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from dledger.errors import (
+    ChangeRefusedError,
     DLedgerError,
     LeadershipLostError,
     PeerRefusedError,
@@ -60,6 +61,17 @@ def test_the_copies_on_standbys_commit_nothing():
         with pytest.raises(LeadershipLostError):
             await leader.submit(b"\x10on one voter")
         assert all(group.logs[name].durable_index > leader.commit_index for name in WEST)
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_no_switch_is_forced_from_an_empty_log():
+    async def main():
+        group = two_sites()
+        await group.start(["r3"])
+        with pytest.raises(ChangeRefusedError, match="yet to catch up"):
+            force(group, "r3", ["r3"])
         await group.stop()
 
     run_virtual(main())
