@@ -205,6 +205,7 @@ class InfoHandlers:
             "raftStandbys": ";".join(raft.configuration.standbys),
             "raftLeavingVoters": ";".join(raft.configuration.leaving_voters),
             "raftSwitchedMs": origin.switched_ms if origin else 0,
+            "raftLogUsable": raft.position.is_usable,
             "site": context.config.replica.site,
             "replicaSites": ";".join(
                 f"{each.id}={each.site}" for each in context.config.replicas if each.site

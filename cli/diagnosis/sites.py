@@ -21,7 +21,10 @@ class _Group:
         self.roles = informed.roles
         self.has_leader = informed.serves
         self.sites = {each.name: each.site for each in members}
-        responding = {each.name for each in members if each.is_responding}
+        self.copying = {
+            each.name for each in members if (each.table or {}).get("raftLogUsable") == "false"
+        }.intersection(self.roles.standbys)
+        responding = {each.name for each in members if each.is_responding} - self.copying
         # A standby that the leader cannot reach gets no new messages.
         self.available = responding - {
             n for n, it in self.roles.lags.items() if not it.is_connected
@@ -72,7 +75,7 @@ def _standbys(group: _Group) -> Iterator[Finding]:
     for name, lag in lags.items():
         if not lag.is_connected:
             found.append((Level.WARNING, f"standby {name} is disconnected; lag: {lag.amount}"))
-        elif lag.seconds is None:
+        elif lag.seconds is None or name in group.copying:
             found.append((Level.WARNING, f"standby {name} has yet to copy the leader's log"))
         elif lag.seconds > STANDBY_LAG_MAX_S:
             found.append((Level.WARNING, f"standby {name} is behind by {lag.amount}"))

@@ -129,6 +129,14 @@ def test_the_loss_of_a_site(voters: str, standbys: str, nameservers: str, text: 
     assert text in next(each.text for each in found if each.kind == Kind.SITES)
 
 
+def test_a_standby_that_copies_the_log_survives_no_loss() -> None:
+    found = [
+        each.text for each in site_findings(observed("a1", "b1", raftLogUsable="false"), {}, [])
+    ]
+    assert "g: standby b1 has yet to copy the leader's log" in found
+    assert any("does not survive the loss of a" in text for text in found)
+
+
 def test_standbys_count_neither_as_voters_nor_as_followers() -> None:
     members = observed("a1 a2 a3", "b1 b2 b3")
     found = diagnose({"n": {"g": {0: "a1", 2: "a2", 3: "a3"}}}, members, {})
