@@ -1554,7 +1554,7 @@ class Engine(SyncObjAdapter):
         except RepairPendingError:
             return False
         incoming = self._incoming
-        if held or first.index <= self.commit_index or incoming is None:
+        if held or first.index <= self.commit_index or incoming is None or incoming.is_obsolete:
             return False
         if incoming.configuration is not None:
             # Store the configuration before the log is discarded. It is committed, so it is valid
@@ -1771,7 +1771,11 @@ class Engine(SyncObjAdapter):
         self._last_leader_contact = float("-inf")
         self._matched_index = self._matched_term = 0
         self._campaign_from = 0.0
-        self.close_snapshots()
+        self._drop_outgoing()
+        if self._incoming is not None and self._incoming.installing:
+            self._incoming.is_obsolete = True  # it stays, so that no other takes its place
+        else:
+            self._drop_incoming()
         self._host.state_changed()
 
     def append_switch(self, command: bytes, configuration: Configuration) -> None:

@@ -264,10 +264,11 @@ class OutgoingSnapshot:
 class IncomingSnapshot:
     """The state of a snapshot being received."""
 
-    __slots__ = ("configuration", "installing", "key", "writer")
+    __slots__ = ("configuration", "installing", "is_obsolete", "key", "writer")
 
     def __init__(self, key: tuple[int, int, int], writer: SnapshotWriter) -> None:
         self.key = key  # applied index, size, checksum
         self.writer = writer
         self.installing = False
+        self.is_obsolete = False  # it is from before a forced switch
         self.configuration: Configuration | None = None  # from `snapshot_end`

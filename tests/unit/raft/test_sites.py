@@ -21,8 +21,8 @@ from tests.support.virtual_loop import run_virtual
 EAST, WEST = ["r0", "r1", "r2"], ["r3", "r4", "r5"]
 
 
-def two_sites(seed=1, *, delay_s=0.001):
-    group = RaftGroup(6, seed, delay_s=delay_s)
+def two_sites(seed=1, **options):
+    group = RaftGroup(6, seed, **options)
     group.bootstrap = group.bootstrap.with_active(EAST, voters=EAST)
     return group
 
@@ -210,6 +210,35 @@ def test_a_lost_incarnation_can_be_assigned_again(name):
         await group.converged()
         origin = group.nodes[name].identity.origin
         group.nodes[name].admit(rebuilt._replace(directory_id="rejoined", origin=origin))
+        await group.stop()
+
+    run_virtual(main())
+
+
+def test_a_snapshot_of_the_former_generation_is_not_installed_after_a_forced_switch():
+    async def main():
+        group = await started(with_snapshots=True)
+        group.crash("r4")
+        group.crash("r5")
+        for body in (b"kept", b"lost"):
+            for _ in range(5):
+                await group.put(body)
+            await group.converged()
+            for name in group.nodes:
+                group.snapshots[name].take()
+            if body == b"kept":
+                group.crash("r3")
+        group.snapshots["r4"].install_delay_s = 10
+        await group.start(["r4"])
+        await asyncio.sleep(2)
+        for name in EAST:
+            group.crash(name)
+        await group.start(["r3"])
+        force(group, "r3", ["r3"])
+        await asyncio.sleep(40)
+        assert not group.fatal
+        assert b"lost" not in b"".join(body for *_, body in group.machines["r4"].applied)
+        await group.converged()
         await group.stop()
 
     run_virtual(main())
