@@ -250,9 +250,10 @@ class Registrar(Service):
         return self._context.is_standby, origin.generation
 
     def _reported_origin(self) -> str | None:
-        """Return the origin, unless the next leader may run a version that does not report it."""
-        context, origin = self._context, self._context.raft.identity.origin
-        is_early = context.raft.is_serving and context.store.level < Level.DATA_IN_LOG
+        """Return the origin, unless a peer runs a version that would not report it as leader."""
+        raft = self._context.raft
+        origin, reported = raft.identity.origin, filter(None, raft.levels.values())
+        is_early = raft.is_serving and any(level < Level.DATA_IN_LOG for level in reported)
         return encode_origin(origin) if origin and any(origin.generation) and not is_early else None
 
     def _role_changed(self) -> None:
