@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from dledger.codes import GROUP_TOPIC_PREFIXES
 from jepsen_tests.sim.application.ledger.journal import Delivery, Journal, Sent
 from jepsen_tests.sim.application.ledger.outcomes import may_be_past_retention
 
 
 def void_lost(journal: Journal) -> None:
     """Void what only a former generation has stored or delivered. Call it after a census."""
-    exported = {each.id for each in journal.exported}
+    originals = (it for it in journal.exported if not it.topic.startswith(GROUP_TOPIC_PREFIXES))
+    exported = {each.id for each in originals}
     for sent in journal.sent.values():
         is_missing = sent.status == "acknowledged" and not journal.originals(sent)
         if is_missing and _may_be_lost(journal, sent, exported):
@@ -51,8 +53,14 @@ def _is_void(journal: Journal, delivery: Delivery) -> bool:
 
 
 def exports(journal: Journal) -> Iterator[str]:
-    """An export holds only intact messages that were sent to their topics."""
+    """An export holds only intact messages that were sent to their topics, or failed there."""
     for each in journal.exported:
         sent = journal.sent.get(each.id)
-        if sent is None or each.body not in sent.bodies or each.topic != sent.topic:
+        if sent is None or each.body not in sent.bodies or each.topic not in _topics(journal, sent):
             yield f"an export of {each.topic} holds {each.body[:40]!r}, which nobody has sent there"
+
+
+def _topics(journal: Journal, sent: Sent) -> set[str]:
+    """Return the topic of a message, and the retry and dead-letter topics of its groups."""
+    groups = journal.scenario.sharing_groups(sent.topic)
+    return {sent.topic} | {prefix + it.name for prefix in GROUP_TOPIC_PREFIXES for it in groups}

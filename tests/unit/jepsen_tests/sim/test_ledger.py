@@ -543,6 +543,9 @@ def after_a_forced_switch(story):
         ([Exported("m", "t", b"x")], []),
         ([Exported("m", "t", b"y")], ["exported"]),
         ([Exported("m", "other", b"x")], ["exported"]),
+        ([Exported("m", "t", b"x"), Exported("m", "%DLQ%g", b"x")], []),
+        ([Exported("m", "t", b"x"), Exported("m", "%DLQ%other", b"x")], ["exported"]),
+        ([Exported("m", "%DLQ%g", b"x")], ["stored", "delivered"]),
     ],
 )
 def test_a_message_that_a_forced_switch_loses_must_be_exported_intact(exported, broken):
