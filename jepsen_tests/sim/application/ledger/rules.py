@@ -133,7 +133,15 @@ def _copies_max(journal: Journal, sent: Sent, copies: list[Copy]) -> float:
     if replays and journal.scenario.faults:
         return math.inf  # the client repeats a replay at a failover
     inputs = len(journal.originals(first)) if sent.input_id else 1
-    return max(inputs, sent.copies_max) + len(replays)
+    return max(inputs, sent.copies_max) + len(replays) + _split_switches(journal, sent, copies)
+
+
+def _split_switches(journal: Journal, sent: Sent, copies: list[Copy]) -> int:
+    """Count the forced switches that can keep an output and lose its input's acknowledgement."""
+    inputs = journal.originals(journal.sent[sent.input_id]) if sent.input_id else []
+    if all(it.position.broker_name == copies[0].position.broker_name for it in inputs):
+        return 0
+    return len(journal.find("force-switch", during=(sent.begin_s, copies[-1].seen_s)))
 
 
 def _may_have_moved(journal: Journal, sent: Sent, first: Sent) -> bool:

@@ -555,6 +555,16 @@ def test_a_message_that_a_forced_switch_loses_must_be_exported_intact(exported, 
     assert after_a_forced_switch(story) == broken
 
 
+@pytest.mark.parametrize(("input_on", "is_broken"), [("broker-a", True), ("broker-b", False)])
+def test_a_forced_switch_repeats_only_an_output_in_another_broker_group(input_on, is_broken):
+    story = Story()
+    copy = story.send("m", offset=0)
+    copy.position = copy.position._replace(broker_name=input_on)
+    story.send("m>g", 2.0, offset=1, kind="ack-and-send", input_id="m")
+    story.store("m>g", 2, 6.0)
+    assert ("once" in after_a_forced_switch(story)) == is_broken
+
+
 @pytest.mark.parametrize(("delivered_s", "broken"), [(2.0, ["delivered"]), (4.5, [])])
 def test_a_delivery_of_a_lost_message_does_not_count_for_its_new_copy(delivered_s, broken):
     story = Story()
