@@ -146,7 +146,7 @@ def _stage(
         _stage_generation(found, finished, config, None)
         if until_ms is not None and not ignores_clock_errors:
             with contextlib.closing(_open_log(config)) as log:
-                first_dropped(finished.manifest, log, until_ms)  # refuses a cut dated too early
+                _first_dropped(found, finished, log, until_ms)  # refuses a cut dated too early
         return finished.manifest
     later = (at for at, each in enumerate(found) if each.manifest.taken_ms >= until_ms)
     last = found.index(recorded[0]) if recorded else next(later, len(found))
@@ -236,7 +236,7 @@ def _first_dropped(
     generation: Generation,
     log: CommitLog,
     until_ms: int,
-    ignores_clock_errors: bool,
+    ignores_clock_errors: bool = False,
 ) -> int:
     """Return the first entry to drop from a generation, in view of the one before it."""
     at, manifest = found.index(generation), generation.manifest

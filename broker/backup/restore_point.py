@@ -3,8 +3,9 @@
 Two kinds of evidence place a time in the log. Each backup records the commit index of its own
 time, which is right whatever the clocks said. Between two backups, only the times of the dated
 entries remain. They decide unless the time goes back anywhere from one backup to the next, or
-since the clock first showed the requested time, or one of these backups found that its clock and
-the leader's differed: one clock was wrong then, and nothing shows which.
+since the clock first showed the requested time, or the clock has not yet made up for an earlier
+step back, or one of these backups found that the clocks differed: one clock was wrong then, and
+nothing shows which, or by how much.
 """
 
 from __future__ import annotations
@@ -61,16 +62,18 @@ def first_dropped(
     high = log.last_index if after is None else after.committed.high
     if not ignores_clock_errors:
         start = _first_passing(log, until_ms, min(low, high))
-        earlier = (each for each in records if each.time_ms < until_ms)
+        earlier = [each for each in records if each.time_ms < until_ms]
         first = max(
             (each for each in earlier if each.committed.low <= start), key=_order, default=None
         )
         around = [each for each in dict.fromkeys((first, before, after)) if each is not None]
-        setback_ms, last_ms = _setback(_timeline(log, around, start, max(low, high)))
-        error_ms = max([setback_ms, *(manifest.clock_errors.get(it.time_ms, 0) for it in around)])
-        # Undated entries, such as deletions, may follow the last time.
-        is_after_all = max(last_ms + error_ms + _UNDATED_MS_MAX, manifest.taken_ms) <= until_ms
-        if low > high or (error_ms > SKEW_MAX_MS and not is_after_all):
+        latest = [max(earlier)] if earlier else []
+        error_ms = max(
+            _setback_ms(_timeline(log, around, start, max(low, high))),
+            _arrears_ms(_timeline(log, around + latest, 0, max(low, high)), until_ms),
+            *(manifest.clock_errors.get(each.time_ms, 0) for each in around),
+        )
+        if low > high or error_ms > SKEW_MAX_MS:
             backups_ms = [each.time_ms for each in around]
             raise WrongClockError(_refusal(manifest.broker_name, error_ms, backups_ms))
     return index_after(log, until_ms, min(low, high) + 1, high)
@@ -165,13 +168,22 @@ def _timeline(log: CommitLog, records: list[_Record], low: int, high: int) -> It
     return (at_ms for _, _, at_ms in merge(entries(), backups))
 
 
-def _setback(times: Iterator[int]) -> tuple[int, int]:
-    """Return how far the times go back at most, and the last of them."""
-    setback_ms = newest_ms = at_ms = 0
+def _setback_ms(times: Iterator[int]) -> int:
+    """Return how far the times go back at most."""
+    setback_ms = newest_ms = 0
     for at_ms in times:
         newest_ms = max(newest_ms, at_ms)
         setback_ms = max(setback_ms, newest_ms - at_ms)
-    return setback_ms, at_ms
+    return setback_ms
+
+
+def _arrears_ms(times: Iterator[int], until_ms: int) -> int:
+    """Return how far the last of the times up to `until_ms` lies behind the greatest of them."""
+    newest_ms = last_ms = 0
+    for at_ms in times:
+        if at_ms <= until_ms:
+            newest_ms, last_ms = max(newest_ms, at_ms), at_ms
+    return newest_ms - last_ms
 
 
 def _refusal(broker_name: str, error_ms: int, backups_ms: Sequence[int]) -> str:

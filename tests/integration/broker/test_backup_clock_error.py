@@ -178,10 +178,10 @@ def test_a_cut_that_is_dated_too_early_does_not_stand_for_later_times(tmp_path, 
             cluster.nameserver,
             lambda name: _back_up_group(name, [config], backup),
         )
-        with pytest.raises(WrongClockError):
-            restored_count(cluster, backup, cut_ms + 1)
-        for until_ms in (cut_ms, cut_ms + 2 * HOUR_MS):
-            assert restored_count(cluster, backup, until_ms) == 1
+        for until_ms in (cut_ms + 1, cut_ms + 2 * HOUR_MS):
+            with pytest.raises(WrongClockError):
+                restored_count(cluster, backup, until_ms)
+        assert restored_count(cluster, backup, cut_ms) == 1
 
 
 @pytest.mark.parametrize("later_skew_ms", [600_000, -600_000])
@@ -266,6 +266,26 @@ def test_a_log_is_compared_with_the_archived_backup_before_it(tmp_path, back_up)
             cluster.delete_topic("t")
             producer.send(Message("bulk", b"dates the deletion"))
         cluster._clock.skipped_ms += HOUR_MS
+        back_up(cluster)
+        assert len(generations(tmp_path / "broker-a")) == 2
+        with pytest.raises(WrongClockError):
+            restored_count(cluster, tmp_path / "broker-a", until_ms)
+
+
+def test_a_cut_is_compared_with_the_archived_backup_before_it(tmp_path, back_up):
+    with LocalCluster(1) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.create_topic("bulk", queue_count=1, retention_s=60)
+        back_up(cluster)
+        cluster._clock.skipped_ms -= HOUR_MS
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for _ in range(3):  # the log turns over
+                for _ in range(12):
+                    producer.send(Message("bulk", os.urandom(1 << 20)))
+                cluster.advance(minutes=2)
+        until_ms = moment(cluster) + HOUR_MS
+        cluster.delete_topic("t")
         back_up(cluster)
         assert len(generations(tmp_path / "broker-a")) == 2
         with pytest.raises(WrongClockError):

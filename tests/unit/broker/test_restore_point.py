@@ -117,11 +117,11 @@ def test_a_small_error_omits_no_earlier_entry(log_of: MakeLog) -> None:
     assert last_kept(log_of([900, 1001, 1001, 1001, 1000, 1100]), {}, 1000) == 5
 
 
-def test_a_released_backup_is_refused_only_for_times_that_it_spans(log_of: MakeLog) -> None:
+def test_a_released_backup_is_refused_if_its_log_goes_back(log_of: MakeLog) -> None:
     log = log_of([900, 1400, DELETION, 1100])
     with pytest.raises(WrongClockError, match=r"by at least 300\.0 s.*omit --until"):
         last_kept(log, {}, 1500)
-    assert last_kept(log, {}, 9000) == 4
+    assert last_kept(log, {}, 9000, ignores_clock_errors=True) == 4
 
 
 def test_an_earlier_copys_time_does_not_end_at_a_cut_with_an_earlier_time() -> None:
@@ -134,15 +134,24 @@ def test_an_earlier_copys_time_does_not_end_at_a_cut_with_an_earlier_time() -> N
     [
         pytest.param([900, 1470, DELETION], {500: (3, 3)}, id="the backup's clock is behind"),
         pytest.param([900, 1300, 1000, DELETION, 1250], {950: (1, 1)}, id="set back"),
+        pytest.param([1300, 900, DELETION, 950], {1000: (4, 4)}, id="set back before the backup"),
+        pytest.param([900, DELETION], {1300: (0, 0), 1000: (2, 2)}, id="backups in reverse"),
     ],
 )
+@pytest.mark.parametrize("until_s", [1500, 9000])
 def test_a_time_after_all_others_may_precede_a_deletion(
-    log_of: MakeLog, times: list[int | None], copies: Copies
+    log_of: MakeLog, times: list[int | None], copies: Copies, until_s: int
 ) -> None:
-    log = log_of(times)
+    """An outage hides a part of a step back, so no time is certain to follow the log's end."""
+    with pytest.raises(WrongClockError):
+        last_kept(log_of(times), copies, until_s)
+
+
+def test_a_time_that_a_corrected_clock_has_skipped_is_refused(log_of: MakeLog) -> None:
+    log, copies = log_of([1300, 900, DELETION, 950, 1900, 2100]), {1000: (4, 4), 2000: (5, 5)}
     with pytest.raises(WrongClockError):
         last_kept(log, copies, 1500)
-    assert last_kept(log, copies, 9000) == len(times)
+    assert last_kept(log, copies, 1950) == 5
 
 
 @pytest.mark.parametrize("later", [{}, {2000: (7, 7)}], ids=["last backup", "between backups"])
