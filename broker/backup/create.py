@@ -125,7 +125,7 @@ def take_backup(
         commit_term: That entry's term.
         earlier_index: An entry that was committed before `taken_ms`. A restore to that time
             includes it, whatever the times in the log say.
-        clock_error_ms: How far the leader's clock differs at least from that of `taken_ms`.
+        clock_error_ms: How far the replicas' clocks differ at least from that of `taken_ms`.
         is_retention_known: Whether `config` has the retention in force. If not, nothing expires.
         progress: Called after each segment.
 

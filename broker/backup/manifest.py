@@ -87,7 +87,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         earlier_cuts: The index of each earlier cut within this log, by its time.
         copies: The commit index at the start of each copy within this log, by its time. A run
             that ends at a cut records only the cut.
-        clock_errors: How far the leader's clock differed at least from the time of a copy or a
+        clock_errors: How far the replicas' clocks differed at least from the time of a copy or a
             cut, by that time. Only differences above `SKEW_MAX_MS` are listed.
         known_groups, known_ms: The cluster's broker groups at the latest finished run; its time.
         retired_ms: The time of the first backup of the cluster that records this one's retirement.

@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
+from statistics import median_high
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -133,9 +134,8 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
     # The commit index at `taken_ms` lies between the two that are read around it.
     earlier_index = _committed_index(replicas)
     taken_ms = int(time.time() * 1000)
-    settings, leader = _source(name, replicas, preferred)
-    leader_ms = int(leader.get("wallClockMs", taken_ms))  # read between `taken_ms` and now
-    clock_error_ms = max(0, taken_ms - leader_ms, leader_ms - int(time.time() * 1000))
+    settings, leader, running = _source(name, replicas, preferred)
+    clock_error_ms = _clock_error_ms(leader, running, taken_ms, int(time.time() * 1000))
     commit_index = int(leader["commitIndex"])
     with Admin(nameserver=";".join(settings.nameservers)) as admin:
         members = admin.replicas(name)
@@ -154,6 +154,21 @@ def _back_up_group(name: str, replicas: list[BrokerConfig], target: Path) -> Man
         is_retention_known=live is not None,
         progress=_Progress(name),
     )
+
+
+def _clock_error_ms(
+    leader: Mapping[str, str], running: Mapping[str, Mapping[str, str]], start_ms: int, end_ms: int
+) -> int:
+    """Return how far this host's clock differs at least from the leader's, or from half of all.
+
+    The replicas' clocks were read between the two times. The leader's may be this host's own.
+    """
+
+    def error_ms(table: Mapping[str, str]) -> int:
+        read_ms = int(table.get("wallClockMs", start_ms))
+        return max(0, start_ms - read_ms, read_ms - end_ms)
+
+    return max(error_ms(leader), median_high(map(error_ms, running.values())))
 
 
 def _with_live_retention(settings: BrokerConfig) -> BrokerConfig | None:
@@ -512,8 +527,8 @@ def _committed_index(here: list[BrokerConfig]) -> int:
 
 def _source(
     name: str, here: list[BrokerConfig], earlier: str
-) -> tuple[BrokerConfig, dict[str, str]]:
-    """Return the replica to back up and the leader's runtime information.
+) -> tuple[BrokerConfig, dict[str, str], dict[str, dict[str, str]]]:
+    """Return the replica to back up, and the runtime information of the leader and of all.
 
     Prefer the replica of the previous backup, so that the copy is incremental, then the leader.
     """
@@ -537,7 +552,7 @@ def _source(
         )
     wanted = (earlier, leader.get("replicaId"))
     chosen = next((s for each in wanted for s in mine if s.replica_id == each), mine[0])
-    return chosen, leader
+    return chosen, leader, running
 
 
 def _check_leadership(

@@ -65,7 +65,7 @@ def _run(
         error_ms = max(errors.get(at_ms, 0) for at_ms in times[name])
         if error_ms:
             print_notice(
-                f"the clocks of this host and of the leader of {name} differ by at least "
+                f"the clocks of this host and of the replicas of {name} differ by at least "
                 f"{error_ms / 1000:.1f} s: `restore --until` will refuse the times around this "
                 "backup, except the printed one"
             )

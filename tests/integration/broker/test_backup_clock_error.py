@@ -107,7 +107,7 @@ def test_a_first_backup_records_that_the_leaders_clock_is_behind(tmp_path, back_
         until_ms = moment(cluster) + HOUR_MS
         cluster.delete_topic("t")
         back_up(cluster, HOUR_MS)
-        assert "leader of broker-a differ by at least" in capsys.readouterr().err
+        assert "replicas of broker-a differ by at least" in capsys.readouterr().err
         with pytest.raises(WrongClockError):
             restored_count(cluster, tmp_path / "broker-a", until_ms)
 

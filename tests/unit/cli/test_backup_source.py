@@ -45,7 +45,7 @@ def running(monkeypatch):
 
 
 def source(earlier):
-    chosen, leader = backup._source("g", [settings(name) for name in "abc"], earlier)
+    chosen, leader, _ = backup._source("g", [settings(name) for name in "abc"], earlier)
     assert leader["commitIndex"] == "7"
     return chosen.replica_id
 
@@ -144,6 +144,18 @@ def test_the_reported_time_lies_between_two_commit_indexes(running, back_up, mon
     taken = back_up()
     assert taken["taken_ms"] == 1_000_000
     assert (taken["earlier_index"], taken["commit_index"], taken["commit_term"]) == (6, 7, 1)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "error_ms"), [("", 0), ("c", 0), ("a", 5000), ("bc", 5000), ("abc", 5000)]
+)
+def test_the_hosts_clock_is_compared_with_the_leaders_and_the_majoritys(
+    running, back_up, monkeypatch, wrong, error_ms
+):
+    for name, table in running.items():
+        table["wallClockMs"] = str(1_000_000 + 5000 * (name in wrong))
+    monkeypatch.setattr(backup, "time", SimpleNamespace(time=lambda: 1000.0, monotonic=lambda: 0))
+    assert back_up()["clock_error_ms"] == error_ms
 
 
 def test_the_earlier_commit_index_is_asked_of_the_leader_alone(running, monkeypatch):
