@@ -238,11 +238,11 @@ def _first_dropped(
     until_ms: int,
     ignores_clock_errors: bool = False,
 ) -> int:
-    """Return the first entry to drop from a generation, in view of the one before it."""
+    """Return the first entry to drop from a generation, in view of those before it."""
     at, manifest = found.index(generation), generation.manifest
     previous = found[at - 1].manifest if at else None
-    if previous is not None:
-        manifest = with_earlier_records(manifest, previous, until_ms)
+    for earlier in reversed(found[:at]):
+        manifest = with_earlier_records(manifest, earlier.manifest, until_ms)
     low = first_dropped(manifest, log, until_ms, ignores_clock_errors=ignores_clock_errors)
     if previous is not None and until_ms > previous.taken_ms:
         check_history(manifest, previous, log, low)

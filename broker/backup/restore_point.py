@@ -99,7 +99,7 @@ def check_generations(manifests: Sequence[Manifest], until_ms: int) -> None:
 
 
 def with_earlier_records(manifest: Manifest, previous: Manifest, until_ms: int) -> Manifest:
-    """Add the previous generation's records that precede both a generation's log and a time."""
+    """Add an earlier generation's records that precede both a generation's log and a time."""
     if _restore_id(previous) != _restore_id(manifest):
         return manifest  # the indexes are of another history
     earlier = {

@@ -272,7 +272,7 @@ def test_a_log_is_compared_with_the_archived_backup_before_it(tmp_path, back_up)
             restored_count(cluster, tmp_path / "broker-a", until_ms)
 
 
-def test_a_cut_is_compared_with_the_archived_backup_before_it(tmp_path, back_up):
+def test_a_cut_is_compared_with_all_archived_backups(tmp_path, back_up):
     with LocalCluster(1) as cluster:
         cluster.create_topic("t", queue_count=1)
         with Admin(nameserver=cluster.nameserver) as admin:
@@ -287,9 +287,12 @@ def test_a_cut_is_compared_with_the_archived_backup_before_it(tmp_path, back_up)
         until_ms = moment(cluster) + HOUR_MS
         cluster.delete_topic("t")
         back_up(cluster)
-        assert len(generations(tmp_path / "broker-a")) == 2
+        backup = tmp_path / "broker-a"
+        archive(backup, generations(backup)[-1].manifest)
+        back_up(cluster)
+        assert len(generations(backup)) == 3
         with pytest.raises(WrongClockError):
-            restored_count(cluster, tmp_path / "broker-a", until_ms)
+            restored_count(cluster, backup, until_ms)
 
 
 def test_a_restored_cluster_does_not_stand_for_the_former_ones_times(tmp_path, back_up):
