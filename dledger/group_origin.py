@@ -62,12 +62,15 @@ class ForcedSwitch(msgspec.Struct, frozen=True, rename="camel"):
         physical_offset: The physical offset after its last entry.
         directories: The directory IDs that the replica knew. They tell this broker group from one
             that was created again under the same name.
+        unsure_bytes: The size of its entries after `kept.commit_index`. The former generation may
+            have overwritten these.
     """
 
     at_ms: int
     kept: LogPosition
     physical_offset: int
     directories: tuple[str, ...]
+    unsure_bytes: int = 0
 
 
 class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):

@@ -74,7 +74,7 @@ class LostMessages:
         self._broker_name = broker_name
         self.first_index = first_lost_index(log, switches)
         # Retention may have deleted lost entries, after moving the messages that had to stay.
-        self._deleted = range(min(each.physical_offset for each in switches), log.offset_min)
+        self._deleted = range(min(map(self._first_lost_offset, switches)), log.offset_min)
         self._moved: set[int] = set()
         self._prepared: dict[int, LostMessage] = {}  # by the queue offset of the half message
 
@@ -89,6 +89,11 @@ class LostMessages:
         for entries in self._entries():
             yield [lost for entry in entries for lost in self._in_entry(entry.body)]
         yield list(self._prepared.values())
+
+    def _first_lost_offset(self, switch: ForcedSwitch) -> int:
+        """Return the lowest physical offset at which a deleted entry can be a lost one."""
+        may_differ = self.first_index <= min(switch.kept.index, self._log.first_index - 1)
+        return switch.physical_offset - (switch.unsure_bytes if may_differ else 0)
 
     def _entries(self) -> Iterator[Sequence[LogEntry]]:
         index = max(self.first_index, self._log.first_index)

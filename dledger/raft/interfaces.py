@@ -70,6 +70,10 @@ class LogStorage(Protocol):
         """Physical offset at which the next record will begin."""
         ...
 
+    def offset_of(self, index: int) -> int:
+        """Return the physical offset of an entry that is in the log."""
+        ...
+
     @property
     def term(self) -> int:
         """The durable current term."""

@@ -348,7 +348,9 @@ class Membership:
             StoreError: Nothing has changed.
         """
         directories = tuple(sorted(self._directories()))
-        switch = ForcedSwitch(now_ms, kept, self._log.offset_end, directories)
+        end = self._log.offset_end
+        sure = self._log.offset_of(kept.commit_index + 1) if kept.commit_index < kept.index else end
+        switch = ForcedSwitch(now_ms, kept, end, directories, end - sure)
         self._set_origin((self._stored.origin or GroupOrigin()).with_switch(switch))
 
     def follow(self, origin: GroupOrigin, position: LogPosition) -> bool:

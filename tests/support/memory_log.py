@@ -54,6 +54,10 @@ class MemoryLog:
     def last_term(self) -> int:
         return self.entries[-1].term if self.entries else 0
 
+    def offset_of(self, index: int) -> int:
+        later = self.entries[index - self.first_index :]
+        return self.offset_end - sum(len(item.record) for item in later)
+
     def term_at(self, index: int) -> int | None:
         held = self.first_index <= index <= self.last_index
         return self.entries[index - self.first_index].term if held else None

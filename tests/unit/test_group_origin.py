@@ -20,7 +20,7 @@ KEPT = LogPosition(term=5, index=100, commit_index=90)
 
 
 def switched(origin, at_ms, kept=KEPT, directories=("d",)):
-    return origin.with_switch(ForcedSwitch(at_ms, kept, 0, directories))
+    return origin.with_switch(ForcedSwitch(at_ms, kept, 1 << 50, directories, 1 << 40))
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ def test_the_largest_origin_fits_into_a_hello_and_a_refusal():
         origin=origin,
     )
     assert len(hello.encode()) < HELLO_BYTES_MAX
-    assert len(encode_origin(origin)) < HELLO_BYTES_MAX - 1000
+    assert len(encode_origin(origin)) < HELLO_BYTES_MAX - 900
     assert decode_origin(encode_origin(origin)) == origin
     assert decode_origin("{") is None
 

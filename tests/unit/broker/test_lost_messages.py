@@ -100,6 +100,14 @@ def test_a_moved_message_is_exported_once_if_its_lost_original_was_deleted():
     assert [each.message.body for batch in lost.batches() for each in batch] == [b"100", b"499"]
 
 
+@pytest.mark.parametrize(("term", "bodies"), [(2, [b"300"]), (3, [b"100", b"300"])])
+def test_a_moved_message_is_exported_if_it_may_have_overwritten_a_kept_entry(term, bodies):
+    log = Log([(term, moved(99, 100, 300))], first_index=50, offset_min=500)
+    forced = ForcedSwitch(1, LogPosition(2, 12, 10), 300, (), unsure_bytes=200)
+    lost = LostMessages(log, [forced], "broker-a")
+    assert [each.message.body for batch in lost.batches() for each in batch] == bodies
+
+
 def test_moved_messages_are_exported_in_the_order_of_their_queue():
     log = Log([(2, moved(300, 301)), (2, moved(100, 400))], first_index=50, offset_min=500)
     lost = LostMessages(log, [switch(2, 10, 10, physical_offset=100)], "broker-a")

@@ -242,3 +242,22 @@ def test_a_snapshot_of_the_former_generation_is_not_installed_after_a_forced_swi
         await group.stop()
 
     run_virtual(main())
+
+
+def test_a_forced_switch_records_the_size_of_the_entries_that_may_be_uncommitted():
+    async def main():
+        group = await started()
+        leader = await group.serving_leader()
+        for name in {*EAST} - {leader.replica_id}:
+            group.crash(name)
+        log = group.logs["r3"]
+        committed_end = log.offset_end
+        leader.propose(b"\x10uncommitted", lambda _result, _error: None)
+        await asyncio.sleep(5)
+        force(group, "r3", ["r3"])
+        [switch] = group.nodes["r3"].identity.origin.switches
+        assert switch.physical_offset - switch.unsure_bytes <= committed_end
+        assert committed_end < switch.physical_offset
+        await group.stop()
+
+    run_virtual(main())
