@@ -420,7 +420,7 @@ class Broker:
         try:
             with contextlib.ExitStack() as stack:
                 stack.callback(stores.close, clean=False)
-                await export_lost(config, stores.log, superseded, self._clock.wall_ms())
+                await export_lost(config, stores, superseded, self._clock.wall_ms())
                 joining = await readmission(config, superseded, client)
                 begin_rejoining(config.data_directory, joining)
         finally:

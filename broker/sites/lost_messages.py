@@ -22,13 +22,19 @@ from broker.replicated.move_command import decode_move
 from broker.replicated.pop_commands import attached_ack_count
 from broker.replicated.state_machine import Buffer
 from broker.replicated.timer_commands import decode_timer_move, messages_of, timer_keys_of
-from broker.replicated.transaction_table import HALF_TOPIC, attached_end_offset
+from broker.replicated.transaction_table import (
+    HALF_TOPIC,
+    attached_end_offset,
+    kept_message,
+    transactions_before,
+)
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger.errors import DLedgerError
 from dledger.group_origin import ForcedSwitch
 from dledger.message import Property, ReceivedMessage, decode_stored, stored_physical_offset
 from dledger.raft.interfaces import LogEntry
 from store.state import keys
+from store.state.feature_tables import RowReader
 from store.state.timer_rows import TIMER_KEY
 
 _STEP_ENTRIES: Final = 1000
@@ -69,8 +75,12 @@ def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
 class LostMessages:
     """A reader of the lost messages, each queue's in order."""
 
-    def __init__(self, log: LogView, switches: list[ForcedSwitch], broker_name: str) -> None:
+    def __init__(
+        self, log: LogView, rows: RowReader, switches: list[ForcedSwitch], broker_name: str
+    ) -> None:
+        """`rows` may be of any state from which the log can be replayed."""
         self._log = log
+        self._rows = rows
         self._broker_name = broker_name
         self.first_index = first_lost_index(log, switches)
         # Retention may have deleted lost entries, after moving the messages that had to stay.
@@ -85,6 +95,7 @@ class LostMessages:
             StoreError: The log cannot be read.
         """
         if self._deleted:
+            yield from self._preserved_batches()
             yield from self._moved_batches()
         for entries in self._entries():
             yield [lost for entry in entries for lost in self._in_entry(entry.body)]
@@ -100,6 +111,14 @@ class LostMessages:
         while entries := self._log.read_entries(index, _STEP_ENTRIES, _STEP_BYTES):
             index += len(entries)
             yield entries
+
+    def _preserved_batches(self) -> Iterator[list[LostMessage]]:
+        """Note the state's copies of half messages, which outlive the entries that made them."""
+        rows, start, end = self._rows, 0, self._deleted.stop
+        while halves := transactions_before(rows, end, start=start, limit=_STEP_ENTRIES):
+            copies = filter(None, (kept_message(rows, half_offset) for half_offset, _ in halves))
+            yield [lost for stored in copies for lost in self._if_deleted(stored, 0)]
+            start = halves[-1][0] + 1
 
     def _moved_batches(self) -> Iterator[list[LostMessage]]:
         """Yield the moved messages whose originals were deleted, each queue's in its order.

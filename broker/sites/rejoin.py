@@ -14,7 +14,7 @@ from typing import Final
 
 from broker.config import BrokerConfig
 from broker.disk.join_marker import Joining
-from broker.interfaces import LogView
+from broker.disk.stores import Stores
 from broker.sites.export import export, export_directory
 from broker.sites.lost_messages import LostMessages
 from dledger.codes import RequestCode, ResponseCode
@@ -34,7 +34,7 @@ _ROUNDS_PER_WARNING: Final = 20
 
 
 async def export_lost(
-    config: BrokerConfig, log: LogView, superseded: Superseded, now_ms: int
+    config: BrokerConfig, stores: Stores, superseded: Superseded, now_ms: int
 ) -> None:
     """Export the messages that the new generation lacks, unless that is done.
 
@@ -44,7 +44,8 @@ async def export_lost(
     directory = export_directory(config.data_directory, superseded.switched_ms)
     if directory.exists():
         return
-    lost = LostMessages(log, superseded.switches, config.broker_name)
+    log = stores.log
+    lost = LostMessages(log, stores.store.rows, superseded.switches, config.broker_name)
     count = await export(lost, directory, now_ms)
     logger.warning(
         "exported the messages that a forced switch lost: count=%d first_index=%d directory=%s",

@@ -42,3 +42,24 @@ def test_delivered_messages_and_open_transactions_outlive_their_deleted_original
         bring_back(cluster)
         assert sorted(line["body"] for line in exported(cluster)) == ["delivered", "waiting"]
         assert [line["body"] for line in exported(cluster, "prepared/t")] == ["open"]
+
+
+def test_an_open_transaction_outlives_the_entry_that_preserved_it():
+    with LocalCluster(replicas=1, sites=["east", "west"], settings=SETTINGS) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.create_topic("brief", queue_count=1, retention_s=60)
+        with TransactionProducer("tx", checker=unknown, nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"kept"), unknown)
+            cut_off_west(cluster)
+            producer.send(Message("t", b"lost"), unknown)
+        for _ in range(2):
+            newest = max((cluster._home.path / "broker-a-0" / "log").glob("*[0-9]"))
+            with Producer("p", nameserver=cluster.nameserver) as producer:
+                for _ in range(24):
+                    producer.send(Message("brief", os.urandom(100_000)))
+            cluster.advance(seconds=70)
+            wait_until(lambda newest=newest: not newest.exists())
+        lose_east(cluster)
+        bring_back(cluster)
+        assert [line["body"] for line in exported(cluster, "prepared/t")] == ["lost"]

@@ -22,6 +22,7 @@ from store.state.keys import UNIT
 from store.state.timer_rows import timer_key
 
 NO_OP = b"\x01"
+NO_ROWS = SimpleNamespace(scan=lambda *_arguments, **_options: [])
 
 
 class Log:
@@ -90,13 +91,13 @@ def delivered(original):
 
 def test_a_delivery_is_exported_only_if_its_lost_original_was_deleted():
     log = Log([(2, delivered(at)) for at in (99, 100, 500)], first_index=50, offset_min=500)
-    lost = LostMessages(log, [switch(2, 10, 10, physical_offset=100)], "broker-a")
+    lost = LostMessages(log, NO_ROWS, [switch(2, 10, 10, physical_offset=100)], "broker-a")
     assert [each.message.body for batch in lost.batches() for each in batch] == [b"100"]
 
 
 def test_a_moved_message_is_exported_once_if_its_lost_original_was_deleted():
     log = Log([(2, moved(99, 100, 499)), (2, moved(100, 500))], first_index=50, offset_min=500)
-    lost = LostMessages(log, [switch(2, 10, 10, physical_offset=100)], "broker-a")
+    lost = LostMessages(log, NO_ROWS, [switch(2, 10, 10, physical_offset=100)], "broker-a")
     assert [each.message.body for batch in lost.batches() for each in batch] == [b"100", b"499"]
 
 
@@ -104,13 +105,13 @@ def test_a_moved_message_is_exported_once_if_its_lost_original_was_deleted():
 def test_a_moved_message_is_exported_if_it_may_have_overwritten_a_kept_entry(term, bodies):
     log = Log([(term, moved(99, 100, 300))], first_index=50, offset_min=500)
     forced = ForcedSwitch(1, LogPosition(2, 12, 10), 300, (), unsure_bytes=200)
-    lost = LostMessages(log, [forced], "broker-a")
+    lost = LostMessages(log, NO_ROWS, [forced], "broker-a")
     assert [each.message.body for batch in lost.batches() for each in batch] == bodies
 
 
 def test_moved_messages_are_exported_in_the_order_of_their_queue():
     log = Log([(2, moved(300, 301)), (2, moved(100, 400))], first_index=50, offset_min=500)
-    lost = LostMessages(log, [switch(2, 10, 10, physical_offset=100)], "broker-a")
+    lost = LostMessages(log, NO_ROWS, [switch(2, 10, 10, physical_offset=100)], "broker-a")
     bodies = [each.message.body for batch in lost.batches() for each in batch]
     assert bodies == [b"100", b"300", b"301", b"400"]
 

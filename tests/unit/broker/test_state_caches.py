@@ -129,6 +129,7 @@ KEPT = {
         "compares the topic with the stored one each time",
         "_destinations",
     ),
+    "sites/lost_messages.py:LostMessages": ("one export, before Raft starts", None),
     "topics/deletion_cleanup.py:DeletionCleanup": ("looks the names up again", "_groups _topics"),
     "topics/queue_changes.py:TopicChanges": (LEADER_ONLY, None),
     "transactions/service.py:TransactionService": (LEADER_ONLY, None),
