@@ -501,11 +501,9 @@ def attached_ack(ack: Ack) -> AttachedCommand:
     return AttachedCommand(ATTACHED_ACK, _encode_ack(ack))
 
 
-def attached_ack_count(attached: DecodedAttachedCommand) -> int:
-    """Return the number of copies that an `attached_ack` is stored with; 0 for other commands."""
-    if attached.kind != ATTACHED_ACK:
-        return 0
-    return unpack_bits(_decode_ack(attached.payload).bits).bit_count()
+def ack_of_copies(attached: DecodedAttachedCommand) -> Ack | None:
+    """Return the acknowledgement in an `attached_ack`; None for other commands."""
+    return _decode_ack(attached.payload) if attached.kind == ATTACHED_ACK else None
 
 
 def attached_final_ack(ack: Ack) -> AttachedCommand:

@@ -3,23 +3,25 @@
 Deliveries of delayed messages are left out, as are copies whose entry also acknowledges the
 original, such as routed tasks. Their originals are either lost too, or are processed again in the
 new generation. Other retries and dead letters may have their originals in another broker group.
-If retention has deleted a lost original, its moved, preserved or delivered copy takes its place.
+If retention has deleted a lost original, a copy of it takes its place.
 """
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 
 from broker.interfaces import LogView
-from broker.replicated.attached_commands import decode_attached
+from broker.replicated.attached_commands import DecodedAttachedCommand, decode_attached
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.messages_command import decode_messages
 from broker.replicated.move_command import decode_move
-from broker.replicated.pop_commands import attached_ack_count
+from broker.replicated.pop_commands import ack_of_copies
+from broker.replicated.pop_table import offsets_of, unpack_bits
 from broker.replicated.state_machine import Buffer
 from broker.replicated.timer_commands import decode_timer_move, messages_of, timer_keys_of
 from broker.replicated.transaction_table import (
@@ -86,6 +88,7 @@ class LostMessages:
         # Retention may have deleted lost entries, after moving the messages that had to stay.
         self._deleted = range(min(map(self._first_lost_offset, switches)), log.offset_min)
         self._moved: set[int] = set()
+        self._first_read: dict[tuple[str, int], int] = {}  # queue offsets, by topic and queue ID
         self._prepared: dict[int, LostMessage] = {}  # by the queue offset of the half message
 
     def batches(self) -> Iterator[list[LostMessage]]:
@@ -144,9 +147,7 @@ class LostMessages:
                 yield from self._stored(body, {})
             case CommandType.MESSAGES_WITH_COMMANDS:
                 attachments, messages = decode_attached(body)
-                copies = {
-                    it.physical_offset: n for it in attachments if (n := attached_ack_count(it))
-                }
+                copies = {it.physical_offset: n for it in attachments if (n := self._spare(it))}
                 yield from self._stored(messages, copies)
                 self._end(map(attached_end_offset, attachments))
             case CommandType.END_HALF_MESSAGES:
@@ -163,6 +164,16 @@ class LostMessages:
                 if any(map(self._is_missing, originals)) and (delivered := messages_of(body)):
                     yield from self._stored(delivered, {})
 
+    def _spare(self, attached: DecodedAttachedCommand) -> int:
+        """Return the number of copies that a command is stored with, if their originals suffice."""
+        if (ack := ack_of_copies(attached)) is None:
+            return 0
+        originals = list(offsets_of(ack.key.start, unpack_bits(ack.bits)))
+        first_read = self._first_read.get((ack.topic, ack.queue_id), math.inf)
+        # A queue offset does not show whether an original that was not read is kept or deleted.
+        may_be_deleted = self._deleted and any(offset < first_read for offset in originals)
+        return 0 if may_be_deleted else len(originals)
+
     def _stored(self, body: Buffer, copies: dict[int, int]) -> Iterator[LostMessage]:
         """Yield the messages of a MESSAGES command, but not `copies`: counts by physical offset."""
         command, at, skipped = decode_messages(body), 0, 0
@@ -172,7 +183,11 @@ class LostMessages:
                 if skipped:
                     skipped -= 1
                 else:
-                    yield from self._decoded(command.messages[at : at + size], tag_hash)
+                    for lost in self._decoded(command.messages[at : at + size], tag_hash):
+                        if not lost.due_ms:
+                            queue = lost.message.topic, lost.message.queue_id
+                            self._first_read.setdefault(queue, lost.message.queue_offset)
+                        yield lost
                 at += size
 
     def _is_missing(self, original: int) -> bool:

@@ -2,13 +2,17 @@
 
 import os
 
+from kombu import Connection, Exchange, Queue
+
 from dledger import Admin, Message, Producer, TransactionProducer, TransactionState
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import (
     bring_back,
     cut_off_west,
     exported,
     lose_east,
+    read,
 )
 from tests.support.waiting import wait_until
 
@@ -63,3 +67,26 @@ def test_an_open_transaction_outlives_the_entry_that_preserved_it():
         lose_east(cluster)
         bring_back(cluster)
         assert [line["body"] for line in exported(cluster, "prepared/t")] == ["lost"]
+
+
+def test_a_routed_task_is_exported_from_its_queue_if_its_original_was_deleted():
+    shop = Exchange("shop", "topic")
+    with LocalCluster(replicas=1, sites=["east", "west"], settings=SETTINGS) as cluster:
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.create_topic("mail", queue_count=1, retention_s=30 * 86_400)
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            Queue("mail", shop, "invoice")(connection).declare()
+            cut_off_west(cluster)
+            # The task and its copy do not fit into one segment.
+            connection.Producer().publish(os.urandom(600_000), "invoice", exchange=shop)
+            wait_until(lambda: len(read(cluster, "mail")) == 1)
+            cluster.advance(days=4)
+            oldest = cluster._home.path / "broker-a-0" / "log" / f"{0:020d}"
+            wait_until(lambda: not oldest.exists())
+            connection.Producer().publish("task", "invoice", exchange=shop)
+        CLUSTER_CLIENTS.close()
+        wait_until(lambda: len(read(cluster, "mail")) == 2)
+        lose_east(cluster)
+        bring_back(cluster)
+        assert [line["queue_offset"] for line in exported(cluster, "mail")] == [0]
+        assert len(exported(cluster, "shop%exchange")) == 1
