@@ -7,15 +7,17 @@ apply to the new generation, so a consumer that skips one of its messages is sti
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
-from dledger.codes import GROUP_TOPIC_PREFIXES
-from jepsen_tests.sim.application.ledger.journal import Delivery, Journal, Sent
+from jepsen_tests.sim.application.ledger.journal import DEAD_LETTERS, Delivery, Journal, Sent
 from jepsen_tests.sim.application.ledger.outcomes import may_be_past_retention
+
+_GROUP_TOPIC_PREFIXES: Final = ("%RETRY%", DEAD_LETTERS)
 
 
 def void_lost(journal: Journal) -> None:
     """Void what only a former generation has stored or delivered. Call it after a census."""
-    originals = (it for it in journal.exported if not it.topic.startswith(GROUP_TOPIC_PREFIXES))
+    originals = (it for it in journal.exported if not it.topic.startswith(_GROUP_TOPIC_PREFIXES))
     exported = {each.id for each in originals}
     for sent in journal.sent.values():
         is_missing = sent.status == "acknowledged" and not journal.originals(sent)
@@ -63,4 +65,4 @@ def exports(journal: Journal) -> Iterator[str]:
 def _topics(journal: Journal, sent: Sent) -> set[str]:
     """Return the topic of a message, and the retry and dead-letter topics of its groups."""
     groups = journal.scenario.sharing_groups(sent.topic)
-    return {sent.topic} | {prefix + it.name for prefix in GROUP_TOPIC_PREFIXES for it in groups}
+    return {sent.topic} | {prefix + it.name for prefix in _GROUP_TOPIC_PREFIXES for it in groups}
