@@ -166,6 +166,7 @@ class Engine(SyncObjAdapter):
         self._targets: dict[str, Peer] = {}  # peers in the current configuration
         self._incarnations: dict[str, int] = {}
         self._standbys: frozenset[str] = frozenset()
+        self._is_standby = False
         self._standbys_due_at = 0.0
         self._standbys_index = 0  # standbys may receive entries up to here
         self._deferred = DeferredFollowers(config, self._voters_outside_quorum)
@@ -418,26 +419,25 @@ class Engine(SyncObjAdapter):
 
     def responsive_followers(self) -> list[Progress]:
         """Return the progress of the voters and learners that responded recently. Leader only."""
-        response_times = self.last_response_time
-        since = self._time.now - self._config.election_timeout_max_ms / 1000
-        return [
-            self._progress[name]
-            for name, peer in self._targets.items()
-            if peer in self.connected_peers
-            and response_times[peer] > since
-            and name not in self._standbys
-        ]
+        names = self._responded_within(self._config.election_timeout_max_ms)
+        return [self._progress[name] for name in names if name not in self._standbys]
 
     def able_followers(self) -> set[str]:
         """Return the followers that respond, and can store and apply entries. Leader only."""
-        since = self._time.now - self._config.check_quorum_ms / 1000
         return {
             name
-            for name, peer in self._targets.items()
-            if peer in self.connected_peers
-            and self.last_response_time[peer] > since
-            and not (self._progress[name].is_full or self._progress[name].is_blocked)
+            for name in self._responded_within(self._config.check_quorum_ms)
+            if not (self._progress[name].is_full or self._progress[name].is_blocked)
         }
+
+    def _responded_within(self, duration_ms: float) -> list[str]:
+        """Return the connected followers that have responded recently."""
+        response_times, since = self.last_response_time, self._time.now - duration_ms / 1000
+        return [
+            name
+            for name, peer in self._targets.items()
+            if peer in self.connected_peers and response_times[peer] > since
+        ]
 
     def full_replicas(self) -> list[str]:
         """Return the replicas whose full disks prevent a quorum, usually none. Leader only.
@@ -784,6 +784,8 @@ class Engine(SyncObjAdapter):
         """Return the index after which no append to a follower may begin now."""
         if peer_id not in self._standbys:
             return self._deferred.limit(peer_id, self._log.last_index)
+        if self._progress[peer_id].is_held_back:
+            return 0
         # With its uncommitted demotion, a voter would neither campaign nor vote for shorter logs.
         return min(self._standbys_index, self._log.last_index) if self.is_settled() else 0
 
@@ -876,6 +878,7 @@ class Engine(SyncObjAdapter):
         now = self._time.now
         progress.is_full = message.get("full", False)
         progress.is_blocked = message.get("blocked", False)
+        progress.is_copying = message.get("copying", False)
         progress.applied = message.get("applied", progress.applied)
         self._record_response(node, message["round"], now)
         if message["success"]:
@@ -1126,6 +1129,8 @@ class Engine(SyncObjAdapter):
             response["full"] = True
         if self._unblock_by < float("inf") and self.unapplied() > 0:
             response["blocked"] = True
+        if self._is_standby and not self.position().is_usable:
+            response["copying"] = True
         if self._apply_barrier_index:
             response["applied"] = self.last_applied
         self._host.send(node.id, response)
@@ -1320,13 +1325,18 @@ class Engine(SyncObjAdapter):
 
     def _needs_snapshot(self, node: Peer, next_index: int) -> bool:
         """Start a snapshot transfer if `next_index` was compacted. Return whether one started."""
-        first = self._log.first_index
+        first, progress = self._log.first_index, self._progress[node.id]
+        progress.is_held_back = False
         if next_index > first or first == 1:
             return False
-        if next_index > self._progress[node.id].probed_first_index:
+        if next_index > progress.probed_first_index:
             # Probe first: a follower that has the first entry needs no snapshot. A failed probe of
             # an earlier first entry also counts, because on a slow link compaction can outpace the
             # responses.
+            self._probe_first_index(node)
+            return False
+        if self._is_last_usable_standby(node.id):
+            progress.is_held_back = True
             self._probe_first_index(node)
             return False
         reader = self._host.open_snapshot(node.id)
@@ -1349,6 +1359,21 @@ class Engine(SyncObjAdapter):
         self._drop_outgoing(node.id)
         self._outgoing[node.id] = OutgoingSnapshot(reader, self._time.now)
         return True
+
+    def _is_last_usable_standby(self, peer_id: str) -> bool:
+        """Return whether a standby must keep its outdated log until another one has caught up.
+
+        A snapshot replaces the log. If all standbys took one at once, no switch could be forced.
+        """
+        if peer_id not in self._standbys or self._progress[peer_id].is_copying:
+            return False
+        others = {
+            name: self._progress[name]
+            for name in self._standbys - {peer_id}
+            if self._targets[name] in self.connected_peers
+        }
+        is_last = all(it.is_copying or name in self._outgoing for name, it in others.items())
+        return is_last and any(not (it.is_full or it.is_blocked) for it in others.values())
 
     def _pump_snapshot(self, node: Peer, *, heartbeat: bool = False) -> None:
         """Send snapshot pieces to a follower, up to `PIECES_IN_FLIGHT` unacknowledged."""
@@ -1442,6 +1467,7 @@ class Engine(SyncObjAdapter):
             # The follower now durably holds the entry that was sent with `snapshot_end`.
             logger.info("a follower has installed the leader's snapshot: follower=%s", node.id)
             self._drop_outgoing(node.id)
+            progress.is_copying = True
             progress.restart(now)
             progress.confirmed(message["first_index"], now)
             self.next_index[node] = message["first_index"] + 1
@@ -1714,6 +1740,7 @@ class Engine(SyncObjAdapter):
         self.other_voters = voting_peers | self._replaced_voters(current)
         self.learners = {p for i, p in self._targets.items() if i not in voters}
         self._standbys = frozenset(current.standbys).intersection(self._targets)
+        self._is_standby = self._own_id() in current.standbys
         if self.role == LEADER:
             self._update_progress_map()
         self._host.members_changed()

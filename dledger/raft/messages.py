@@ -87,7 +87,7 @@ REPAIR_TYPES = frozenset({"repair_request", "repair_response"})
 # Optional fields, which the first release neither sends nor reads.
 _LATER_FIELDS: dict[str, dict[str, type]] = {
     "append_entries": {"unapplied": int, "awaited": int},
-    "next_node_idx": {"full": bool, "applied": int, "blocked": bool},
+    "next_node_idx": {"full": bool, "applied": int, "blocked": bool, "copying": bool},
     "pre_vote": {"round": int},
     "pre_vote_response": {"round": int},
 }

@@ -103,7 +103,9 @@ class Progress:
         "in_flight",
         "in_flight_bytes",
         "is_blocked",
+        "is_copying",
         "is_full",
+        "is_held_back",
         "last_progress",
         "missed",
         "probed_first_index",
@@ -123,6 +125,8 @@ class Progress:
         self.last_progress = 0.0
         self.is_full = False  # the follower reports a full or nearly full disk
         self.is_blocked = False  # damage or a full disk keeps the follower from applying
+        self.is_copying = True  # a standby's log is not known to be usable for a forced switch
+        self.is_held_back = False  # a standby waits for its snapshot, and gets no entries
 
     def sent(self, last_index: int, size_bytes: int) -> None:
         """Record an append as in flight."""
@@ -134,6 +138,7 @@ class Progress:
         if index > self.acked:
             self.acked = index
             self.probed_first_index = 0
+            self.is_held_back = False
             self.last_progress = now
         while self.in_flight and self.in_flight[0][0] <= index:
             self.in_flight_bytes -= self.in_flight.popleft()[1]

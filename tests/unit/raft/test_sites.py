@@ -13,6 +13,7 @@ from dledger.errors import (
     PeerRefusedError,
     ReplicaSupersededError,
 )
+from dledger.raft.config import RaftConfig
 from dledger.raft.interfaces import Identity
 from dledger.raft.membership import stored_supersession
 from tests.support.raft_group import RaftGroup
@@ -258,6 +259,29 @@ def test_a_forced_switch_records_the_size_of_the_entries_that_may_be_uncommitted
         [switch] = group.nodes["r3"].identity.origin.switches
         assert switch.physical_offset - switch.unsure_bytes <= committed_end
         assert committed_end < switch.physical_offset
+        await group.stop()
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_one_standby_keeps_a_usable_log_while_the_others_copy_a_snapshot(seed):
+    async def main():
+        config = RaftConfig(window_bytes=65_536, append_bytes_max=65_536)  # copying takes seconds
+        group = await started(seed, config=config, with_snapshots=True, delay_s=0.02)
+        for name in WEST:
+            group.crash(name)
+        for _ in range(60):
+            await group.put(bytes(65_536))
+        await group.converged()
+        for name in EAST:
+            group.snapshots[name].take(keep=50)
+        await group.start(WEST)
+        async with asyncio.timeout(30):
+            while not all(group.snapshots[name].installed for name in WEST):
+                await asyncio.sleep(0.001)
+                assert any(group.nodes[name].position.is_usable for name in WEST)
+        await group.converged()
         await group.stop()
 
     run_virtual(main())
