@@ -351,7 +351,7 @@ class Membership:
         end = self._log.offset_end
         sure = self._log.offset_of(kept.commit_index + 1) if kept.commit_index < kept.index else end
         switch = ForcedSwitch(now_ms, kept, end, directories, end - sure)
-        self._set_origin((self._stored.origin or GroupOrigin()).with_switch(switch))
+        self._set_origin(self._origin.with_switch(switch))
 
     def follow(self, origin: GroupOrigin, position: LogPosition) -> bool:
         """Durably enter the generation of a missed forced switch. Return whether there was one.
@@ -398,13 +398,17 @@ class Membership:
         if not own.is_ambiguous(routed):
             self._set_origin(own.merged(routed))  # another host was restored later
 
+    @property
+    def _origin(self) -> GroupOrigin:
+        return self._stored.origin or GroupOrigin()
+
     def _directories(self) -> set[str]:
         return {self._stored.directory_id, *(each for _, each in self._stored.met.values())}
 
     def _set_origin(self, origin: GroupOrigin) -> None:
         stored = self._stored
         before = stored.origin, stored.met
-        if origin.switched_ms != (stored.origin or GroupOrigin()).switched_ms:
+        if origin.switched_ms != self._origin.switched_ms:
             # The new generation may assign the later incarnations again, to other directories.
             first_unsure = stored.committed.next_incarnation
             stored.met = {name: met for name, met in stored.met.items() if met[0] < first_unsure}
@@ -497,7 +501,7 @@ class Membership:
 
     def _is_succeeded_by(self, peer: Identity) -> bool:
         """Return whether a peer has stored entries since a later restore."""
-        own, theirs = self._stored.origin or GroupOrigin(), peer.origin or GroupOrigin()
+        own, theirs = self._origin, peer.origin or GroupOrigin()
         return theirs.generation > own.generation and peer.last_term > theirs.restored_term
 
     def _check_switches(self, peer: Identity) -> None:
@@ -507,7 +511,7 @@ class Membership:
         """
         if peer.level is None:
             return  # the response to a hello, which the peer has checked
-        own, theirs = self._stored.origin or GroupOrigin(), peer.origin or GroupOrigin()
+        own, theirs = self._origin, peer.origin or GroupOrigin()
         if own.switched_ms != theirs.switched_ms:
             is_own = own.switched_ms < theirs.switched_ms
             raise PeerRefusedError(
