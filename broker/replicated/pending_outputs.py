@@ -86,7 +86,7 @@ class _Piece(msgspec.Struct, frozen=True, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_piece = msgspec.msgpack.Decoder(_Piece).decode
+decode_piece = msgspec.msgpack.Decoder(_Piece).decode
 
 
 # --- reading --------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ def attached_outputs(destination: Destination, data: bytes) -> list[AttachedComm
 
 def apply_attached(rows: RowChanges, attached: DecodedAttachedCommand) -> None:
     """Store a piece of a set."""
-    piece = _decode_piece(attached.payload)
+    piece = decode_piece(attached.payload)
     number, size_bytes = counts(rows)
     if piece.index == 0:
         number += 1

@@ -91,7 +91,7 @@ def _append(directory: Path, batch: list[LostMessage], now_ms: int) -> None:
 def _line(lost: LostMessage, now_ms: int) -> str:
     message = lost.message
     fields = message_to_json(message)
-    fields["dedup_id"] = _dedup_id(message)
+    fields["dedup_id"] = lost.dedup_id or _dedup_id(message)
     if message.flag:
         fields["flag"] = message.flag
     if lost.due_ms > now_ms:

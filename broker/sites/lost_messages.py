@@ -3,7 +3,8 @@
 Deliveries of delayed messages are left out, as are copies whose entry also acknowledges the
 original, such as routed tasks. Their originals are either lost too, or are processed again in the
 new generation. Other retries and dead letters may have their originals in another broker group.
-If retention has deleted a lost original, a copy of it takes its place.
+If retention has deleted a lost original, a copy of it takes its place, as do the outputs of
+ack-and-send that still wait for another broker group.
 """
 
 from __future__ import annotations
@@ -11,10 +12,12 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import groupby, islice
 from typing import Final, NamedTuple
 
+from broker.config import BrokerConfig, parse_levels
 from broker.interfaces import LogView
+from broker.messages.delays import DelayRules
 from broker.replicated.attached_commands import DecodedAttachedCommand, decode_attached
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
@@ -30,17 +33,20 @@ from broker.replicated.transaction_table import (
     kept_message,
     transactions_before,
 )
+from broker.sites.waiting_outputs import WaitingOutputs
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger.errors import DLedgerError
 from dledger.group_origin import ForcedSwitch
 from dledger.message import Property, ReceivedMessage, decode_stored, stored_physical_offset
+from dledger.message.properties import encode_properties
 from dledger.raft.interfaces import LogEntry
 from store.state import keys
-from store.state.feature_tables import RowReader
+from store.state.state_store import StateStore
 from store.state.timer_rows import TIMER_KEY
 
 _STEP_ENTRIES: Final = 1000
 _STEP_BYTES: Final = 4 << 20
+_STEP_OUTPUTS: Final = 100
 
 
 class LostMessage(NamedTuple):
@@ -50,11 +56,13 @@ class LostMessage(NamedTuple):
         message: The message, under the topic to which it was sent.
         due_ms: The delivery time of a delayed message, otherwise 0.
         is_prepared: Whether it belongs to a transaction that has not ended.
+        dedup_id: The deduplication id of a waiting output, otherwise "".
     """
 
     message: ReceivedMessage
     due_ms: int = 0
     is_prepared: bool = False
+    dedup_id: str = ""
 
 
 def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
@@ -78,12 +86,14 @@ class LostMessages:
     """A reader of the lost messages, each queue's in order."""
 
     def __init__(
-        self, log: LogView, rows: RowReader, switches: list[ForcedSwitch], broker_name: str
+        self, log: LogView, store: StateStore, switches: list[ForcedSwitch], config: BrokerConfig
     ) -> None:
-        """`rows` may be of any state from which the log can be replayed."""
+        """`store` may have any state from which the log can be replayed."""
         self._log = log
-        self._rows = rows
-        self._broker_name = broker_name
+        self._rows = store.rows
+        self._applied_index = store.applied_index
+        self._broker_name = config.broker_name
+        self._delays = DelayRules(parse_levels(config.timers.delay_levels), delay_max_ms=1 << 62)
         self.first_index = first_lost_index(log, switches)
         # Retention may have deleted lost entries, after moving the messages that had to stay.
         self._deleted = range(min(map(self._first_lost_offset, switches)), log.offset_min)
@@ -100,8 +110,10 @@ class LostMessages:
         if self._deleted:
             yield from self._preserved_batches()
             yield from self._moved_batches()
-        for entries in self._entries():
+        for entries in self._entries(self.first_index):
             yield [lost for entry in entries for lost in self._in_entry(entry.body)]
+        if self._deleted:
+            yield from self._output_batches()
         yield list(self._prepared.values())
 
     def _first_lost_offset(self, switch: ForcedSwitch) -> int:
@@ -109,8 +121,8 @@ class LostMessages:
         may_differ = self.first_index <= min(switch.kept.index, self._log.first_index - 1)
         return switch.physical_offset - (switch.unsure_bytes if may_differ else 0)
 
-    def _entries(self) -> Iterator[Sequence[LogEntry]]:
-        index = max(self.first_index, self._log.first_index)
+    def _entries(self, first_index: int) -> Iterator[Sequence[LogEntry]]:
+        index = max(first_index, self._log.first_index)
         while entries := self._log.read_entries(index, _STEP_ENTRIES, _STEP_BYTES):
             index += len(entries)
             yield entries
@@ -129,7 +141,7 @@ class LostMessages:
         They precede all others of their queues, but their copies can be anywhere in the log.
         """
         indexes: dict[tuple[int, int, int], int] = {}  # of the entries, by the place in a queue
-        for entries in self._entries():
+        for entries in self._entries(self.first_index):
             for entry in entries:
                 if entry.body[0] == CommandType.MOVE_MESSAGES:
                     for _, moved in decode_move(entry.body):
@@ -140,6 +152,26 @@ class LostMessages:
             [entry] = self._log.read_entries(index, 1, 1)
             copies = {moved[:3]: moved.stored for _, moved in decode_move(entry.body)}
             yield [lost for place in places for lost in self._decoded(copies[place], 0)]
+
+    def _output_batches(self) -> Iterator[list[LostMessage]]:
+        """Yield the waiting outputs. No consumer produces them again if their input was deleted."""
+        outputs = WaitingOutputs(self._rows)
+        for entries in self._entries(self._applied_index + 1):
+            for entry in entries:
+                outputs.apply(entry.body)
+            yield []
+        waiting = outputs.messages()
+        while batch := list(islice(waiting, _STEP_OUTPUTS)):
+            yield [LostMessage(it, self._due_ms(it), dedup_id=dedup_id) for it, dedup_id in batch]
+
+    def _due_ms(self, output: ReceivedMessage) -> int:
+        schedule = self._delays.plan(
+            encode_properties(output.properties).decode(),
+            topic=output.topic,
+            queue_id=output.queue_id,
+            now_ms=output.born_timestamp_ms,
+        )
+        return 0 if schedule is None else schedule.deliver_ms
 
     def _in_entry(self, body: Buffer) -> Iterator[LostMessage]:
         match body[0]:

@@ -45,7 +45,7 @@ async def export_lost(
     if directory.exists():
         return
     log = stores.log
-    lost = LostMessages(log, stores.store.rows, superseded.switches, config.broker_name)
+    lost = LostMessages(log, stores.store, superseded.switches, config)
     count = await export(lost, directory, now_ms)
     logger.warning(
         "exported the messages that a forced switch lost: count=%d first_index=%d directory=%s",

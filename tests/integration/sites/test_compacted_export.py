@@ -2,11 +2,14 @@
 
 import os
 
+import pytest
 from kombu import Connection, Exchange, Queue
 
-from dledger import Admin, Message, Producer, TransactionProducer, TransactionState
+from dledger import Admin, Message, Producer, SimpleConsumer, TransactionProducer, TransactionState
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.errors import DLedgerError
 from dledger.testing import LocalCluster
+from tests.integration.client.test_output_forwarding import IMPATIENT, losing
 from tests.integration.sites.test_forced_switch import (
     bring_back,
     cut_off_west,
@@ -90,3 +93,33 @@ def test_a_routed_task_is_exported_from_its_queue_if_its_original_was_deleted():
         bring_back(cluster)
         assert [line["queue_offset"] for line in exported(cluster, "mail")] == [0]
         assert len(exported(cluster, "shop%exchange")) == 1
+
+
+def test_a_waiting_output_is_exported_if_its_input_was_deleted():
+    with LocalCluster(1, 2, sites=["east", "west"], settings=SETTINGS) as cluster:
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.create_topic("in", queue_count=1, retention_s=60, broker_names=["broker-a"])
+            admin.create_topic("out", queue_count=1, broker_names=["broker-b"])
+        cut_off_west(cluster)
+        options = {"consume_from": "earliest", "nameserver": cluster.nameserver}
+        with losing("request", "out"), Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("in", b"input"))
+            with SimpleConsumer(
+                "g", subscriptions={"in": "*"}, config=IMPATIENT, **options
+            ) as consumer:
+                [message] = consumer.receive(wait_s=10)
+                outputs = [Message("out", b"now" * 9000), Message("out", b"later").with_delay(3000)]
+                with pytest.raises(DLedgerError):
+                    consumer.ack_and_send(message, outputs)
+            for _ in range(24):
+                producer.send(Message("in", os.urandom(100_000)))
+            cluster.advance(seconds=70)
+            oldest = cluster._home.path / "broker-a-0" / "log" / f"{0:020d}"
+            wait_until(lambda: not oldest.exists())
+            cluster.kill_site("east")
+        cluster.heal()
+        cluster.switch_site("west", force=True)
+        bring_back(cluster)
+        now, later = exported(cluster, "out")
+        assert (now["body"], "delay" in now) == ("now" * 9000, False)
+        assert later["body"] == "later" and 2000 < later["delay"] < 2931

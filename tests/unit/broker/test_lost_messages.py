@@ -6,23 +6,36 @@ from types import SimpleNamespace
 
 import pytest
 
+from broker.config import TimersSection
 from broker.disk.join_marker import Joining, begin_rejoining, finish_rejoining, read_joining
 from broker.replicated.command_types import CommandType
+from broker.replicated.commands import encode_entry
 from broker.replicated.messages_command import HEAD, RUN
 from broker.replicated.move_command import MoveBuilder, MovedMessage
+from broker.replicated.pending_outputs import (
+    PIECE_BYTES,
+    CompleteInput,
+    Destination,
+    OutputsForwarded,
+    attached_outputs,
+)
 from broker.replicated.timer_commands import deliver_prefix
 from broker.sites.export import export
 from broker.sites.lost_messages import LostMessage, LostMessages, first_lost_index
 from cli.streams.message_parser import MessageParser
 from dledger.group_origin import ForcedSwitch, LogPosition
 from dledger.message import ReceivedMessage, encode_stored
+from dledger.remoting.bodies.dedup import Output, OutputSet
 from dledger.remoting.bodies.membership import GroupConfiguration
+from dledger.remoting.bodies.migration import encode_body
 from store.log.record import LogEntry
 from store.state.keys import UNIT
 from store.state.timer_rows import timer_key
 
 NO_OP = b"\x01"
-NO_ROWS = SimpleNamespace(scan=lambda *_arguments, **_options: [])
+NO_ROWS = SimpleNamespace(scan=lambda *_arguments, **_options: [], get=lambda *_arguments: None)
+NO_STATE = SimpleNamespace(rows=NO_ROWS, applied_index=0)
+CONFIG = SimpleNamespace(broker_name="broker-a", timers=TimersSection())
 
 
 class Log:
@@ -91,13 +104,13 @@ def delivered(original):
 
 def test_a_delivery_is_exported_only_if_its_lost_original_was_deleted():
     log = Log([(2, delivered(at)) for at in (99, 100, 500)], first_index=50, offset_min=500)
-    lost = LostMessages(log, NO_ROWS, [switch(2, 10, 10, physical_offset=100)], "broker-a")
+    lost = LostMessages(log, NO_STATE, [switch(2, 10, 10, physical_offset=100)], CONFIG)
     assert [each.message.body for batch in lost.batches() for each in batch] == [b"100"]
 
 
 def test_a_moved_message_is_exported_once_if_its_lost_original_was_deleted():
     log = Log([(2, moved(99, 100, 499)), (2, moved(100, 500))], first_index=50, offset_min=500)
-    lost = LostMessages(log, NO_ROWS, [switch(2, 10, 10, physical_offset=100)], "broker-a")
+    lost = LostMessages(log, NO_STATE, [switch(2, 10, 10, physical_offset=100)], CONFIG)
     assert [each.message.body for batch in lost.batches() for each in batch] == [b"100", b"499"]
 
 
@@ -105,15 +118,32 @@ def test_a_moved_message_is_exported_once_if_its_lost_original_was_deleted():
 def test_a_moved_message_is_exported_if_it_may_have_overwritten_a_kept_entry(term, bodies):
     log = Log([(term, moved(99, 100, 300))], first_index=50, offset_min=500)
     forced = ForcedSwitch(1, LogPosition(2, 12, 10), 300, (), unsure_bytes=200)
-    lost = LostMessages(log, NO_ROWS, [forced], "broker-a")
+    lost = LostMessages(log, NO_STATE, [forced], CONFIG)
     assert [each.message.body for batch in lost.batches() for each in batch] == bodies
 
 
 def test_moved_messages_are_exported_in_the_order_of_their_queue():
     log = Log([(2, moved(300, 301)), (2, moved(100, 400))], first_index=50, offset_min=500)
-    lost = LostMessages(log, NO_ROWS, [switch(2, 10, 10, physical_offset=100)], "broker-a")
+    lost = LostMessages(log, NO_STATE, [switch(2, 10, 10, physical_offset=100)], CONFIG)
     bodies = [each.message.body for batch in lost.batches() for each in batch]
     assert bodies == [b"100", b"300", b"301", b"400"]
+
+
+@pytest.mark.parametrize(("offset_min", "ids"), [(100, []), (500, ["other", "large"])])
+def test_outputs_that_follow_the_state_are_exported_unless_they_were_forwarded(offset_min, ids):
+    def completed(topic, dedup_id, body=b""):
+        outputs = OutputSet("g", b"mark", 1000, [Output(topic, 0, dedup_id, 0, 0, "", body)])
+        pieces = attached_outputs(Destination("broker-b", topic), encode_body(outputs))
+        return encode_entry(CompleteInput(0, pieces))
+
+    large = bytes(2 * PIECE_BYTES)
+    bodies = [completed("u", "other"), completed("t", "forwarded"), completed("t", "large", large)]
+    bodies.append(encode_entry(OutputsForwarded(Destination("broker-b", "t"), 2)))
+    log = Log([(2, body) for body in bodies], first_index=50, offset_min=offset_min)
+    lost = LostMessages(log, NO_STATE, [switch(2, 10, 10, physical_offset=100)], CONFIG)
+    found = [each for batch in lost.batches() for each in batch]
+    assert [each.dedup_id for each in found] == ids
+    assert all(each.message.body == large for each in found[1:])
 
 
 def test_a_crash_while_the_former_data_is_moved_aside_does_not_lose_the_new_identity(tmp_path):
