@@ -81,6 +81,7 @@ class BrokerContext:
         client_addresses: Returns the `host:port` of each open connection, by protocol.
         state_repairs: Returns the number of replaced files of the state, by kind.
         short_replicas: Returns those of some replicas whose disks are too small to vote.
+        deletes_early: Returns whether this replica would delete messages early if it were leader.
         rewinds: The check of consumers' positions after a forced switch.
         message_ages: The ages of stored messages, for their time to live.
         timer_bodies: The messages of pending timers.
@@ -120,6 +121,7 @@ class BrokerContext:
     client_addresses: Callable[[], dict[str, list[str]]] = dict
     state_repairs: Callable[[], dict[str, int]] = dict
     short_replicas: Callable[[Iterable[str]], Awaitable[list[str]]] = _none_is_short
+    deletes_early: Callable[[], bool] = bool
     rewinds: Rewinds = field(init=False)
     message_ages: MessageAges = field(init=False)
     timer_bodies: TimerBodies = field(init=False)
@@ -129,7 +131,7 @@ class BrokerContext:
     quotas: Quotas = field(init=False)
 
     def __post_init__(self) -> None:
-        self.rewinds = Rewinds(self.store, lambda: self.group_clock.now_ms())
+        self.rewinds = Rewinds(self.store)
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
         self.fence = Fence(self.store.rows)

@@ -290,6 +290,7 @@ class Broker:
         peers = PeerStatusClient(services.client, services.context.address_of)
         budget = DiskBudget(services.context, services.stores, self._fs, peers.disk_report)
         services.context.short_replicas = budget.short_replicas
+        services.context.deletes_early = lambda: budget.measure().bytes_to_delete() > 0
         self._spawn_housekeeping(services, budget, snapshotter)
         self._spawn_leadership(services, budget)
         self._tasks.spawn(services.transactions.run(), "transactions")

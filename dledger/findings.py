@@ -92,6 +92,7 @@ class Kind(StrEnum):
     TASKS = "tasks"
     LAG = "lag"
     SWITCH = "switch"
+    DOUBTED_OFFSETS = "doubted-offsets"
     STANDBY = "standby"
     SITES = "sites"
     SETTINGS = "settings"
@@ -304,6 +305,10 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.SWITCH: Advice(
         "operations/sites.md#switch-as-planned",
         "start the missing replicas, and run `dledger site switch` if the votes are to move",
+    ),
+    Kind.DOUBTED_OFFSETS: Advice(
+        "operations/sites.md#end-the-doubt-about-offsets",
+        "once all consumers are back, run `dledger site trust-offsets`",
     ),
     Kind.STANDBY: Advice(
         "operations/monitoring.md#watch-the-standbys",

@@ -22,6 +22,7 @@ from broker.forwarding import Forwarder
 from broker.handler_registry import HandledBy, handles
 from broker.monitoring.client_limits import client_limit_findings
 from broker.monitoring.standby_lag import standby_lags
+from broker.replicated.forced_switch import are_offsets_doubted
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
 from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
@@ -206,6 +207,7 @@ class InfoHandlers:
             "raftLeavingVoters": ";".join(raft.configuration.leaving_voters),
             "raftSwitchedMs": origin.switched_ms if origin else 0,
             "raftLogUsable": raft.position.is_usable,
+            "offsetsDoubted": are_offsets_doubted(store.rows),
             "site": context.config.replica.site,
             "replicaSites": ";".join(
                 f"{each.id}={each.site}" for each in context.config.replicas if each.site

@@ -72,6 +72,7 @@ COMMAND_LEVELS: Final[dict[int, Level]] = {
     CommandType.SET_FENCED: Level.DATA_IN_LOG,
     CommandType.SET_RETIRED: Level.DATA_IN_LOG,
     CommandType.REWIND_CONSUMERS: Level.DATA_IN_LOG,
+    CommandType.TRUST_OFFSETS: Level.DATA_IN_LOG,
 }
 ATTACHED_LEVELS: Final[dict[int, Level]] = {
     AttachedKind.OPEN_HALF: Level.BASE,

@@ -49,6 +49,7 @@ class CommandType(IntEnum):
     SET_FENCED = 0x62
     SET_RETIRED = 0x63
     REWIND_CONSUMERS = 0x64
+    TRUST_OFFSETS = 0x65
     PUT_DEDUP_IDS = 0x70
     EXPIRE_DEDUP_IDS = 0x71
     ADD_DEDUP_PEERS = 0x72

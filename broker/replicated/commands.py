@@ -68,6 +68,7 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     fence.SetFenced: CommandType.SET_FENCED,
     fence.SetRetired: CommandType.SET_RETIRED,
     forced_switch.RewindConsumers: CommandType.REWIND_CONSUMERS,
+    forced_switch.TrustOffsets: CommandType.TRUST_OFFSETS,
     pop_commands.PopMessages: CommandType.POP_MESSAGES,
     pop_commands.PopBatch: CommandType.POP_BATCH,
     pop_commands.AckMessages: CommandType.ACK_MESSAGES,

@@ -8,13 +8,16 @@ would skip the new messages at the same offsets. So the command:
 * records the *kept end* of each queue, for consumers that neither of these reaches
   (`broker.runtime.rewinds`).
 
+Nothing shows when the last of those consumers has returned, so offsets stay *doubted* until an
+operator says so with `TrustOffsets`.
+
 The leader chooses the offsets of pops, and a lost lease matches no new one. Only a consumer group
 whose start was lost needs the kept end.
 
 Rows in `offset_epochs`, under the empty group name. Requires `Level.DATA_IN_LOG`:
 
     topic id 0, queue id 1  -> the epoch of the latest switch u64
-    topic id 0, queue id 2  -> the group clock at that switch u64
+    topic id 0, queue id 2  -> 1 while offsets are doubted, u64
     topic id, queue id      -> the kept end u64
 """
 
@@ -27,14 +30,12 @@ import msgspec
 
 from broker.replicated import offset_resets
 from broker.replicated.applied_effects import AppliedEffects
-from broker.replicated.group_clock import clock_ms
 from broker.replicated.offset_resets import Key, put_epoch_row, read_epoch_row
 from broker.replicated.pop_table import queue_key, queue_row
 from store.state.feature_tables import RowChanges, RowReader
 from store.state.write_batch import WriteBatch
 
-REWIND_MS: Final = 3_600_000  # how long the kept ends are in force, by the group clock
-_SWITCHED_AT: Final[Key] = ("", 0, 2)
+_IS_DOUBTED: Final[Key] = ("", 0, 2)
 _PAGE: Final = 1000
 
 
@@ -43,28 +44,35 @@ class RewindConsumers(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         switched_ms: The time of the switch, as in the origin.
-        group_ms: The proposer's reading of the group clock. It may not have applied the latest.
     """
 
     switched_ms: int
-    group_ms: int
+
+
+class TrustOffsets(msgspec.Struct, frozen=True, array_like=True):
+    """Command that ends the doubt about consumers' offsets. Result: None."""
 
 
 def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) -> None:
     """Take the consumers back. Cost: linear in the number of queues and of consumer offsets."""
-    rows, now_ms = batch.rows, max(command.group_ms, clock_ms(batch.rows) or 0)
+    rows = batch.rows
     # A consumer may not have returned since an earlier switch, whose kept ends are lower.
-    keeps_ends = is_recent(rows, now_ms)
+    keeps_ends = are_offsets_doubted(rows)
     for queue, end in batch.queue_ends():
         effects.resets.append(queue)
         if not keeps_ends:
             put_epoch_row(rows, ("", *queue), end)
-    put_epoch_row(rows, _SWITCHED_AT, now_ms)
+    put_epoch_row(rows, _IS_DOUBTED, 1)
     offset_resets.raise_all_epochs(rows, command.switched_ms)
     for key, offset in _pulled_offsets(batch):
         offset_resets.put_pending(rows, key, offset)
         effects.resets.append(key[1:])
     effects.resets = list(dict.fromkeys(effects.resets))
+
+
+def apply_trust(batch: WriteBatch, command: TrustOffsets, effects: AppliedEffects) -> None:
+    """End the doubt about consumers' offsets."""
+    put_epoch_row(batch.rows, _IS_DOUBTED, 0)
 
 
 def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, int]]:
@@ -82,10 +90,9 @@ def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, int]]:
                     yield key, offset
 
 
-def is_recent(rows: RowReader | RowChanges, group_ms: int) -> bool:
-    """Return whether a forced switch lies less than `REWIND_MS` before a group clock time."""
-    switched_ms = read_epoch_row(rows, _SWITCHED_AT)
-    return switched_ms > 0 and group_ms < switched_ms + REWIND_MS
+def are_offsets_doubted(rows: RowReader | RowChanges) -> bool:
+    """Return whether a consumer may still return with an offset from before a forced switch."""
+    return read_epoch_row(rows, _IS_DOUBTED) > 0
 
 
 def kept_end(rows: RowReader, topic_id: int, queue_id: int) -> int:

@@ -130,6 +130,7 @@ _WITH_EFFECTS: Final[
     fence.SetFenced: fence.apply,
     fence.SetRetired: fence.apply_retired,
     forced_switch.RewindConsumers: forced_switch.apply,
+    forced_switch.TrustOffsets: forced_switch.apply_trust,
     lite_commands.PopLite: lite_commands.apply_pop,
     lite_commands.PopLiteBatch: lite_commands.apply_pops,
     lite_commands.ChangeSubscriptions: lite_commands.apply_subscriptions,

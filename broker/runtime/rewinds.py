@@ -1,14 +1,12 @@
 """The check of consumers' positions after a forced switch. See `broker.replicated.forced_switch`.
 
 RocketMQ's clients and consumers that store their own offsets do not say in which generation they
-read an offset. For `REWIND_MS`, an offset beyond both the queue's kept end and the stored consumer
-offset is therefore doubted, until the same connection has pulled from one that is not.
+read an offset. Until an operator ends the doubt, an offset beyond both the queue's kept end and the
+stored consumer offset is therefore refused, unless the same connection has pulled from a safe one.
 Physical offsets are assigned again too, so a request that names one must match its message.
 """
 
 from __future__ import annotations
-
-from collections.abc import Callable
 
 from broker.replicated import forced_switch
 from broker.replicated.offset_resets import Key
@@ -24,9 +22,8 @@ from store.state.state_store import StateStore
 class Rewinds(Service):
     """The connections whose positions are known to be from the current generation."""
 
-    def __init__(self, store: StateStore, group_ms: Callable[[], int]) -> None:
+    def __init__(self, store: StateStore) -> None:
         self._store = store
-        self._group_ms = group_ms
         self._trusted: dict[int, set[tuple[str, Key]]] = {}  # with the client, if forwarded
         self._epoch = 0  # of the switch to which `_trusted` refers
 
@@ -56,11 +53,11 @@ class Rewinds(Service):
         switch_epoch = forced_switch.epoch_of_switch(store.rows)
         if not switch_epoch:
             return None
-        is_recent = self._is_recent()
-        if switch_epoch != self._epoch or not is_recent:
+        is_doubted = self._is_doubted()
+        if switch_epoch != self._epoch or not is_doubted:
             self._epoch = switch_epoch
             self._trusted.clear()
-        if not is_recent or (epoch or 0) >= switch_epoch or is_tool_group(group):
+        if not is_doubted or (epoch or 0) >= switch_epoch or is_tool_group(group):
             return None
         reader = command.ext.get(EXT_BORN_HOST, ""), key
         if reader in self._trusted.get(connection_id, ()):
@@ -78,7 +75,7 @@ class Rewinds(Service):
 
         The switch may have lost the record of its earlier start.
         """
-        return min(latest, self._kept_end(topic_id, queue_id)) if self._is_recent() else latest
+        return min(latest, self._kept_end(topic_id, queue_id)) if self._is_doubted() else latest
 
     def is_other_message(self, stored: ReceivedMessage, *message_ids: str) -> bool:
         """Return whether a request means a lost message, at whose position another is stored.
@@ -89,10 +86,10 @@ class Rewinds(Service):
         """
         named = set(filter(None, message_ids))
         own = stored.message_id, stored.offset_message_id
-        return bool(named) and named.isdisjoint(own) and self._is_recent()
+        return bool(named) and named.isdisjoint(own) and self._is_doubted()
 
-    def _is_recent(self) -> bool:
-        return forced_switch.is_recent(self._store.rows, self._group_ms())
+    def _is_doubted(self) -> bool:
+        return forced_switch.are_offsets_doubted(self._store.rows)
 
     def _kept_end(self, topic_id: int, queue_id: int) -> int:
         offset_min = self._store.queue_bounds(topic_id, queue_id)[0]

@@ -1,4 +1,4 @@
-"""Handlers for GET_REPLICA_STATE, SWITCH_SITE, FORCE_SWITCH and REJOIN_REPLICA."""
+"""Handlers for GET_REPLICA_STATE, SWITCH_SITE, FORCE_SWITCH, TRUST_OFFSETS and REJOIN_REPLICA."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.entry_times import time_of
-from broker.replicated.forced_switch import RewindConsumers
+from broker.replicated.forced_switch import RewindConsumers, TrustOffsets, are_offsets_doubted
 from dledger.codes import RequestCode as Code
 from dledger.errors import ChangeRefusedError, NotFoundError, StoreError
 from dledger.group_origin import GroupOrigin
@@ -44,6 +44,7 @@ class SiteHandlers:
         context, raft = self._context, self._context.raft
         is_settled = raft.configuration.index <= raft.commit_index
         leaderless_s = self._leaderless_s()
+        may_be_forced = leaderless_s >= LEADERLESS_MIN_S
         state = ReplicaState(
             broker_name=context.config.broker_name,
             replica_id=context.config.replica_id,
@@ -53,7 +54,8 @@ class SiteHandlers:
             is_serving=raft.is_serving,
             leader_address=context.address_of(raft.leader_id) or "",
             leaderless_s=leaderless_s,
-            last_time_ms=self._last_time_ms() if leaderless_s >= LEADERLESS_MIN_S else None,
+            last_time_ms=self._last_time_ms() if may_be_forced else None,
+            deletes_early=may_be_forced and context.deletes_early(),
         )
         connection.reply(command, body=encode_body(state))
 
@@ -85,16 +87,29 @@ class SiteHandlers:
                 f"{replica_id} has had a leader or has started a moment ago; try again"
             )
         kept = KeptLog(replica_id, context.log.last_index, self._last_time_ms())
-        group_ms = context.group_clock.now_ms()
         raft.force_switch(
             request.active,
             request.voters,
-            lambda at_ms: encode_entry(RewindConsumers(at_ms, group_ms)),
+            lambda at_ms: encode_entry(RewindConsumers(at_ms)),
         )
         context.audit(
             command, f"forced a switch: active={','.join(request.active)} last_index={kept.index}"
         )
         connection.reply(command, body=encode_body(kept))
+
+    @handles(Code.TRUST_OFFSETS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
+    async def trust_offsets(self, connection: Connection, command: Command) -> None:
+        """Stop taking consumers back after a forced switch, and respond whether that is a change.
+
+        Durability: committed on a majority before the response.
+        """
+        context = self._context
+        await context.raft.read_barrier()
+        if was_doubted := are_offsets_doubted(context.store.rows):
+            await context.raft.submit(encode_entry(TrustOffsets()))
+            context.audit(command, "trusted the consumers' offsets after a forced switch")
+            await context.raft.apply_barrier()
+        connection.reply(command, body=encode_body(was_doubted))
 
     @handles(Code.REJOIN_REPLICA, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def rejoin(self, connection: Connection, command: Command) -> None:

@@ -1,4 +1,4 @@
-"""`dledger site list|switch`."""
+"""`dledger site list|switch|trust-offsets`."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from cli.options import (
     selected_plan,
 )
 from cli.output import confirm, print_json, print_line, print_notice, print_table
+from cli.runner import run_admin
 from dledger.errors import DLedgerError
 
 if TYPE_CHECKING:
@@ -35,6 +36,7 @@ Messages that only the former voters have are missing. Next:
   2. Start the other replicas when you can. They export the missing messages to
      DATA/exported-TIME/TOPIC.jsonl, and rejoin as standbys.
   3. Send those that you need again with `dledger produce TOPIC --format json`.
+  4. Once all consumers are back, run `dledger site trust-offsets`.
 See docs/operations/sites.md#when-the-old-site-returns"""
 
 
@@ -102,6 +104,14 @@ def switch(
             "This loses the messages that only they have.",
         ),
     ] = False,
+    allow_early_deletion: Annotated[
+        bool,
+        typer.Option(
+            "--allow-early-deletion",
+            help="With --force: switch even if the disks are so short that the oldest messages "
+            "will be deleted before their retention ends.",
+        ),
+    ] = False,
     yes: ExplicitYesOption = False,
     timeout: Annotated[
         float, typer.Option("--timeout", min=0, help="Seconds to wait for the switch to end.")
@@ -115,6 +125,8 @@ def switch(
     """
     from cli.operations.site_switch import SiteSwitch
 
+    if allow_early_deletion and not force:
+        raise UsageError("--allow-early-deletion requires --force")
     operation = SiteSwitch(load(cluster)[1], sites)
     if force:
         for line in asyncio.run(operation.preview()):
@@ -122,7 +134,14 @@ def switch(
         question = f"Force the switch to {operation.target}? Acknowledged messages may be lost."
         if not yes and not confirm(question, needs_answer=True):
             raise typer.Abort
-    outcomes = asyncio.run(operation.run(force=force, timeout_s=timeout, report=print_notice))
+    outcomes = asyncio.run(
+        operation.run(
+            force=force,
+            allow_early_deletion=allow_early_deletion,
+            timeout_s=timeout,
+            report=print_notice,
+        )
+    )
     errors = {name: each for name, each in outcomes.items() if isinstance(each, DLedgerError)}
     results = [each for each in outcomes.values() if not isinstance(each, DLedgerError)]
     if json_output:
@@ -137,6 +156,29 @@ def switch(
         raise _failure(errors, has_changed=bool(results))
     if not json_output:
         print_line(f"all broker groups vote in {operation.target}")
+
+
+@app.command("trust-offsets")
+def trust_offsets(
+    nameserver: NameserverOption = None,
+    yes: ExplicitYesOption = False,
+    json_output: JsonOption = False,
+) -> None:
+    """Stop taking consumers back after a forced switch.
+
+    Run it once every consumer that ran before the switch has run again or has been reset. One that
+    returns later with its former offsets can skip messages.
+    """
+    question = "Are all consumers back? One that returns later can skip messages."
+    if not yes and not confirm(question, needs_answer=True):
+        raise typer.Abort
+    changed = run_admin(nameserver, lambda admin: admin.sites().trust_offsets(), changes=True)
+    if json_output:
+        print_json({"groups": changed})
+    elif changed:
+        print_line(f"offsets are trusted again in {', '.join(changed)}")
+    else:
+        print_line("no broker group doubts offsets")
 
 
 def _as_json(result: SwitchResult) -> dict[str, object]:

@@ -20,6 +20,7 @@ class _Group:
         self.members = members
         self.roles = informed.roles
         self.has_leader = informed.serves
+        self.doubts_offsets = (informed.table or {}).get("offsetsDoubted") == "true"
         self.sites = {each.name: each.site for each in members}
         self.copying = {
             each.name for each in members if (each.table or {}).get("raftLogUsable") == "false"
@@ -55,6 +56,13 @@ def site_findings(
     for group in groups:
         yield from _standbys(group)
     yield from _switches(groups)
+    if doubting := [group.name for group in groups if group.doubts_offsets]:
+        yield Finding(
+            kind=Kind.DOUBTED_OFFSETS,
+            level=Level.WARNING,
+            text=f"{', '.join(doubting)}: since a forced switch, consumers that reconnect may go "
+            "back and get messages again",
+        )
     if groups and all(group.has_leader for group in groups):
         sites = {each.site for each in replicas} | set(nameserver_sites.values())
         for site in sorted(sites - {""}):

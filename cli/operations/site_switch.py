@@ -9,7 +9,7 @@ from broker.backup.files import moment_text
 from broker.cluster.plan import ClusterPlan
 from cli.errors import UsageError
 from dledger.client.admin.client import AsyncAdmin
-from dledger.client.admin.sites import SwitchResult, choose_survivors
+from dledger.client.admin.sites import SwitchResult, choose_survivors, short_majority
 from dledger.errors import DLedgerError
 from dledger.remoting.bodies.sites import ReplicaState
 
@@ -70,7 +70,12 @@ class SiteSwitch:
         return [line for lines in found for line in lines]
 
     async def run(
-        self, *, force: bool, timeout_s: float, report: Callable[[str], None]
+        self,
+        *,
+        force: bool,
+        allow_early_deletion: bool,
+        timeout_s: float,
+        report: Callable[[str], None],
     ) -> dict[str, SwitchResult | DLedgerError]:
         """Switch all broker groups concurrently, and return the result or the error of each."""
         async with AsyncAdmin(nameserver=self._nameservers) as admin:
@@ -82,6 +87,7 @@ class SiteSwitch:
                         self._addresses[name],
                         self._active[name],
                         force=force,
+                        allow_early_deletion=allow_early_deletion,
                         timeout_s=timeout_s,
                         report=lambda text: report(text if name in text else f"{name}: {text}"),
                     )
@@ -121,6 +127,11 @@ def describe_force(
     yield f"{name} will continue from the log of {survivors[0].replica_id}; voters: {voters}"
     if (last_ms := survivors[0].last_time_ms) is not None:
         yield f"{name} will lose everything after {moment_text(last_ms)}"
+    if short := short_majority(survivors):
+        yield (
+            f"warning: the disks of {', '.join(short)} are short, so {name} would delete its "
+            "oldest messages early. Free space there, or pass --allow-early-deletion"
+        )
     for leader in leaders:
         yield (
             f"warning: {leader.replica_id} still responds as the leader of {name}. What it "

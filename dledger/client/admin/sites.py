@@ -14,6 +14,7 @@ from dledger.client.cluster.session import ClientSession
 from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
+    ChangeRefusedError,
     DLedgerError,
     InvalidParameterError,
     NotAdmittedError,
@@ -62,6 +63,12 @@ def choose_survivors(states: Iterable[ReplicaState]) -> list[ReplicaState]:
     usable = [state for state in states if state.position.is_usable]
     usable.sort(key=lambda state: (state.origin.generation, state.position), reverse=True)
     return usable[:1] + [state for state in usable[1:] if _can_follow(state, usable[0])]
+
+
+def short_majority(survivors: Collection[ReplicaState]) -> list[str]:
+    """Return the replicas with short disks, if no majority of the new voters has room. No I/O."""
+    short = sorted(state.replica_id for state in survivors if state.deletes_early)
+    return short if 2 * len(short) >= len(survivors) else []
 
 
 def _can_follow(state: ReplicaState, chosen: ReplicaState) -> bool:
@@ -121,6 +128,7 @@ class Sites:
         active: Collection[str],
         *,
         force: bool = False,
+        allow_early_deletion: bool = False,
         timeout_s: float = SWITCH_TIMEOUT_S,
         report: Callable[[str], None] | None = None,
     ) -> SwitchResult:
@@ -134,20 +142,52 @@ class Sites:
             active: The replicas that are to vote, usually those of one site.
             force: If these replicas have no leader, continue from the most advanced of them. That
                 loses what only the other replicas have. With a leader, force is not used.
+            allow_early_deletion: Use force even if the disks of these replicas are so short that
+                they will delete messages before their retention ends.
             timeout_s: How long to wait. A planned switch that has begun continues by itself.
             report: Receives a line whenever the progress changes.
 
         Raises:
             InvalidParameterError: `active` is empty, or names a replica without an address.
             BrokerResponseError: The switch was refused.
+            ChangeRefusedError: The disks are too short for a forced switch. Nothing has changed.
             RequestTimeoutError: The switch has not ended in time, or there is no leader.
         """
         if not active or not addresses.keys() >= {*active}:
             raise InvalidParameterError(
                 f"invalid active replicas {sorted(active)}: expected some of {sorted(addresses)}"
             )
-        switch = _Switch(self, self._session, broker_name, addresses, sorted({*active}), force)
+        switch = _Switch(
+            self,
+            self._session,
+            broker_name,
+            addresses,
+            sorted({*active}),
+            may_force=force,
+            allows_early_deletion=allow_early_deletion,
+        )
         return await switch.run(timeout_s, report or (lambda _text: None))
+
+    async def trust_offsets(self) -> list[str]:
+        """Stop taking consumers back after a forced switch. Idempotent.
+
+        Call this once every consumer that ran before the switch has run again or has been reset.
+        One that returns later with its former offsets can skip messages.
+
+        Returns:
+            The broker groups that doubted offsets until now.
+
+        Raises:
+            PartlyDoneError: Some broker groups have failed or are down.
+            DLedgerError: All have failed.
+        """
+
+        async def trust(broker_name: str) -> bool:
+            response = await self._session.call_leader(broker_name, RequestCode.TRUST_OFFSETS)
+            return decode_body(response.body, bool)
+
+        changed = await self._session.change_groups(trust)
+        return sorted(name for name, was_doubted in changed.items() if was_doubted)
 
 
 class _StalledError(RequestTimeoutError):
@@ -164,7 +204,9 @@ class _Switch:
         broker_name: str,
         addresses: Mapping[str, str],
         active: list[str],
+        *,
         may_force: bool,
+        allows_early_deletion: bool,
     ) -> None:
         self._sites = sites
         self._session = session
@@ -172,6 +214,7 @@ class _Switch:
         self._addresses = addresses
         self._active = active
         self._may_force = may_force
+        self._allows_early_deletion = allows_early_deletion
         self._is_forced = False
         self._kept: KeptLog | None = None
 
@@ -183,7 +226,7 @@ class _Switch:
             try:
                 outcome = await self._step()
                 stalled_until = loop.time() + _PATIENCE_S
-            except NotAdmittedError:
+            except (NotAdmittedError, ChangeRefusedError):
                 raise
             except DLedgerError as error:
                 if loop.time() >= min(deadline, stalled_until):
@@ -244,6 +287,11 @@ class _Switch:
         survivors = choose_survivors(states.values())
         if not survivors:
             raise _StalledError(f"{', '.join(sorted(states))} have yet to copy the log")
+        if (short := short_majority(survivors)) and not self._allows_early_deletion:
+            raise ChangeRefusedError(
+                f"the disks of {', '.join(short)} are short, so {self._name} would delete its "
+                "oldest messages early: free space there, or allow early deletion"
+            )
         chosen = survivors[0]
         members = {member.id for member in chosen.configuration.members}
         request = ForceSwitch(

@@ -152,6 +152,7 @@ class SyncSites:
 
     states = blocking(Sites.states)
     switch = blocking(Sites.switch)
+    trust_offsets = blocking(Sites.trust_offsets)
 
 
 class SyncTeams:

@@ -25,6 +25,8 @@ class ReplicaState(Struct, frozen=True, kw_only=True):
         leaderless_s: How long it has been running without a leader.
         last_time_ms: The time of its last entry that has one. None if unknown, or if the replica
             cannot take part in a forced switch yet.
+        deletes_early: Whether it can take part in a forced switch, but its disk is so short that it
+            would then delete messages before their retention ends.
     """
 
     broker_name: str
@@ -36,6 +38,7 @@ class ReplicaState(Struct, frozen=True, kw_only=True):
     leader_address: str
     leaderless_s: float
     last_time_ms: int | None = None
+    deletes_early: bool = False
 
 
 class SwitchSite(Struct, frozen=True):

@@ -92,6 +92,7 @@ class Switch:
                 sites.addresses,
                 [host.name for host in sites.active],
                 force=force,
+                allow_early_deletion=True,
                 timeout_s=_COMMAND_TIMEOUT_S,
                 report=partial(self._cluster.trace.note, "operator"),
             )

@@ -76,6 +76,17 @@ def test_planned_and_forced_switch_need_no_nameserver(
     assert b"exported-TIME" in forced.stderr
     assert pairs.leader("broker-a") == "broker-a-0"
 
+    def doubts() -> list[str]:
+        found = as_json("doctor", code=None, nameserver=pairs.nameserver)["findings"]
+        return [each["text"].split(":")[0] for each in found if each["kind"] == "doubted-offsets"]
+
+    pairs.wait_until_serving()
+    run_command("site", "trust-offsets", code=130, nameserver=pairs.nameserver)
+    assert doubts() == ["broker-a"]
+    trusted = as_json("site", "trust-offsets", "--yes", nameserver=pairs.nameserver)
+    assert trusted == {"groups": ["broker-a"]}
+    assert doubts() == []
+
 
 def test_status_and_doctor_follow_the_standbys(
     pairs: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -21,6 +21,7 @@ from dledger import (
 )
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import RequestCode, ResponseCode
+from dledger.errors import ChangeRefusedError
 from dledger.testing import LocalCluster
 from store.filesystem import OsFileSystem
 from store.log.vote_file import Vote, save_vote
@@ -206,7 +207,11 @@ def test_clients_that_state_no_epoch_are_taken_back(cluster):
     assert pulls("local", 8, 8, 4, 8) == [4, 4, None, None]
     commit("new", 8)
     assert committed("new") == 4
-    cluster.advance(hours=1)
+    cluster.advance(hours=30)
+    assert pulls("local", 8) == [4]
+    with Admin(nameserver=cluster.nameserver) as admin:
+        assert admin.sites().trust_offsets() == ["broker-a"]
+        assert admin.sites().trust_offsets() == []
     assert pulls("local", 8) == [None]
 
 
@@ -356,3 +361,19 @@ def test_a_survivor_continues_in_place_after_the_loss_of_a_majority():
         wait_until(lambda: all(it.is_voter for it in admin.replicas("broker-a").members))
         assert numbers(read(cluster)) == [0, 2]
         assert [line["body"] for line in exported(cluster)] == ["1"]
+
+
+def test_a_forced_switch_to_short_disks_needs_consent(cluster, monkeypatch):
+    send(cluster, range(3))
+    cluster.wait_until_replicated()
+    cluster.kill_site("east")
+    short_bytes = 3 * cluster._hosts["broker-a-3"].config.store.disk_free_min_bytes
+    target = "dledger.testing.server_loader.store.filesystem.OsFileSystem.free_bytes"
+    monkeypatch.setattr(target, lambda *_: short_bytes)
+    west = {name: cluster.address(name) for name in cluster.replicas(site="west")}
+    with Admin(nameserver=cluster.nameserver) as admin:
+        sites = admin.sites()
+        with pytest.raises(ChangeRefusedError, match="would delete its oldest messages early"):
+            sites.switch("broker-a", west, west, force=True)
+        assert not any(each.origin.switches for each in sites.states("broker-a", west).values())
+        assert sites.switch("broker-a", west, west, force=True, allow_early_deletion=True).is_forced

@@ -214,3 +214,7 @@ def test_force_warns_of_a_former_leader_and_of_a_minority() -> None:
     empty = msgspec.structs.replace(standby, position=LogPosition(0, 1, 1))
     [line] = describe_force("g", ["w1"], {"w1": empty})
     assert "cannot switch" in line
+    short = {name: msgspec.structs.replace(standby, replica_id=name) for name in ("w1", "w2", "w3")}
+    for name, is_warned in (("w1", False), ("w2", True)):
+        short[name] = msgspec.structs.replace(short[name], deletes_early=True)
+        assert ("--allow-early-deletion" in str([*describe_force("g", short, short)])) == is_warned
