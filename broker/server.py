@@ -46,7 +46,7 @@ from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.teams import read_teams
 from broker.runtime.statistics import Counters
 from broker.sites.export import stamp_of
-from broker.sites.rejoin import export_lost, readmission
+from broker.sites.rejoin import export_lost, readmission, warn_of_missing_export
 from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.time_skipping import TimeSkipper
@@ -68,6 +68,7 @@ from dledger.errors import (
     CorruptRecordError,
     DiskFailureError,
     DLedgerError,
+    ReplicaSupersededError,
     StoreError,
 )
 from dledger.message import UniqueKeyGenerator
@@ -468,6 +469,9 @@ class Broker:
                     count += await repair_closed_log(
                         error, self._fs, directory, make_node, retained
                     )
+                except ReplicaSupersededError:
+                    warn_of_missing_export()
+                    raise error from None
                 finally:
                     self.is_repairing = False
 

@@ -59,7 +59,8 @@ async def repair_closed_log(
         CorruptRecordError: `error`, if no peer has a retained record or the damage is in no record.
         ConfigError: The Raft address cannot be bound.
         StoreError: The disk failed.
-        ReplicationError: This replica was removed from its broker group.
+        ReplicationError: This replica was removed from its broker group, or has missed a
+            forced switch, after which its peers have another log.
     """
     path = Path(error.path)
     if path.parent != directory or parse_segment_name(path.name) is None:

@@ -134,7 +134,7 @@ class SiteHandlers:
         if name == context.config.replica_id or raft.peer_progress().get(name, {}).get("connected"):
             raise ChangeRefusedError(f"another replica is running as {name}")
         moved = replace(member, address=request.address, raft_address=request.raft_address)
-        changed = await raft.changes.replace(moved)
+        changed = await raft.changes.replace(moved, request.replaces)
         context.audit(command, f"readmitted replica {name} after a forced switch")
         connection.reply(command, body=encode_body(describe(changed, origin=self._origin())))
 

@@ -18,13 +18,14 @@ from broker.disk.stores import Stores
 from broker.sites.export import export, export_directory
 from broker.sites.lost_messages import LostMessages
 from dledger.codes import RequestCode, ResponseCode
-from dledger.errors import DLedgerError, ReplicaRemovedError
+from dledger.errors import CorruptRecordError, DLedgerError, ReplicaRemovedError
 from dledger.raft.membership import HOW_TO_REBUILD, Superseded
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.routes import decode_cluster_info
-from dledger.remoting.bodies.sites import RejoinReplica
+from dledger.remoting.bodies.sites import RejoinReplica, ReplicaState
 from dledger.remoting.client import RemotingClient
+from dledger.remoting.commands import Command
 
 logger = logging.getLogger(__name__)
 
@@ -45,8 +46,12 @@ async def export_lost(
     if directory.exists():
         return
     log = stores.log
-    lost = LostMessages(log, stores.store, superseded.switches, config)
-    count = await export(lost, directory, now_ms)
+    try:
+        lost = LostMessages(log, stores.store, superseded.switches, config)
+        count = await export(lost, directory, now_ms)
+    except CorruptRecordError:
+        warn_of_missing_export()
+        raise
     logger.warning(
         "exported the messages that a forced switch lost: count=%d first_index=%d directory=%s",
         count,
@@ -62,6 +67,15 @@ async def export_lost(
         )
 
 
+def warn_of_missing_export() -> None:
+    """Log that damage keeps this replica from exporting its lost messages."""
+    logger.error(
+        "the log is damaged, and no peer can repair it after a forced switch, so this replica "
+        "exports nothing: send the exports of all other former voters, and %s",
+        HOW_TO_REBUILD,
+    )
+
+
 async def readmission(
     config: BrokerConfig, superseded: Superseded, client: RemotingClient
 ) -> Joining:
@@ -71,21 +85,32 @@ async def readmission(
         ReplicaRemovedError: The replica was removed from its broker group meanwhile.
     """
     own = config.replica
-    request = RejoinReplica(
-        config.broker_name,
-        own.id,
-        superseded.incarnation,
-        own.address,
-        own.raft_address,
-        superseded.switched_ms,
-    )
+
+    async def ask(address: str) -> Command:
+        response = await client.request(
+            address, RequestCode.GET_REPLICA_STATE, None, b"", _TIMEOUT_S
+        )
+        if response.code != ResponseCode.SUCCESS:
+            return response
+        member = decode_body(response.body, ReplicaState).configuration.member(own.id)
+        request = RejoinReplica(
+            config.broker_name,
+            own.id,
+            superseded.incarnation,
+            own.address,
+            own.raft_address,
+            superseded.switched_ms,
+            replaces=superseded.incarnation if member is None else member.incarnation,
+        )
+        return await client.request(
+            address, RequestCode.REJOIN_REPLICA, None, encode_body(request), _TIMEOUT_S
+        )
+
     rounds, reason = 0, "no replica is known"
     while True:
         for address in await _addresses(config, superseded, client):
             try:
-                response = await client.request(
-                    address, RequestCode.REJOIN_REPLICA, None, encode_body(request), _TIMEOUT_S
-                )
+                response = await ask(address)
             except DLedgerError as error:
                 reason = str(error)
                 continue

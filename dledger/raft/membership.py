@@ -353,6 +353,11 @@ class Membership:
         switch = ForcedSwitch(now_ms, kept, end, directories, end - sure)
         self._set_origin(self._origin.with_switch(switch))
 
+    def has_missed_switch(self, origin: GroupOrigin) -> bool:
+        """Return whether an origin has a later forced switch of this replica's broker group."""
+        own = self._stored.origin or replace(origin, switches=())
+        return origin.has_switched_from(own, self._directories())
+
     def follow(self, origin: GroupOrigin, position: LogPosition) -> bool:
         """Durably enter the generation of a missed forced switch. Return whether there was one.
 
@@ -365,10 +370,10 @@ class Membership:
                 must stop, and never takes part in its former generation again.
             StoreError: The members file cannot be written.
         """
+        if not self.has_missed_switch(origin):
+            return False
         stored = self._stored
         own = stored.origin or replace(origin, switches=())
-        if not origin.has_switched_from(own, self._directories()):
-            return False
         if all(switch.kept.covers(position) for switch in origin.switches_apart(own)):
             self._set_origin(origin.merged(own))
             return True

@@ -178,13 +178,17 @@ class MembershipChanges:
         )
         return await self._propose(changed, f"adding {replica_id}")
 
-    async def replace(self, member: Member) -> Configuration:
+    async def replace(self, member: Member, incarnation: int) -> Configuration:
         """Give another member a new incarnation without a vote. Return and raise as `add` does.
 
         Args:
             member: The member, with its current addresses.
+            incarnation: The one to replace. If the member has another, the change is refused.
         """
         others = await self._viable_without(member.id)
+        current = self._engine.configuration().member(member.id)
+        if current is None or current.incarnation != incarnation:
+            raise ChangeRefusedError(f"incarnation {incarnation} of {member.id} is not a member")
         changed = others.with_learner(
             member.id, member.address, member.raft_address, is_standby=member.is_standby
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, cast
 
-from dledger.errors import DLedgerError, PeerRefusedError
+from dledger.errors import DLedgerError, PeerRefusedError, ReplicaSupersededError
 from dledger.group_origin import GroupOrigin
 from dledger.raft.interfaces import Identity, LogStorage, RaftTransport
 from dledger.raft.member_configuration import Configuration
@@ -31,7 +31,7 @@ class RepairOnlyNode:
 
     Attributes:
         on_repair_message: See `RepairLink`.
-        refusal: A peer's report that this replica was removed or replaced, or None.
+        refusal: A peer's report that this replica was removed, replaced or superseded, or None.
     """
 
     def __init__(
@@ -100,7 +100,9 @@ class RepairOnlyNode:
         self._membership.reached(replica_id, raft_address)
 
     def on_origin(self, origin: GroupOrigin) -> None:
-        """Do nothing: without its log, this replica cannot tell whether it may follow a switch."""
+        """Give up after a missed forced switch. Without its log, a replica cannot follow one."""
+        if self._membership.has_missed_switch(origin):
+            self.refusal = ReplicaSupersededError("this replica has missed a forced switch")
 
     def on_refused(self, peer_id: str, error: DLedgerError) -> None:
         """Record a final refusal by a peer."""

@@ -81,6 +81,8 @@ class RejoinReplica(Struct, frozen=True):
     Attributes:
         incarnation: The incarnation that it had.
         switched_ms: The time of that switch. A leader that has missed it refuses the request.
+        replaces: The incarnation that the new generation has for it. Once that is replaced, a
+            delayed copy of the request is refused.
     """
 
     broker_name: str
@@ -89,3 +91,4 @@ class RejoinReplica(Struct, frozen=True):
     address: str
     raft_address: str
     switched_ms: int
+    replaces: int

@@ -1,0 +1,62 @@
+"""The return of a former voter whose requests are delayed, or whose log is damaged."""
+
+import asyncio
+
+import pytest
+
+from dledger import Admin, Message, Producer
+from dledger.codes import RequestCode, ResponseCode
+from dledger.errors import DLedgerError
+from dledger.remoting.bodies.migration import encode_body
+from dledger.remoting.bodies.sites import RejoinReplica
+from dledger.testing import LocalCluster
+from tests.integration.sites.test_forced_switch import cut_off_west, lose_east
+from tests.support.brokers import TestClient
+
+
+@pytest.fixture
+def cluster():
+    """A broker group whose only voter is down, and has a message that a forced switch lost."""
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        cut_off_west(cluster)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"pay 100"))
+            producer.send(Message("t", b"later"))
+        cluster.stop("broker-a-0")
+        lose_east(cluster)
+        yield cluster
+
+
+async def test_a_delayed_copy_of_a_request_does_not_replace_the_readmitted_replica(cluster):
+    def member():
+        with Admin(nameserver=cluster.nameserver) as admin:
+            return admin.replicas("broker-a").member("broker-a-0")
+
+    former = await asyncio.to_thread(member)
+    names, addresses = ("broker-a", former.id), (former.address, former.raft_address)
+    request = RejoinReplica(*names, former.incarnation, *addresses, 1, former.incarnation)
+    client = TestClient(cluster.address("broker-a-1"))
+    try:
+        first = await client.call(RequestCode.REJOIN_REPLICA, {}, encode_body(request))
+        assert first.code == ResponseCode.SUCCESS
+        readmitted = await asyncio.to_thread(member)
+        copy = await client.call(RequestCode.REJOIN_REPLICA, {}, encode_body(request))
+        assert copy.code != ResponseCode.SUCCESS
+    finally:
+        await client.close()
+    assert await asyncio.to_thread(member) == readmitted != former
+    # The replica itself has not got the first response either.
+    await asyncio.to_thread(cluster.restart)
+    await asyncio.to_thread(cluster.wait_until_replicated)
+
+
+def test_a_damaged_replica_that_missed_the_switch_stops_instead_of_waiting(cluster, caplog):
+    segment = cluster._home.path / "broker-a-0" / "log" / f"{0:020d}"
+    with segment.open("r+b") as file:
+        file.seek(file.read(1 << 20).index(b"pay 100"))
+        file.write(b"pay 900")
+    with pytest.raises(DLedgerError, match="corrupt record"):
+        cluster.restart("broker-a-0")
+    assert "this replica exports nothing" in caplog.text
+    assert not cluster.exported_files("t")
