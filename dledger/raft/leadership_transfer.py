@@ -92,6 +92,8 @@ class LeadershipTransfer:
     def abandon(self) -> None:
         """Fail the leadership transfer because this replica is stopping."""
         self._fail(TransferFailedError("leadership transfer failed: the replica stopped"))
+        if not self.result.cancelled():
+            self.result.exception()  # a stopping process may no longer run the result's callbacks
 
     def _fail(self, error: Exception) -> None:
         if not self.result.done():

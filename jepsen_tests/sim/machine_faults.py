@@ -122,10 +122,12 @@ class MachineFaults:
         self._world.loop.call_later(seconds, set_right)
 
     def _may_damage(self, host: Host) -> bool:
-        """Damage hits at most a minority of hosts, and none while a replica is being rebuilt."""
-        world = self._world
-        damaged = [other for other in world.hosts.values() if other.damaged]
-        is_minority = host.damaged or 2 * (len(damaged) + 1) < len(world.hosts)
+        """Damage hits at most a minority of each site, and none while a replica is rebuilt."""
+        world, hosts = self._world, list(self._world.hosts.values())
+        first, second = hosts[: world.plan.replicas], hosts[world.plan.replicas :]
+        site = first if host in first else second
+        damaged = [other for other in site if other.damaged]
+        is_minority = host.damaged or 2 * (len(damaged) + 1) < len(site)
         return bool(is_minority) and not world.outside
 
     def _bit_rot(self, host: Host) -> None:

@@ -185,7 +185,8 @@ class World:
             pass  # expected: the edited [[replicas]] is rejected, then restored
         elif isinstance(error, CorruptRecordError) and host.damaged:
             host.refused = str(error)
-            if host.app.repairs_log and (peer := self._peer_with_copy(host, error.physical_offset)):
+            is_repairable = host.app.repairs_log and not self.oracle.is_outdated(host.name)
+            if is_repairable and (peer := self._peer_with_copy(host, error.physical_offset)):
                 self.oracle.violated("not-repaired", f"{peer} has a copy for {host.name}: {error}")
         elif isinstance(error, DiskFullError):
             pass

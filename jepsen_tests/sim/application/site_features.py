@@ -6,10 +6,9 @@ from dataclasses import replace
 from typing import Any, Final, get_args
 
 from jepsen_tests.sim.application.draft import Draft
-from jepsen_tests.sim.application.scenario import Fault, ForceSwitch, Outage, SwitchSite
+from jepsen_tests.sim.application.scenario import ForceSwitch, Outage, SwitchSite
 
 _STRETCH: Final = 2  # an outage, a forced switch and a return take longer than other scenarios
-_DAMAGE: Final = ("bit-flip", "bit-rot")
 _FORCED_AFTER_S: Final = 3.0  # the time without a leader that a forced switch needs
 
 
@@ -50,10 +49,6 @@ def draw_forced(draft: Draft) -> None:
 def _add_site(draft: Draft) -> None:
     if not draft.cluster.standbys:
         draft.change_cluster(replicas=(draft.cluster.replicas, 3), standbys=(1, 3))
-    # Damage is limited to a minority of all replicas, which could be all those of one site.
-    for at, step in enumerate(draft.steps):
-        if isinstance(step, Fault) and step.kind in _DAMAGE:
-            draft.steps[at] = replace(step, kind="kill")
 
 
 def _troubles(draft: Draft) -> dict[str, Any]:

@@ -30,7 +30,13 @@ from nameserver.route_records import LEADER_ID
 from nameserver.route_table import RouteTable
 from store.log.commit_log import CommitLog
 
+SITE_LOST: Final = "its site is lost"  # value of `Host.refused`
 _NAMES: Final = ("east", "west")
+
+
+def has_failed(host: Host) -> bool:
+    """Return whether a replica has stopped for good, because no peer could repair its log."""
+    return bool(host.damaged) and host.refused not in (None, SITE_LOST)
 
 
 class Sites:
@@ -79,11 +85,12 @@ class Sites:
         self._routes, self._heard, self._routed = routes, {}, 0
 
     def is_settled(self) -> bool:
-        """Return whether all replicas are members of one generation, with their sites' roles."""
+        """Return whether all healthy replicas are of one generation, with their sites' roles."""
         leader, oracle = self.world.leader(), self.world.oracle
         if leader is None:
             return False
-        for host in self.world.hosts.values():
+        hosts = [host for host in self.world.hosts.values() if not has_failed(host)]
+        for host in hosts:
             node = host.app.node if host.is_running else None
             member = leader.app.node.configuration.member(host.name)
             if node is None or member is None or member.incarnation != node.identity.incarnation:
@@ -91,7 +98,7 @@ class Sites:
             is_active = host in self.active
             if (member.is_voter, member.is_standby) != (is_active, not is_active):
                 return False
-        return not any(map(oracle.is_outdated, self.world.hosts))
+        return not any(oracle.is_outdated(host.name) for host in hosts)
 
     def record_exports(self) -> None:
         """Add the messages that the replicas have exported to the journal."""

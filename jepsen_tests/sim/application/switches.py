@@ -15,13 +15,13 @@ from dledger.errors import DLedgerError
 from jepsen_tests.sim.application.cluster import MACHINES, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Operation
 from jepsen_tests.sim.application.scenario import ForceSwitch, SwitchSite
-from jepsen_tests.sim.application.sites import Sites
+from jepsen_tests.sim.application.sites import SITE_LOST, Sites, has_failed
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.nemesis import serves
 
-SITE_LOST: Final = "its site is lost"  # value of `Host.refused`
 _COMMAND_TIMEOUT_S: Final = 20.0
 _POLL_S: Final = 0.05
+_OWN_POSITIONS: Final = ("broadcasting", "pull")  # kinds of consumers that state no offset epoch
 _UNREACHABLE: Final = {
     "isolated": ("ns", *MACHINES),
     "with-clients": ("ns",),
@@ -77,6 +77,10 @@ class Switch:
         await _until(lambda: all(sites.is_settled() for sites in self._groups))
         for sites in self._groups:
             sites.record_exports()
+        groups = self._cluster.scenario.groups
+        # Only these consumers are safe without a sign that each has returned.
+        if all(it.kind not in _OWN_POSITIONS and it.consume_from == "earliest" for it in groups):
+            await self._repeat(self._admin.sites().trust_offsets)
         self._end(operation)
 
     def _end(self, operation: Operation) -> None:
@@ -122,7 +126,7 @@ class Switch:
         """Wait until the standbys have the operator's earlier commands, so that none is lost."""
         for sites in self._groups:
             await _until(sites.is_settled)
-            index = max(host.app.node.commit_index for host in sites.active)
+            index = max(host.app.node.commit_index for host in filter(serves, sites.active))
             for host in sites.passive:
                 await _until(partial(_has_applied, host, index))
 
@@ -138,7 +142,7 @@ class Switch:
         for sites in self._groups:
             stop = {"killed": sites.world.kill, "powered-off": sites.world.power_off}
             for host in sites.active if step.outage in stop else ():
-                host.refused = SITE_LOST
+                host.refused = host.refused or SITE_LOST
                 stop[step.outage](host)
 
     async def _end_outage(self, step: ForceSwitch) -> None:
@@ -188,7 +192,7 @@ async def _hold_elections(sites: Sites, hosts: Sequence[Host], count: int) -> No
 
 
 def _has_applied(host: Host, index: int) -> bool:
-    return serves(host) and host.app.node.applied_index >= index
+    return has_failed(host) or (serves(host) and host.app.node.applied_index >= index)
 
 
 async def _until(condition: Callable[[], object]) -> None:

@@ -38,6 +38,14 @@ def test_seeds_with_switches_between_sites(feature):
     assert any("crash-switching" in result.faults for result in results)
 
 
+def test_seeds_with_damage_and_a_forced_switch():
+    seeds = (seed for seed in itertools.count() if is_focused(seed, {"forced-switch", "damage"}))
+    results = [run_seed(Job(layer="application"), seed) for seed in itertools.islice(seeds, 3)]
+    for result in results:
+        assert not result.violations, Job(layer="application").replay_command(result.seed)
+    assert any({"bit-flip", "bit-rot"} & result.faults.keys() for result in results)
+
+
 def digests(seeds, hash_seed):
     program = (
         "import sys; from jepsen_tests.sim.explorer import Job, run_seed; "
