@@ -58,7 +58,8 @@ def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float)
     deliveries = journal.deliveries[group.name, sent.id]
     if group.fatal_max and all(each.troubles <= {"hung", "crashed"} for each in deliveries):
         return False  # it came again only because of its neighbours, or of a single crash
-    attempts = len(deliveries)
+    # A consumer that has failed a lost message sends it to the retry topic itself.
+    attempts = len(deliveries) + journal.voided[group.name, sent.id]
     if group.kind in _LEASING:  # a lease counts, even if its response never reached a handler
         attempts += journal.ends[group.name]
         attempts += _LOST_RESPONSES_MAX if journal.scenario.cluster.has_followers else 0

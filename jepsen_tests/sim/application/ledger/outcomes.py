@@ -293,6 +293,8 @@ def _is_waited_for(journal: Journal, group: Group, sent: Sent, removal: Removal)
     ]
     if group.kind != "pull" and not journal.scenario.faults:  # its subscription has arrived
         uses += [at_s for at_s in journal.starts[group.name, topic] if at_s + 1.0 <= removal.at_s]
+    # A forced switch may have lost the record that the group reads this topic.
+    uses = [at_s for at_s in uses if not journal.find("force-switch", during=(at_s, at_s))]
     if sent.is_task and group.name == topic and removal.cause != "retired":
         uses.append(0.0)  # a task queue waits for the group of its own name
     if not uses:

@@ -23,8 +23,10 @@ def void_lost(journal: Journal) -> None:
         is_missing = sent.status == "acknowledged" and not journal.originals(sent)
         if is_missing and _may_be_lost(journal, sent, exported):
             sent.status = "unknown"
-    for deliveries in journal.deliveries.values():
-        deliveries[:] = [each for each in deliveries if not _is_void(journal, each)]
+    for key, deliveries in journal.deliveries.items():
+        valid = [each for each in deliveries if not _is_void(journal, each)]
+        journal.voided[key] += len(deliveries) - len(valid)
+        deliveries[:] = valid
 
 
 def _may_be_lost(journal: Journal, sent: Sent, exported: set[str]) -> bool:
