@@ -18,6 +18,8 @@ from store.state.state_store import INDEX_DIRECTORY
 if TYPE_CHECKING:
     from jepsen_tests.sim.world import World
 
+WRONG_HOURS = 80  # the error of a clock in the fault wrong-days
+
 
 class MachineFaults:
     """The disk and clock faults of `Nemesis`."""
@@ -108,7 +110,7 @@ class MachineFaults:
         """Restart a process with its clock days off, and correct the clock later."""
         if not host.is_on or host.clock.offset_ms:
             return
-        days_ms = self._random.choice((-80, -80, 80)) * 3_600_000
+        days_ms = self._random.choice((-1, -1, 1)) * WRONG_HOURS * 3_600_000
         seconds = self._random.choice((0.7, 2.0, 4.0))
         self._fault("wrong-days", f"{host.name} {days_ms} ms for {seconds} s", seconds=seconds)
         self._world.kill(host)

@@ -27,6 +27,7 @@ from jepsen_tests.sim.application.scenario import (
     Step,
 )
 from jepsen_tests.sim.application.senders import Senders
+from jepsen_tests.sim.machine_faults import WRONG_HOURS
 from jepsen_tests.sim.world import World
 
 DRAIN_BOUND_S: Final = 75.0  # the lock of a killed ordered consumer lasts 60 s
@@ -65,7 +66,10 @@ class Progress:
         cluster, journal = self._cluster, self._journal
         await asyncio.sleep(cluster.network.quiet_at + 1.0 - cluster.loop.time())
         if not journal.has_steady_clocks:
-            await self._skip_time(_CLOCK_ERROR_S)
+            # A leader whose clock is days ahead makes the delays that it accepts as much longer.
+            has_delays = any(sent.delay_s for sent in journal.sent.values())
+            is_days = has_delays and "wrong-days" in journal.scenario.faults
+            await self._skip_time(_CLOCK_ERROR_S + WRONG_HOURS * 3600 * is_days)
         await self._wait_for_deliveries()
 
     async def _wait_for_deliveries(self) -> None:

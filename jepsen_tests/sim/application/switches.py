@@ -192,7 +192,9 @@ async def _hold_elections(sites: Sites, hosts: Sequence[Host], count: int) -> No
 
 
 def _has_applied(host: Host, index: int) -> bool:
-    return has_failed(host) or (serves(host) and host.app.node.applied_index >= index)
+    if not serves(host):
+        return has_failed(host)
+    return bool(host.app.node.applied_index >= index and host.app.node.position.is_usable)
 
 
 async def _until(condition: Callable[[], object]) -> None:
