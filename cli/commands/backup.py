@@ -294,6 +294,11 @@ def restore(
             print_notice(f"not restored, because the plan lacks them: {', '.join(left_out)}")
     if missing := selection.missing_groups(manifests):
         print_notice(f"not restored, because {source} lacks their folders: {', '.join(missing)}")
+    if until_ms is not None and until_ms > (end_ms := selection.common_time_ms(current)):
+        print_notice(
+            f"the backup is complete only up to {moment_text(end_ms)}: messages between then and "
+            "the requested time may be missing"
+        )
     if not selection.end_together(current, until_ms):
         print_notice(
             f"the copies of {', '.join(current)} end at different times, so a message that was "

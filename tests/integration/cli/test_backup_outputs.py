@@ -145,7 +145,14 @@ def test_separate_backups_are_restored_only_with_a_common_time(old, tmp_path, ca
     assert restore(tmp_path) == 1
     until = re.search(r"--until '?([-+.:\dT]+)", capsys.readouterr().err)[1]
     assert restore(tmp_path, "--until", until) == 0
+    assert "complete only up to" not in capsys.readouterr().err
     assert restored(tmp_path) == ([b"1", b"last"],) * 2
+
+
+def test_a_time_after_the_backup_gets_a_notice(old, tmp_path, capsys):
+    assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
+    assert restore(tmp_path, "--until", moment_text(int(time.time() + 60) * 1000)) == 0
+    assert "the backup is complete only up to" in capsys.readouterr().err
 
 
 def test_an_output_survives_a_clock_that_is_behind(old, tmp_path, monkeypatch):
