@@ -119,6 +119,7 @@ _YIELD_FACTOR: Final = 3  # a yielding follower pauses for this multiple of its 
 BLOCKED_WAIT_S: Final = 3.0  # how long a replica leads while it cannot apply or sync
 # A replica that starts lets its standbys report a forced switch before it campaigns.
 STANDBY_CONTACT_S: Final = 1.5
+STANDBY_STUCK_S: Final = 60.0  # without an advance; longer than installing a snapshot takes
 
 
 class Engine(SyncObjAdapter):
@@ -301,6 +302,7 @@ class Engine(SyncObjAdapter):
             return
         self.connected_peers.add(peer)
         if self.role == LEADER and peer_id in self._targets:
+            self._progress[peer_id].advanced_at = self._time.now
             self._restart_sending(peer)
             self._send_to(peer)
 
@@ -593,9 +595,7 @@ class Engine(SyncObjAdapter):
             self._set_role(FOLLOWER)
             return
         now = self._time.now
-        self._progress = {peer_id: Progress() for peer_id in self._targets}
-        for progress in self._progress.values():
-            progress.last_progress = now
+        self._progress = {peer_id: Progress(now) for peer_id in self._targets}
         self._ack = None
         self._drop_outgoing()
         self._deferred = DeferredFollowers(self._config, self._voters_outside_quorum)
@@ -1364,6 +1364,7 @@ class Engine(SyncObjAdapter):
         """Return whether a standby must keep its outdated log until another one has caught up.
 
         A snapshot replaces the log. If all standbys took one at once, no switch could be forced.
+        But a standby does not wait for others that are stuck, or it would never catch up.
         """
         if peer_id not in self._standbys or self._progress[peer_id].is_copying:
             return False
@@ -1373,7 +1374,10 @@ class Engine(SyncObjAdapter):
             if self._targets[name] in self.connected_peers
         }
         is_last = all(it.is_copying or name in self._outgoing for name, it in others.items())
-        return is_last and any(not (it.is_full or it.is_blocked) for it in others.values())
+        since = self._time.now - STANDBY_STUCK_S
+        return is_last and any(
+            it.advanced_at > since and not (it.is_full or it.is_blocked) for it in others.values()
+        )
 
     def _pump_snapshot(self, node: Peer, *, heartbeat: bool = False) -> None:
         """Send snapshot pieces to a follower, up to `PIECES_IN_FLIGHT` unacknowledged."""
@@ -1481,6 +1485,7 @@ class Engine(SyncObjAdapter):
             self._probe_first_index(node)
             return
         outgoing.advanced(message["position"], now)
+        progress.received(message["position"], now)
         self._pump_snapshot(node)
 
     def _drop_outgoing(self, peer_id: str | None = None) -> None:
@@ -1778,8 +1783,7 @@ class Engine(SyncObjAdapter):
         now = self._time.now
         for peer_id, peer in self._targets.items():
             if peer_id not in self._progress:
-                progress = self._progress[peer_id] = Progress()
-                progress.last_progress = now
+                self._progress[peer_id] = Progress(now)
                 self.next_index[peer] = self._log.last_index + 1
                 self.match_index[peer] = 0
                 self.last_response_time[peer] = now

@@ -99,6 +99,7 @@ class Progress:
 
     __slots__ = (
         "acked",
+        "advanced_at",
         "applied",
         "in_flight",
         "in_flight_bytes",
@@ -111,9 +112,10 @@ class Progress:
         "probed_first_index",
         "round",
         "session",
+        "snapshot_bytes",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, now: float = 0.0) -> None:
         self.session = 0  # incremented on each resend; older refusals are stale
         self.round = 0  # latest heartbeat round that the follower responded to
         self.acked = 0  # durable on the follower; exceeds `match_index` until durable here
@@ -122,7 +124,9 @@ class Progress:
         self.probed_first_index = 0  # the leader's first index when last probed
         self.in_flight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each append
         self.in_flight_bytes = 0
-        self.last_progress = 0.0
+        self.last_progress = now
+        self.advanced_at = now  # when the follower last connected, or got further than before
+        self.snapshot_bytes = 0  # the most that it has had of a snapshot since `acked` rose
         self.is_full = False  # the follower reports a full or nearly full disk
         self.is_blocked = False  # damage or a full disk keeps the follower from applying
         self.is_copying = True  # a standby's log is not known to be usable for a forced switch
@@ -137,11 +141,16 @@ class Progress:
         """Record that the follower has acknowledged all entries up to `index`."""
         if index > self.acked:
             self.acked = index
-            self.probed_first_index = 0
+            self.probed_first_index = self.snapshot_bytes = 0
             self.is_held_back = False
-            self.last_progress = now
+            self.last_progress = self.advanced_at = now
         while self.in_flight and self.in_flight[0][0] <= index:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
+
+    def received(self, snapshot_bytes: int, now: float) -> None:
+        """Record how much of a snapshot the follower has. Starting over is no advance."""
+        if snapshot_bytes > self.snapshot_bytes:
+            self.snapshot_bytes, self.advanced_at = snapshot_bytes, now
 
     def restart(self, now: float) -> None:
         """Forget the appends in flight, which are lost or will fail, and increment `session`."""

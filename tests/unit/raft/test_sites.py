@@ -8,6 +8,7 @@ import pytest
 
 from dledger.errors import (
     ChangeRefusedError,
+    DiskFullError,
     DLedgerError,
     LeadershipLostError,
     PeerRefusedError,
@@ -282,6 +283,35 @@ def test_one_standby_keeps_a_usable_log_while_the_others_copy_a_snapshot(seed):
                 await asyncio.sleep(0.001)
                 assert any(group.nodes[name].position.is_usable for name in WEST)
         await group.converged()
+        await group.stop()
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("fault", ["no space", "no response"])
+def test_a_standby_does_not_wait_for_one_that_cannot_copy_its_snapshot(fault):
+    def refuse(*_arguments):
+        raise DiskFullError("no space for a snapshot")
+
+    async def main():
+        group = await started(with_snapshots=True, delay_s=0.02)
+        for name in WEST:
+            group.crash(name)
+        for _ in range(10):
+            await group.put(b"deleted")
+        await group.converged()
+        for name in EAST:
+            group.snapshots[name].take()
+        group.snapshots["r3"].receive = refuse
+        await group.start(["r3"])
+        await asyncio.sleep(2)
+        if fault == "no response":
+            group.network.isolate("r3")
+        await group.start(["r4"])
+        await asyncio.sleep(30)
+        assert not group.snapshots["r4"].installed
+        await asyncio.sleep(40)
+        assert group.nodes["r4"].position == group.leader().position
         await group.stop()
 
     run_virtual(main())
