@@ -121,3 +121,10 @@ def test_a_later_generation_is_preferred_to_a_longer_log():
     # The terms of c are from the former generation, so they do not compare with those of a.
     chosen = survivors(a=(forced, (9, 110, 105)), b=(plain, (5, 99, 80)), c=(plain, (9, 108, 90)))
     assert chosen == ["a", "b"]
+
+
+def test_a_replica_that_has_met_no_peer_is_known_by_an_earlier_switch():
+    first = switched(GroupOrigin(), 1000)
+    second = switched(first, 2000)
+    assert second.has_switched_from(first, {"new"})
+    assert not second.has_switched_from(switched(GroupOrigin(), 1000, directories=("e",)), {"new"})
