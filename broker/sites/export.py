@@ -33,6 +33,7 @@ logger = logging.getLogger(__name__)
 PREPARED: Final = "prepared"
 FAILED: Final = "failed"
 _PROGRESS_S: Final = 5.0
+_STEM_MAX: Final = 255 - len(".jsonl")  # a retry or dead-letter topic can have 255 characters
 
 
 def stamp_of(switched_ms: int) -> str:
@@ -81,11 +82,19 @@ def _append(directory: Path, batch: list[LostMessage], now_ms: int) -> None:
         folder = directory / PREPARED if lost.is_prepared else directory
         if lost.message.topic.startswith(GROUP_TOPIC_PREFIXES):
             folder = directory / FAILED
-        lines[folder / f"{lost.message.topic}.jsonl"].append(_line(lost, now_ms))
+        lines[folder / _file_name(lost.message.topic)].append(_line(lost, now_ms))
     for path, texts in lines.items():
         make_folder(path.parent)
         with open_private(path, "a", encoding="utf-8") as file:
             file.writelines(texts)
+
+
+def _file_name(topic: str) -> str:
+    """Return the name of a topic's file. A name that is too long for one ends with a digest."""
+    if len(topic) > _STEM_MAX:
+        digest = hashlib.blake2b(topic.encode(), digest_size=8).hexdigest()
+        topic = f"{topic[: _STEM_MAX - len(digest) - 1]}.{digest}"
+    return f"{topic}.jsonl"
 
 
 def _line(lost: LostMessage, now_ms: int) -> str:

@@ -180,3 +180,11 @@ def test_only_a_commit_and_its_half_message_share_a_deduplication_id(tmp_path):
 def test_an_exported_message_keeps_its_flag(tmp_path):
     [line] = lines_of(tmp_path, {"flag": -7})
     assert MessageParser(topic="t", is_json=True).read(line).message.flag == -7
+
+
+def test_topics_with_the_longest_names_get_files_of_their_own(tmp_path):
+    topics = ["%RETRY%".ljust(254, "g") + last for last in "12"]
+    batch = [LostMessage(ReceivedMessage(topic=topic, body=b"")) for topic in topics]
+    asyncio.run(export(SimpleNamespace(batches=lambda: [batch]), tmp_path / "exported", 0))
+    files = (tmp_path / "exported" / "failed").iterdir()
+    assert sorted(json.loads(path.read_text())["topic"] for path in files) == topics
