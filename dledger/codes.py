@@ -348,6 +348,7 @@ EXT_KEPT = "dlKept"
 EXT_CLAIM = "dlClaim"  # a push consumer queries an offset because it now owns the queue
 EXT_OFFSET_EPOCH = "dlOffsetEpoch"
 EXT_ORIGIN = "dlOrigin"  # a broker group's origin, in a registration and in its refusal
+EXT_GENERATIONS = "dlGenerations"  # in a nameserver's response: those of the listed broker groups
 EXT_WALL_MS = "dlWallMs"
 EXT_LINGER_MS = "dlPatienceMs"
 # In a pop: an ID. In POLLING_INFO: ends the connection's waiting pop with that ID. In the response

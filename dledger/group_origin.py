@@ -12,7 +12,7 @@ any two majorities share an initial member, and each knows another directory for
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from typing import Final
 
 import msgspec
@@ -172,3 +172,16 @@ def decode_origin(text: str | None) -> GroupOrigin | None:
         return msgspec.json.decode(text, type=GroupOrigin) if text else None
     except msgspec.DecodeError:
         return None
+
+
+def encode_generations(generations: Mapping[str, tuple[int, int]]) -> str:
+    """Encode the generations of broker groups, given by name."""
+    return msgspec.json.encode(generations).decode()
+
+
+def decode_generations(text: str | None) -> dict[str, tuple[int, int]]:
+    """Decode the output of `encode_generations`. Return none if it is missing or malformed."""
+    try:
+        return msgspec.json.decode(text, type=dict[str, tuple[int, int]]) if text else {}
+    except msgspec.DecodeError:
+        return {}

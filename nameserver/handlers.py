@@ -13,14 +13,21 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 
 from dledger.clock import Clock
-from dledger.codes import EXT_ORIGIN, EXT_RETIRED, LANGUAGE, RequestCode, ResponseCode
+from dledger.codes import (
+    EXT_GENERATIONS,
+    EXT_ORIGIN,
+    EXT_RETIRED,
+    LANGUAGE,
+    RequestCode,
+    ResponseCode,
+)
 from dledger.errors import (
     DLedgerError,
     InvalidParameterError,
     PermissionDeniedError,
     TopicNotFoundError,
 )
-from dledger.group_origin import GroupOrigin, decode_origin, encode_origin
+from dledger.group_origin import GroupOrigin, decode_origin, encode_generations, encode_origin
 from dledger.model import TopicConfig
 from dledger.remoting import nameserver_headers as headers
 from dledger.remoting.bodies import config_tables
@@ -93,6 +100,13 @@ def broker_data(group: GroupRoute) -> BrokerData:
     return BrokerData(
         cluster=group.cluster, broker_name=group.broker_name, addresses=dict(group.addresses)
     )
+
+
+def _generations_ext(command: Command, groups: Sequence[GroupRoute]) -> dict[str, str] | None:
+    """Return the header field by which dledger's clients recognize outdated routes."""
+    if command.language != LANGUAGE:
+        return None
+    return {EXT_GENERATIONS: encode_generations({it.broker_name: it.generation for it in groups})}
 
 
 def topic_configs(topic: str, queues: Sequence[QueueData]) -> dict[str, TopicConfig]:
@@ -391,7 +405,7 @@ class NameserverHandlers:
             raise TopicNotFoundError(f"No topic route info in name server for the topic: {topic}")
         names = {group.broker_name for group in groups}
         order = self._key_values.order_of(topic)
-        return None, encode_topic_route(
+        return _generations_ext(command, groups), encode_topic_route(
             TopicRouteData(
                 broker_datas=[broker_data(group) for group in groups],
                 queue_datas=[
@@ -446,7 +460,7 @@ class NameserverHandlers:
     def _cluster_info(self, connection: Connection, command: Command) -> Reply:
         # RocketMQ's tools match these addresses against the addresses in topic routes.
         groups = self._routes.groups(own_addresses=command.language == LANGUAGE)
-        return None, encode_cluster_info(
+        return _generations_ext(command, groups), encode_cluster_info(
             ClusterInfo(
                 brokers={group.broker_name: broker_data(group) for group in groups},
                 clusters=self._routes.clusters(),

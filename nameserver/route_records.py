@@ -144,6 +144,7 @@ class GroupRoute:
     cluster: str
     broker_name: str
     addresses: Mapping[int, str]
+    generation: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -204,7 +205,12 @@ class GroupRow:
             if own is not None:
                 addresses[next(key for key in itertools.count(1) if key not in addresses)] = own
             addresses = {LEADER_ID: self.shared_address, **dict(sorted(addresses.items()))}
-        return GroupRoute(cluster=self.cluster, broker_name=self.broker_name, addresses=addresses)
+        return GroupRoute(
+            cluster=self.cluster,
+            broker_name=self.broker_name,
+            addresses=addresses,
+            generation=max((each.generation for each in self.members.values()), default=(0, 0)),
+        )
 
     def shown(self, config: TopicConfig) -> TopicConfig:
         """Return a topic's settings for clients: without write permission if that was revoked.

@@ -1,4 +1,9 @@
-"""A client's nameservers. Queries go to any one of them, and changes go to all."""
+"""A client's nameservers. Queries go to any one of them, and changes go to all.
+
+A nameserver that is cut off from a forced switch or a restore still lists the former generation of
+a broker group (`dledger.group_origin`). A client that went back there would send messages that are
+lost, and would return with offsets that skip new ones. Such responses are therefore refused.
+"""
 
 from __future__ import annotations
 
@@ -6,13 +11,14 @@ import logging
 from collections.abc import Sequence
 
 from dledger.client.cluster.fan_out import fan_out
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import EXT_GENERATIONS, RequestCode, ResponseCode
 from dledger.errors import (
     ConnectFailedError,
     ConnectionLostError,
     DLedgerError,
     RequestTimeoutError,
 )
+from dledger.group_origin import decode_generations
 from dledger.net.dns import dns_timeout_reason
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
@@ -34,17 +40,20 @@ class Nameservers:
         self.addresses = list(addresses)
         self._remoting = remoting
         self._at = 0
+        self._generations: dict[str, tuple[int, int]] = {}  # the greatest, by broker group
+        self._behind: dict[str, set[str]] = {}  # the nameservers that have listed a lower one since
         self.is_unreachable = False
 
     def __repr__(self) -> str:
         return f"<Nameservers {' '.join(self.addresses)}>"
 
     async def request_any(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> Command:
-        """Send a request to a nameserver, trying the next if the current is unreachable or busy.
+        """Send a request to a nameserver, trying the next if it is unreachable, busy or outdated.
 
         Raises:
             BrokerResponseError: The nameserver responded with an error.
-            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responded.
+            ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responded,
+                or only outdated ones.
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
         refusal: DLedgerError | None = None
@@ -68,6 +77,13 @@ class Nameservers:
                 continue
             if response.code != ResponseCode.SUCCESS:
                 raise response_error(response, address)
+            if outdated := self._outdated_groups(address, response):
+                refusal = ConnectFailedError(
+                    f"nameserver {address} has missed a forced switch or a restore of "
+                    f"{', '.join(outdated)}: start a nameserver that the current replicas reach"
+                )
+                self._at = first + attempt + 1
+                continue
             return response
         if refusal is not None:
             raise refusal
@@ -97,6 +113,22 @@ class Nameservers:
             except ConnectFailedError as error:
                 failure = error
         self._record_unreachable(failure)
+
+    def _outdated_groups(self, address: str, response: Command) -> list[str]:
+        """Record a response's generations, and return the broker groups with a former one.
+
+        If all nameservers list a lower generation, the broker group was created again.
+        """
+        outdated = []
+        for name, generation in decode_generations(response.ext.get(EXT_GENERATIONS)).items():
+            if generation < self._generations.get(name, generation):
+                self._behind.setdefault(name, set()).add(address)
+                if not self._behind[name].issuperset(self.addresses):
+                    outdated.append(name)
+                    continue
+            self._generations[name] = generation
+            self._behind.pop(name, None)
+        return outdated
 
     def _record_reachable(self) -> None:
         if self.is_unreachable:

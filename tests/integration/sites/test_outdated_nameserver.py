@@ -1,0 +1,72 @@
+"""Clients that reach a nameserver which has missed a forced switch."""
+
+import asyncio
+
+import pytest
+
+from dledger.client.cluster.session import ClientSession
+from dledger.client.config import SessionConfig
+from dledger.clock import SystemClock
+from dledger.errors import ConnectFailedError
+from dledger.testing import LocalCluster
+from tests.integration.sites.test_forced_switch import lose_east
+
+
+@pytest.fixture(scope="module")
+def clusters():
+    """A broker group after a forced switch, and one that stands for its cut-off former site."""
+    with LocalCluster(replicas=1, sites=["east", "west"]) as new, LocalCluster(replicas=1) as old:
+        for cluster in (new, old):
+            cluster.create_topic("t", queue_count=1)
+        new.wait_until_replicated()
+        lose_east(new)
+        yield new, old
+
+
+def run(clusters, check):
+    """Pass `check` a session that has used the new site, and the targets of its two nameservers."""
+    new, old = clusters
+    targets = {"first:1": new.nameserver, "second:1": old.nameserver}
+
+    async def main():
+        session = ClientSession(SessionConfig(), list(targets), SystemClock())
+        request = session.remoting.request
+
+        async def redirected(address, *arguments, **options):
+            if (target := targets.get(address, address)) is None:
+                raise ConnectFailedError("down")
+            return await request(target, *arguments, **options)
+
+        session.remoting.request = redirected
+        await session.start()
+        try:
+            assert await leader(session) == new.address("broker-a-1")
+            await check(session, targets)
+        finally:
+            await session.close()
+
+    asyncio.run(main())
+
+
+async def leader(session):
+    return (await session.route("t", refresh=True)).groups["broker-a"][0]
+
+
+def test_a_client_does_not_go_back_to_the_old_site(clusters):
+    async def check(session, targets):
+        targets["first:1"] = None
+        assert await leader(session) == clusters[0].address("broker-a-1")
+        with pytest.raises(ConnectFailedError, match="second:1 has missed a forced switch"):
+            await session.cluster_info()
+        targets["first:1"] = clusters[0].nameserver
+        assert await leader(session) == clusters[0].address("broker-a-1")
+
+    run(clusters, check)
+
+
+def test_a_client_accepts_a_broker_group_that_all_nameservers_list_as_new(clusters):
+    async def check(session, targets):
+        targets["first:1"] = clusters[1].nameserver
+        assert await leader(session) == clusters[1].address("broker-a-0")
+
+    run(clusters, check)
