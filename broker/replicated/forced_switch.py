@@ -32,6 +32,7 @@ from broker.replicated import offset_resets
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import Key, put_epoch_row, read_epoch_row
 from broker.replicated.pop_table import queue_key, queue_row
+from broker.system_topics import is_tool_group
 from store.state.feature_tables import RowChanges, RowReader
 from store.state.write_batch import WriteBatch
 
@@ -81,7 +82,8 @@ def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, int]]:
         after = page[-1][0]
         for _, name, group in page:
             topic = batch.topic(name)
-            if topic is None or topic.is_lite:
+            # Tools read at any offset, and would never follow a reset.
+            if topic is None or topic.is_lite or is_tool_group(group):
                 continue
             for queue_id in range(topic.queue_count):
                 key = group, topic.topic_id, queue_id

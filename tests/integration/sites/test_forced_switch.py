@@ -377,3 +377,18 @@ def test_a_forced_switch_to_short_disks_needs_consent(cluster, monkeypatch):
             sites.switch("broker-a", west, west, force=True)
         assert not any(each.origin.switches for each in sites.states("broker-a", west).values())
         assert sites.switch("broker-a", west, west, force=True, allow_early_deletion=True).is_forced
+
+
+def test_all_dead_letters_can_be_read_after_a_forced_switch():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("%DLQ%g", queue_count=1)
+        send(cluster, range(4), "%DLQ%g")
+        with Admin(nameserver=cluster.nameserver) as admin:
+            letters = admin.dead_letters()
+            [queue] = letters.queues("g")
+            letters.note_replayed(queue, 2)
+            cluster.wait_until_replicated()
+            lose_east(cluster)
+            [queue] = letters.queues("g")
+            assert numbers(letters.read(queue, 3)) == [3]
+            assert numbers(letters.read(queue)) == [0, 1, 2, 3]
