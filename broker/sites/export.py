@@ -3,6 +3,7 @@
     DATA/exported-<time of the switch>/TOPIC.jsonl           the messages of a topic, in order
     DATA/exported-<time of the switch>/prepared/TOPIC.jsonl  those of open transactions
     DATA/exported-<time of the switch>/failed/TOPIC.jsonl    those of a retry or dead-letter topic
+    DATA/exported-<time of the switch>/INCOMPLETE            present if damaged entries were skipped
 
 Each line has a deduplication id that is the same on all replicas, so that their exports can be sent
 one after another. The log has only a digest of an id that the producer gave.
@@ -32,6 +33,7 @@ logger = logging.getLogger(__name__)
 
 PREPARED: Final = "prepared"
 FAILED: Final = "failed"
+INCOMPLETE: Final = "INCOMPLETE"
 _PROGRESS_S: Final = 5.0
 _STEM_MAX: Final = 255 - len(".jsonl")  # a retry or dead-letter topic can have 255 characters
 
@@ -68,6 +70,9 @@ async def export(lost: LostMessages, directory: Path, now_ms: int) -> int:
                 report_at = loop.time() + _PROGRESS_S
                 logger.info("exporting the messages that a forced switch lost: count=%d", count)
             await asyncio.sleep(0)
+        if lost.damaged:
+            with open_private(unfinished / INCOMPLETE, "w", encoding="utf-8") as file:
+                file.writelines(f"log entry {index} is damaged\n" for index in sorted(lost.damaged))
         for path in sorted(unfinished.rglob("*")):
             _sync(path)
         sync_directory(unfinished)

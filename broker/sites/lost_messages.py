@@ -5,11 +5,14 @@ original, such as routed tasks. Their originals are either lost too, or are proc
 new generation. Other retries and dead letters may have their originals in another broker group.
 If retention has deleted a lost original, a copy of it takes its place, as do the outputs of
 ack-and-send that still wait for another broker group.
+
+Damaged entries are left out: the new generation lacks them, so no peer can repair them.
 """
 
 from __future__ import annotations
 
 import math
+import sys
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
@@ -35,7 +38,7 @@ from broker.replicated.transaction_table import (
 )
 from broker.sites.waiting_outputs import WaitingOutputs
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
-from dledger.errors import DLedgerError
+from dledger.errors import CorruptRecordError, DLedgerError
 from dledger.group_origin import ForcedSwitch
 from dledger.message import Property, ReceivedMessage, decode_stored, stored_physical_offset
 from dledger.message.properties import encode_properties
@@ -70,7 +73,8 @@ def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
     indexes = range(log.first_index, log.last_index + 1)
 
     def term_at(index: int) -> int:
-        return log.read_entries(index, 1, 1)[0].term
+        """A damaged entry counts with the next one's term, which can only lower the result."""
+        return next((it[0].term for it in _intact(log, index, 1, set()) if it), sys.maxsize)
 
     def last_kept(switch: ForcedSwitch) -> int:
         kept = switch.kept
@@ -82,8 +86,31 @@ def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
     return min(map(last_kept, switches)) + 1
 
 
+def _intact(
+    log: LogView, index: int, count_max: int, damaged: set[int]
+) -> Iterator[Sequence[LogEntry]]:
+    """Yield the intact entries from an index on, in batches. Add the others to `damaged`."""
+    count = count_max
+    while index <= log.last_index:
+        try:
+            entries = log.read_entries(index, count, _STEP_BYTES)
+        except CorruptRecordError:
+            if count > 1:
+                count //= 2
+                continue
+            damaged.add(index)
+            entries = ()
+        index, count = index + max(len(entries), 1), min(2 * count, count_max)
+        yield entries
+
+
 class LostMessages:
-    """A reader of the lost messages, each queue's in order."""
+    """A reader of the lost messages, each queue's in order.
+
+    Attributes:
+        first_index: The first entry that may be lost.
+        damaged: The indexes of the entries that `batches` could not read.
+    """
 
     def __init__(
         self, log: LogView, store: StateStore, switches: list[ForcedSwitch], config: BrokerConfig
@@ -95,6 +122,7 @@ class LostMessages:
         self._broker_name = config.broker_name
         self._delays = DelayRules(parse_levels(config.timers.delay_levels), delay_max_ms=1 << 62)
         self.first_index = first_lost_index(log, switches)
+        self.damaged: set[int] = set()
         # Retention may have deleted lost entries, after moving the messages that had to stay.
         self._deleted = range(min(map(self._first_lost_offset, switches)), log.offset_min)
         self._moved: set[int] = set()
@@ -123,9 +151,7 @@ class LostMessages:
 
     def _entries(self, first_index: int) -> Iterator[Sequence[LogEntry]]:
         index = max(first_index, self._log.first_index)
-        while entries := self._log.read_entries(index, _STEP_ENTRIES, _STEP_BYTES):
-            index += len(entries)
-            yield entries
+        return _intact(self._log, index, _STEP_ENTRIES, self.damaged)
 
     def _preserved_batches(self) -> Iterator[list[LostMessage]]:
         """Note the state's copies of half messages, which outlive the entries that made them."""
@@ -158,7 +184,9 @@ class LostMessages:
         outputs = WaitingOutputs(self._rows)
         for entries in self._entries(self._applied_index + 1):
             for entry in entries:
-                outputs.apply(entry.body)
+                # Sets are counted, so after a damaged entry a confirmation may name other ones.
+                if not (self.damaged and entry.body[0] == CommandType.OUTPUTS_FORWARDED):
+                    outputs.apply(entry.body)
             yield []
         waiting = outputs.messages()
         while batch := list(islice(waiting, _STEP_OUTPUTS)):

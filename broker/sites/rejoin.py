@@ -58,6 +58,13 @@ async def export_lost(
         lost.first_index,
         directory,
     )
+    if lost.damaged:
+        logger.error(
+            "the export lacks the messages of damaged log entries; send the exports of all "
+            "other former voters too, and check this disk: count=%d first_index=%d",
+            len(lost.damaged),
+            min(lost.damaged),
+        )
     if lost.first_index < log.first_index:
         logger.warning(
             "retention has deleted some lost entries; of their messages, only the kept and the "

@@ -23,6 +23,7 @@ from broker.replicated.timer_commands import deliver_prefix
 from broker.sites.export import export
 from broker.sites.lost_messages import LostMessage, LostMessages, first_lost_index
 from cli.streams.message_parser import MessageParser
+from dledger.errors import Corruption, CorruptRecordError
 from dledger.group_origin import ForcedSwitch, LogPosition
 from dledger.message import ReceivedMessage, encode_stored
 from dledger.remoting.bodies.dedup import Output, OutputSet
@@ -49,6 +50,18 @@ class Log:
 
     def read_entries(self, first, count_max, _bytes_max):
         return self._entries[first - self.first_index :][:count_max]
+
+
+class DamagedLog(Log):
+    def __init__(self, damaged, *arguments, **options):
+        super().__init__(*arguments, **options)
+        self._damaged = damaged
+
+    def read_entries(self, *arguments):
+        entries = super().read_entries(*arguments)
+        if any(entry.index == self._damaged for entry in entries):
+            raise CorruptRecordError("log", 0, Corruption.BAD_CHECKSUM)
+        return entries
 
 
 def switch(term, index, commit_index, physical_offset=0):
@@ -129,6 +142,16 @@ def test_moved_messages_are_exported_in_the_order_of_their_queue():
     assert bodies == [b"100", b"300", b"301", b"400"]
 
 
+@pytest.mark.parametrize("damaged", range(50, 57))
+def test_a_damaged_entry_does_not_keep_the_others_from_being_exported(damaged):
+    entries = [(2 + (index > 52), moved(index + 100)) for index in range(50, 57)]
+    log = DamagedLog(damaged, entries, first_index=50, offset_min=500)
+    lost = LostMessages(log, NO_STATE, [switch(2, 51, 51, physical_offset=100)], CONFIG)
+    found = [int(each.message.body) - 100 for batch in lost.batches() for each in batch]
+    assert found == [index for index in range(52, 57) if index != damaged]
+    assert lost.damaged >= {damaged} - {50, 51}
+
+
 @pytest.mark.parametrize(("offset_min", "ids"), [(100, []), (500, ["other", "large"])])
 def test_outputs_that_follow_the_state_are_exported_unless_they_were_forwarded(offset_min, ids):
     def completed(topic, dedup_id, body=b""):
@@ -162,7 +185,7 @@ def lines_of(directory, *changes):
     """Export messages that have the same message ID, and return the lines."""
     fields = {"topic": "t", "body": b"", "properties": {"UNIQ_KEY": "AB"}}
     batch = [LostMessage(ReceivedMessage(**fields, **each)) for each in changes]
-    asyncio.run(export(SimpleNamespace(batches=lambda: [batch]), directory / "exported", 0))
+    asyncio.run(export(SimpleNamespace(damaged=set(), batches=lambda: [batch]), directory / "exported", 0))
     return (directory / "exported" / "t.jsonl").read_bytes().splitlines()
 
 
@@ -185,6 +208,6 @@ def test_an_exported_message_keeps_its_flag(tmp_path):
 def test_topics_with_the_longest_names_get_files_of_their_own(tmp_path):
     topics = ["%RETRY%".ljust(254, "g") + last for last in "12"]
     batch = [LostMessage(ReceivedMessage(topic=topic, body=b"")) for topic in topics]
-    asyncio.run(export(SimpleNamespace(batches=lambda: [batch]), tmp_path / "exported", 0))
+    asyncio.run(export(SimpleNamespace(damaged=set(), batches=lambda: [batch]), tmp_path / "exported", 0))
     files = (tmp_path / "exported" / "failed").iterdir()
     assert sorted(json.loads(path.read_text())["topic"] for path in files) == topics
