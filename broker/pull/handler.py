@@ -41,6 +41,7 @@ from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.long_polls import LongPolls
 from broker.pull.read_pacer import ReadPacer
 from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.forced_switch import is_only_rewind
 from broker.replicated.offset_resets import PendingResets, is_fenced
 from broker.runtime.waiting_requests import WaitingRequest
 from broker.service import Service
@@ -484,8 +485,10 @@ class PullHandlers(Service):
         target = self._resets.target(pull.queue_key)
         if target is not None and (target != start or pull.has_unfinished):
             skips = is_skip(self._context, *pull.queue_key, target)
-            status = SKIP_REMARK if skips else _RESET_REMARK
-            return Outcome(ResponseCode.PULL_OFFSET_MOVED, status, target, offset_min, offset_max)
+            # A consumer with offsets of its own may be behind those that a forced switch has kept.
+            if skips or start >= target or not is_only_rewind(store.rows, pull.queue_key):
+                status = SKIP_REMARK if skips else _RESET_REMARK
+                return Outcome(ResponseCode.PULL_OFFSET_MOVED, status, target, *bounds)
         if start >= offset_max or start < offset_min:
             return self._outside(start, offset_min, offset_max)
         pull.count_max, pull.bytes_max = read_limits(

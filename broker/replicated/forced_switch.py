@@ -3,7 +3,8 @@
 The queue offsets of the lost entries are assigned again. A consumer that has read those entries
 would skip the new messages at the same offsets. So the command:
 
-* makes the stored offset of each consumer group that pulls a pending reset (`offset_resets`);
+* makes the stored offset of each consumer group that pulls a pending reset (`offset_resets`), which
+  unlike an operator's moves no consumer forward;
 * raises all offset epochs above any that the former generation can have assigned;
 * records the *kept end* of each queue, for consumers that neither of these reaches
   (`broker.runtime.rewinds`).
@@ -64,8 +65,11 @@ def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) 
         if not keeps_ends:
             put_epoch_row(rows, ("", *queue), end)
     put_epoch_row(rows, _IS_DOUBTED, 1)
+    former_epoch = read_epoch_row(rows, offset_resets.LOWEST)
     offset_resets.raise_all_epochs(rows, command.switched_ms)
     for key, offset in _pulled_offsets(batch):
+        if offset_resets.is_pending(rows, *key) and read_epoch_row(rows, key) >= former_epoch:
+            offset_resets.raise_epoch(rows, key)  # it remains an operator's reset
         offset_resets.put_pending(rows, key, offset)
         effects.resets.append(key[1:])
     effects.resets = list(dict.fromkeys(effects.resets))
@@ -95,6 +99,11 @@ def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, int]]:
 def are_offsets_doubted(rows: RowReader | RowChanges) -> bool:
     """Return whether a consumer may still return with an offset from before a forced switch."""
     return read_epoch_row(rows, _IS_DOUBTED) > 0
+
+
+def is_only_rewind(rows: RowReader, key: Key) -> bool:
+    """Return whether a consumer group's latest reset in a queue is that of a forced switch."""
+    return read_epoch_row(rows, key) < epoch_of_switch(rows)
 
 
 def kept_end(rows: RowReader, topic_id: int, queue_id: int) -> int:

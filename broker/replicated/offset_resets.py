@@ -100,7 +100,7 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
         key = command.group, topic.topic_id, queue_id
         put_pending(batch.rows, key, offset)
         if batch.level >= Level.DATA_IN_LOG and queue_id not in skips:
-            put_epoch_row(batch.rows, key, _next_epoch(batch.rows))
+            raise_epoch(batch.rows, key)
         changed.append((topic.topic_id, queue_id))
         if batch.level >= Level.USERS:
             restart_popping(batch.rows, queue_key(command.group, topic.topic_id, queue_id))
@@ -115,6 +115,11 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
 def put_pending(rows: RowChanges, key: Key, offset: int) -> None:
     """Record that the members of a consumer group have yet to move to an offset."""
     rows.put(OFFSET_RESETS, _row_key(key), CONSUMER_OFFSET.pack(offset))
+
+
+def raise_epoch(rows: RowChanges, key: Key) -> None:
+    """Give a consumer group's offset in a queue a new epoch."""
+    put_epoch_row(rows, key, _next_epoch(rows))
 
 
 def raise_all_epochs(rows: RowChanges, epoch_min: int) -> None:

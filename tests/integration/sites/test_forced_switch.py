@@ -392,3 +392,29 @@ def test_all_dead_letters_can_be_read_after_a_forced_switch():
             [queue] = letters.queues("g")
             assert numbers(letters.read(queue, 3)) == [3]
             assert numbers(letters.read(queue)) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("reset", "first"), [("never", 1), ("before", 4), ("after", 4)])
+def test_only_an_operators_reset_moves_a_consumer_forward(reset, first):
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, range(4))
+
+        def reset_at(moment):
+            if reset == moment:
+                with Admin(nameserver=cluster.nameserver) as admin:
+                    admin.reset_offsets("g", "t", "latest")
+
+        with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
+            [queue] = consumer.queues("t")
+            consumer.commit(queue, 3)
+        reset_at("before")
+        for site in ("west", "east"):
+            bring_back(cluster)
+            cluster.kill_site("east" if site == "west" else "west")
+            cluster.switch_site(site, force=True)
+        reset_at("after")
+        send(cluster, [4])
+        with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
+            consumer.seek(queue, 1)
+            assert numbers(consumer.pull(queue))[0] == first
