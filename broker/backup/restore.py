@@ -41,6 +41,7 @@ from broker.backup.restore_point import (
     check_generations,
     check_history,
     first_dropped,
+    is_abandoned,
     with_earlier_records,
 )
 from broker.config import BrokerConfig
@@ -148,10 +149,16 @@ def _stage(
             with contextlib.closing(_open_log(config)) as log:
                 _first_dropped(found, finished, log, until_ms)  # refuses a cut dated too early
         return finished.manifest
-    later = (at for at, each in enumerate(found) if each.manifest.taken_ms >= until_ms)
-    last = found.index(recorded[0]) if recorded else next(later, len(found))
+    manifests = [each.manifest for each in found]
+    usable = [
+        each
+        for at, each in enumerate(found)
+        if each in recorded or not is_abandoned(each.manifest, manifests[at + 1 :], until_ms)
+    ]
+    later = (at for at, each in enumerate(usable) if each.manifest.taken_ms >= until_ms)
+    last = usable.index(recorded[0]) if recorded else next(later, len(usable))
     errors = []
-    for generation in reversed(found[: last + 1]):
+    for generation in reversed(usable[: last + 1]):
         try:
             has_later = _stage_generation(found, generation, config, until_ms, ignores_clock_errors)
         except OutOfReachError as error:

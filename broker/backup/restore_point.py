@@ -26,7 +26,7 @@ from broker.backup.point_in_time import (
     last_dated_index,
 )
 from broker.disk.segment_age import TIME_INTERVAL_MS
-from dledger.group_origin import GroupOrigin
+from dledger.group_origin import ForcedSwitch, GroupOrigin
 from store.log.commit_log import CommitLog
 
 _UNDATED_MS_MAX: Final = 2 * TIME_INTERVAL_MS  # between two dated entries of a running leader
@@ -125,7 +125,7 @@ def check_history(manifest: Manifest, previous: Manifest, log: CommitLog, low: i
     Raises:
         OutOfReachError: Only restored entries would remain, and the former cluster had more.
     """
-    origin = manifest.configuration.origin or GroupOrigin()
+    origin = _origin(manifest)
     term = log.term_at(low - 1)
     is_inherited = term is not None and term <= origin.restored_term
     if is_inherited and origin.restore_id != _restore_id(previous) and previous.last_index >= low:
@@ -136,8 +136,31 @@ def check_history(manifest: Manifest, previous: Manifest, log: CommitLog, low: i
         )
 
 
+def is_abandoned(manifest: Manifest, later: Sequence[Manifest], until_ms: int) -> bool:
+    """Return whether a forced switch had left a generation's log behind by a time.
+
+    A site that is cut off keeps running, so its backups can be dated after the switch.
+    """
+    return any(switch.at_ms <= until_ms for switch in _missed_switches(manifest, later))
+
+
+def _missed_switches(manifest: Manifest, later: Sequence[Manifest]) -> list[ForcedSwitch]:
+    """Return the forced switches of a generation's broker group that only later ones record."""
+    own = _origin(manifest)
+    return [
+        switch
+        for origin in map(_origin, later)
+        for switch in origin.switches
+        if origin.restore_id == own.restore_id and switch.at_ms > own.switched_ms
+    ]
+
+
+def _origin(manifest: Manifest) -> GroupOrigin:
+    return manifest.configuration.origin or GroupOrigin()
+
+
 def _restore_id(manifest: Manifest) -> str:
-    return (manifest.configuration.origin or GroupOrigin()).restore_id
+    return _origin(manifest).restore_id
 
 
 def _order(record: _Record) -> tuple[CommitRange, int]:
