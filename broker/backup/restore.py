@@ -40,6 +40,7 @@ from broker.backup.replay import replaying
 from broker.backup.restore_point import (
     check_generations,
     check_history,
+    check_lost_entries,
     first_dropped,
     is_abandoned,
     with_earlier_records,
@@ -253,6 +254,7 @@ def _first_dropped(
     low = first_dropped(manifest, log, until_ms, ignores_clock_errors=ignores_clock_errors)
     if previous is not None and until_ms > previous.taken_ms:
         check_history(manifest, previous, log, low)
+        check_lost_entries(manifest, previous, until_ms)
     return low
 
 

@@ -136,6 +136,27 @@ def check_history(manifest: Manifest, previous: Manifest, log: CommitLog, low: i
         )
 
 
+def check_lost_entries(manifest: Manifest, previous: Manifest, until_ms: int) -> None:
+    """Check that the log after a forced switch does not stand for a time before that switch.
+
+    Args:
+        manifest, previous: Those of the generation, and of the one before it.
+        until_ms: A time after the previous generation.
+
+    Raises:
+        OutOfReachError: The previous generation has entries that were lost only after that time.
+    """
+    for switch in _missed_switches(previous, [manifest]):
+        is_lost = (previous.last_term, previous.last_index) > (switch.kept.term, switch.kept.index)
+        if is_lost and until_ms < switch.at_ms:
+            last_ms = max(previous.commit_ranges(), default=previous.taken_ms)
+            raise OutOfReachError(
+                "the requested time lies between the last backup of the old site and a forced "
+                f"switch that lost some of its entries: choose a time up to {moment_text(last_ms)}"
+                f", or from {moment_text(switch.at_ms)}"
+            )
+
+
 def is_abandoned(manifest: Manifest, later: Sequence[Manifest], until_ms: int) -> bool:
     """Return whether a forced switch had left a generation's log behind by a time.
 

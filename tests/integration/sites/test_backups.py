@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from broker.backup.create import take_backup
+from broker.backup.point_in_time import OutOfReachError
 from broker.backup.restore import restore_replica
 from cli.commands.backup import _back_up_group
 from dledger.testing import LocalCluster
@@ -61,3 +62,15 @@ def test_a_time_after_the_switch_is_not_restored_from_the_old_site(cluster, tmp_
     back_up(cluster, tmp_path)
     assert restored(tmp_path, until_ms) == [0, 2]
     assert restored(tmp_path, cut_off.taken_ms) == [0, 1]
+
+
+def test_a_time_before_the_switch_does_not_lack_what_an_earlier_backup_has(cluster, tmp_path):
+    taken_ms = back_up(cluster, tmp_path).taken_ms
+    until_ms = moment(cluster)
+    lose_east(cluster)
+    send(cluster, range(2, 20))
+    bring_back(cluster)
+    back_up(cluster, tmp_path)
+    assert restored(tmp_path, taken_ms) == [0, 1]
+    with pytest.raises(OutOfReachError, match="forced switch"):
+        restored(tmp_path, until_ms)
