@@ -283,4 +283,5 @@ class DiskBudget:
             merge_bytes=merge_bytes_max(store.ids),
             move_bytes=move_bytes,
             owed_bytes=delayed_bytes + context.gate.owed_half_bytes,
+            standby_bytes=max(sizes) if context.raft.configuration.standbys else 0,
         )

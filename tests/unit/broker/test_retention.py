@@ -263,7 +263,7 @@ class Leader:
         self.is_serving = True
         self.full_replicas: list[str] = []
         self.is_log_full = False
-        self.configuration = SimpleNamespace(voters=("a", "b"), majority=2)
+        self.configuration = SimpleNamespace(standbys=(), voters=("a", "b"), majority=2)
         self.health = TaskHealth()
         self.term = 1
         config = config_for(directory, "a", [{"id": "a", "address": "x:1", "raft_address": "x:2"}])

@@ -1,0 +1,56 @@
+"""Standbys with disks as large as the voters', while the disks limit the history."""
+
+import pytest
+
+from dledger import Message, Producer, ProducerConfig
+from dledger.testing import LocalCluster
+
+KIB, MIB = 1 << 10, 1 << 20
+VOLUME, SEGMENT, BODY = 19 * MIB + 256 * KIB, 4 * MIB, 256 * KIB
+STORE = {
+    "segment_bytes": SEGMENT,
+    "disk_free_min_bytes": 512 * KIB,
+    "retention_free_bytes": 2 * MIB,
+}
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    """A voter and a standby, each with a volume that only its log fills."""
+    with LocalCluster(1, sites=["east", "west"], settings={"store": STORE}) as cluster:
+
+        def free_bytes(_fs, path):
+            [name] = set(path.parts).intersection(cluster.replicas())
+            log = cluster._host(name)._broker.log
+            return max(0, VOLUME - log.size_bytes - log.preallocated_bytes)
+
+        cluster.create_topic("t", queue_count=1)
+        with monkeypatch.context() as patches:
+            patches.setattr(type(cluster._host("broker-a-0")._broker._fs), "free_bytes", free_bytes)
+            yield cluster
+
+
+def send(cluster, size_bytes):
+    """Send, and let both replicas delete what they can after each message."""
+    config = ProducerConfig(compress_min_bytes=0)
+    with Producer("p", nameserver=cluster.nameserver, config=config) as producer:
+        for _ in range(size_bytes // BODY):
+            producer.send(Message("t", bytes(BODY)))
+            for host in map(cluster._host, cluster.replicas()):
+                cluster.wait_until_replicated()
+                host._loop.run(host._broker.time_skipper._retention.run_once())
+
+
+def test_a_standby_whose_segments_end_elsewhere_keeps_up_and_can_take_over(cluster):
+    send(cluster, BODY)
+    standby = cluster._host("broker-a-1")
+
+    async def roll():
+        standby._broker.log.roll()
+
+    standby._loop.run(roll())
+    send(cluster, 2 * VOLUME)
+    log = standby._broker.log
+    assert VOLUME - log.size_bytes - log.preallocated_bytes >= STORE["retention_free_bytes"]
+    cluster.switch_site("west")
+    assert cluster.leader() == "broker-a-1"
