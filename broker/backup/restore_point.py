@@ -102,10 +102,12 @@ def with_earlier_records(manifest: Manifest, previous: Manifest, until_ms: int) 
     """Add an earlier generation's records that precede both a generation's log and a time."""
     if _restore_id(previous) != _restore_id(manifest):
         return manifest  # the indexes are of another history
+    # A site that was cut off ran on beside this log, so its later records do not precede it.
+    end_ms = min([until_ms, *(each.at_ms for each in _missed_switches(previous, [manifest]))])
     earlier = {
         at_ms: committed
         for at_ms, committed in previous.commit_ranges().items()
-        if at_ms < until_ms and committed.high < manifest.first_index
+        if at_ms < end_ms and committed.high < manifest.first_index
     }
     return msgspec.structs.replace(
         manifest,

@@ -1,6 +1,9 @@
 """Restores to a point in time, from the backups of a site that a forced switch left behind."""
 
+import os
 import shutil
+import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -8,6 +11,7 @@ from broker.backup.create import take_backup
 from broker.backup.point_in_time import OutOfReachError
 from broker.backup.restore import restore_replica
 from cli.commands.backup import _back_up_group
+from dledger import Admin, Message, Producer
 from dledger.testing import LocalCluster
 from tests.integration.broker.test_backup_clock_error import moment
 from tests.integration.sites.test_forced_switch import (
@@ -23,7 +27,8 @@ from tests.integration.sites.test_forced_switch import (
 @pytest.fixture
 def cluster():
     """A voter in the site east with the messages 0 and 1, whose standby has only the first."""
-    with LocalCluster(1, sites=["east", "west"]) as cluster:
+    settings = {"store": {"segment_bytes": 1 << 20}}
+    with LocalCluster(1, sites=["east", "west"], settings=settings) as cluster:
         cluster.create_topic("t", queue_count=1)
         send(cluster, [0])
         cut_off_west(cluster)
@@ -33,6 +38,17 @@ def cluster():
 
 def back_up(cluster, backup):
     return _back_up_group("broker-a", [cluster._host("broker-a-0").config], backup)
+
+
+def back_up_cut_off(cluster, backup, previous):
+    """Copy the old site as if it still ran. With the shared nameserver, it would stop."""
+    return take_backup(
+        cluster._host("broker-a-0").config,
+        backup,
+        previous.configuration,
+        taken_ms=moment(cluster),
+        earlier_index=previous.last_index,
+    )
 
 
 def restored(backup, until_ms):
@@ -50,13 +66,7 @@ def test_a_time_after_the_switch_is_not_restored_from_the_old_site(cluster, tmp_
     lose_east(cluster)
     send(cluster, [2])
     until_ms = moment(cluster)
-    cut_off = take_backup(
-        cluster._host("broker-a-0").config,
-        tmp_path,
-        first.configuration,
-        taken_ms=moment(cluster),
-        earlier_index=first.last_index,
-    )
+    cut_off = back_up_cut_off(cluster, tmp_path, first)
     send(cluster, range(3, 20))
     bring_back(cluster)
     back_up(cluster, tmp_path)
@@ -74,3 +84,26 @@ def test_a_time_before_the_switch_does_not_lack_what_an_earlier_backup_has(clust
     assert restored(tmp_path, taken_ms) == [0, 1]
     with pytest.raises(OutOfReachError, match="forced switch"):
         restored(tmp_path, until_ms)
+
+
+def test_a_backup_of_the_old_site_after_the_switch_is_no_clock_error(
+    cluster, tmp_path, monkeypatch
+):
+    clock = SimpleNamespace(time=cluster.time, monotonic=time.monotonic, sleep=time.sleep)
+    monkeypatch.setattr("cli.commands.backup.time", clock)
+    first = back_up(cluster, tmp_path)
+    lose_east(cluster)
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("brief", queue_count=1, retention_s=60)
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        for _ in range(24):
+            producer.send(Message("brief", os.urandom(100_000)))
+    cluster.advance(minutes=3)
+    cluster._clock.skipped_ms += 10_000
+    back_up_cut_off(cluster, tmp_path, first)
+    bring_back(cluster)
+    send(cluster, [2])
+    until_ms = moment(cluster)
+    send(cluster, [3])
+    assert back_up(cluster, tmp_path).first_index > first.last_index
+    assert restored(tmp_path, until_ms) == [0, 2]
