@@ -74,8 +74,8 @@ class Reserves:
         merge_bytes: For merging files of the id index.
         move_bytes: For moving the messages that must stay out of the oldest segments.
         owed_bytes: For the copies that pending delayed messages and open transactions will need.
-        standby_bytes: For the released part of a standby's oldest segment. Nothing is freed for a
-            standby, and a full one cannot store the entry that lets it delete.
+        overhang_bytes: For the released part of another replica's oldest segment. Nothing is freed
+            for a minority, and a full replica cannot store the entry that lets it delete.
     """
 
     unit_bytes: int
@@ -85,7 +85,7 @@ class Reserves:
     merge_bytes: int = 0
     move_bytes: int = 0
     owed_bytes: int = 0
-    standby_bytes: int = 0
+    overhang_bytes: int = 0
 
     @property
     def for_log(self) -> int:
@@ -110,7 +110,7 @@ class Reserves:
     @property
     def for_new_data(self) -> int:
         """The space that new data must leave."""
-        return self.for_copies + self.unit_bytes + self.merge_bytes + self.standby_bytes
+        return self.for_copies + self.unit_bytes + self.merge_bytes + self.overhang_bytes
 
     @property
     def wanted(self) -> int:
@@ -215,7 +215,7 @@ class GroupSpace:
 
     def is_too_small(self, name: str, report: DiskReport) -> bool:
         """Return whether a standby's disk is short with a log for which this one has more room."""
-        is_short = self._shortage(name, report) > self.reserves.standby_bytes
+        is_short = self._shortage(name, report) > self.reserves.overhang_bytes
         return is_short and self._is_larger(self.own, report)
 
     def early_deletion_vetoes(self) -> list[str]:

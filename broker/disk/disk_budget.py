@@ -272,6 +272,9 @@ class DiskBudget:
             # Leases and the like are never refused. They use this margin until they are reclaimed.
             move_bytes += 2 * context.gate.acknowledgement_bytes
             move_bytes += 2 * self._stores.log.size_bytes // AMPLIFICATION_RESCUE
+        overhang_bytes = max(0, max(sizes) - move_bytes) if segment_count > 1 else 0
+        if context.raft.configuration.standbys:
+            overhang_bytes = max(sizes)
         # An inline timer owes nothing more: its delivery frees its share of the snapshot reserve.
         delayed_bytes = store.timers.log_bytes_before(self._stores.log.offset_end)
         delayed_bytes += _DELIVERY_OVERHEAD_BYTES * store.timers.count()
@@ -283,5 +286,5 @@ class DiskBudget:
             merge_bytes=merge_bytes_max(store.ids),
             move_bytes=move_bytes,
             owed_bytes=delayed_bytes + context.gate.owed_half_bytes,
-            standby_bytes=max(sizes) if context.raft.configuration.standbys else 0,
+            overhang_bytes=overhang_bytes,
         )

@@ -1,4 +1,4 @@
-"""Standbys with disks as large as the voters', while the disks limit the history."""
+"""Standbys and followers with disks as large as the leader's, while the disks limit the history."""
 
 import pytest
 
@@ -15,9 +15,9 @@ STORE = {
 
 
 @pytest.fixture
-def cluster(monkeypatch):
-    """A voter and a standby, each with a volume that only its log fills."""
-    with LocalCluster(1, sites=["east", "west"], settings={"store": STORE}) as cluster:
+def cluster(request, monkeypatch):
+    """A broker group whose replicas each have a volume that only their log fills."""
+    with LocalCluster(**request.param, settings={"store": STORE}) as cluster:
 
         def free_bytes(_fs, path):
             [name] = set(path.parts).intersection(cluster.replicas())
@@ -31,7 +31,7 @@ def cluster(monkeypatch):
 
 
 def send(cluster, size_bytes):
-    """Send, and let both replicas delete what they can after each message."""
+    """Send, and let all replicas delete what they can after each message."""
     config = ProducerConfig(compress_min_bytes=0)
     with Producer("p", nameserver=cluster.nameserver, config=config) as producer:
         for _ in range(size_bytes // BODY):
@@ -41,16 +41,28 @@ def send(cluster, size_bytes):
                 host._loop.run(host._broker.time_skipper._retention.run_once())
 
 
-def test_a_standby_whose_segments_end_elsewhere_keeps_up_and_can_take_over(cluster):
+def turn_over_with_other_segments(cluster, replica_id):
+    """Fill the disks twice, after ending a segment early on one replica. Return its free space."""
     send(cluster, BODY)
-    standby = cluster._host("broker-a-1")
+    host = cluster._host(replica_id)
+    log = host._broker.log
 
     async def roll():
-        standby._broker.log.roll()
+        log.roll()
 
-    standby._loop.run(roll())
+    host._loop.run(roll())
     send(cluster, 2 * VOLUME)
-    log = standby._broker.log
-    assert VOLUME - log.size_bytes - log.preallocated_bytes >= STORE["retention_free_bytes"]
+    return VOLUME - log.size_bytes - log.preallocated_bytes
+
+
+@pytest.mark.parametrize("cluster", [{"replicas": 1, "sites": ["east", "west"]}], indirect=True)
+def test_a_standby_whose_segments_end_elsewhere_keeps_up_and_can_take_over(cluster):
+    assert turn_over_with_other_segments(cluster, "broker-a-1") >= STORE["retention_free_bytes"]
     cluster.switch_site("west")
     assert cluster.leader() == "broker-a-1"
+
+
+@pytest.mark.parametrize("cluster", [{"replicas": 3}], indirect=True)
+def test_a_follower_whose_segments_end_elsewhere_keeps_up(cluster):
+    follower = next(name for name in cluster.replicas() if name != cluster.leader())
+    assert turn_over_with_other_segments(cluster, follower) >= STORE["retention_free_bytes"]
