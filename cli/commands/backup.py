@@ -294,16 +294,7 @@ def restore(
             print_notice(f"not restored, because the plan lacks them: {', '.join(left_out)}")
     if missing := selection.missing_groups(manifests):
         print_notice(f"not restored, because {source} lacks their folders: {', '.join(missing)}")
-    if until_ms is not None and until_ms > (end_ms := selection.common_time_ms(current)):
-        print_notice(
-            f"the backup is complete only up to {moment_text(end_ms)}: messages between then and "
-            "the requested time may be missing"
-        )
-    if not selection.end_together(current, until_ms):
-        print_notice(
-            f"the copies of {', '.join(current)} end at different times, so a message that was "
-            f"passing between them may be in none; `{common}` ends them together"
-        )
+    _warn_of_early_ends(current, until_ms, common)
     for name in (name for name, each in manifests.items() if each.retired_ms is not None):
         part = "part" if name in existing else "no longer part"
         print_notice(f"{name} has been retired: at the restored time it was {part} of the cluster")
@@ -319,6 +310,23 @@ def restore(
         )
     elif data is not None:
         print_line(f"start it: {command_line('up', data=str(data))}")
+
+
+def _warn_of_early_ends(current: Mapping[str, Manifest], until_ms: int | None, common: str) -> None:
+    """Warn if a copy ends before the requested time, or before the others."""
+    from broker.backup import selection
+    from broker.backup.files import moment_text
+
+    if until_ms is not None and until_ms > (end_ms := selection.common_time_ms(current)):
+        print_notice(
+            f"the backup is complete only up to {moment_text(end_ms)}: messages between then and "
+            "the requested time may be missing"
+        )
+    if not selection.end_together(current, until_ms):
+        print_notice(
+            f"the copies of {', '.join(current)} end at different times, so a message that was "
+            f"passing between them may be in none; `{common}` ends them together"
+        )
 
 
 def _name_standby_sites(configs: Sequence[BrokerConfig]) -> None:

@@ -185,7 +185,9 @@ def lines_of(directory, *changes):
     """Export messages that have the same message ID, and return the lines."""
     fields = {"topic": "t", "body": b"", "properties": {"UNIQ_KEY": "AB"}}
     batch = [LostMessage(ReceivedMessage(**fields, **each)) for each in changes]
-    asyncio.run(export(SimpleNamespace(damaged=set(), batches=lambda: [batch]), directory / "exported", 0))
+    asyncio.run(
+        export(SimpleNamespace(damaged=set(), batches=lambda: [batch]), directory / "exported", 0)
+    )
     return (directory / "exported" / "t.jsonl").read_bytes().splitlines()
 
 
@@ -208,6 +210,8 @@ def test_an_exported_message_keeps_its_flag(tmp_path):
 def test_topics_with_the_longest_names_get_files_of_their_own(tmp_path):
     topics = ["%RETRY%".ljust(254, "g") + last for last in "12"]
     batch = [LostMessage(ReceivedMessage(topic=topic, body=b"")) for topic in topics]
-    asyncio.run(export(SimpleNamespace(damaged=set(), batches=lambda: [batch]), tmp_path / "exported", 0))
+    asyncio.run(
+        export(SimpleNamespace(damaged=set(), batches=lambda: [batch]), tmp_path / "exported", 0)
+    )
     files = (tmp_path / "exported" / "failed").iterdir()
     assert sorted(json.loads(path.read_text())["topic"] for path in files) == topics
