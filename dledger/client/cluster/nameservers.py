@@ -8,7 +8,7 @@ lost, and would return with offsets that skip new ones. Such responses are there
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from dledger.client.cluster.fan_out import fan_out
 from dledger.codes import EXT_GENERATIONS, RequestCode, ResponseCode
@@ -36,8 +36,15 @@ class Nameservers:
         is_unreachable: The last attempt to reach any of them has failed.
     """
 
-    def __init__(self, addresses: Sequence[str], remoting: RemotingClient) -> None:
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        remoting: RemotingClient,
+        on_superseded: Callable[[str], None] = lambda _name: None,
+    ) -> None:
+        """`on_superseded` receives the name of a broker group whose generation has changed."""
         self.addresses = list(addresses)
+        self._on_superseded = on_superseded
         self._remoting = remoting
         self._at = 0
         self._generations: dict[str, tuple[int, int]] = {}  # the greatest, by broker group
@@ -126,6 +133,8 @@ class Nameservers:
                 if not self._behind[name].issuperset(self.addresses):
                     outdated.append(name)
                     continue
+            if generation != self._generations.get(name, generation):
+                self._on_superseded(name)
             self._generations[name] = generation
             self._behind.pop(name, None)
         return outdated

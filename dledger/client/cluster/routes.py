@@ -12,6 +12,8 @@ The rules are:
 * A hint of the same term does not restore an address that has just failed. The followers of a
   killed leader keep naming it until they elect another.
 * The nameserver overrides a known leader only when its own entry *changes*.
+* A former generation's replicas may still serve. Their responses count only once a nameserver or a
+  current replica has named them again.
 
 While no leader is known, `LeaderFinder` probes every replica.
 """
@@ -41,6 +43,7 @@ class LeaderState:
         self._registered: str | None = None  # the leader last reported by the nameserver
         self._addresses: dict[str, None] = {}
         self._failed_at_ms: dict[str, int] = {}
+        self._former: set[str] = set()  # the addresses of the previous generation
 
     def __repr__(self) -> str:
         return f"<LeaderState {self.name} leader={self.leader} term={self.term}>"
@@ -55,9 +58,15 @@ class LeaderState:
         """Return the addresses that have not failed recently, with the leader first."""
         return [address for address in self.addresses if not self._failed_recently(address, now_ms)]
 
+    def superseded(self) -> None:
+        """Forget the replicas, because a nameserver lists another generation."""
+        self._former, self._addresses = {*self._addresses}, {}
+        self.leader, self.term, self._registered = None, 0, None
+
     def registered(self, leader: str | None, addresses: list[str], now_ms: int) -> None:
         """Record the leader (broker id 0) and the addresses reported by a nameserver."""
         hinted = self.leader
+        self._former.difference_update(addresses)
         self._addresses = dict.fromkeys(addresses[: self.ADDRESSES_MAX])
         if hinted is not None:
             self._addresses.setdefault(hinted)
@@ -71,8 +80,9 @@ class LeaderState:
         """Record a "not leader" response from `source`, with its leader hint and term."""
         if self.leader == source:
             self.leader = None
-        if leader is None or leader == source or term < self.term:
+        if leader is None or leader == source or term < self.term or source in self._former:
             return
+        self._former.discard(leader)
         if term == self.term and self.leader is not None:
             return
         if term <= self.term and self._failed_recently(leader, now_ms):
@@ -96,7 +106,7 @@ class LeaderState:
     def succeeded(self, address: str) -> None:
         """Record that `address` handled a request that only a leader handles."""
         self._failed_at_ms.pop(address, None)
-        if self.leader != address:
+        if self.leader != address and address not in self._former:
             self._addresses.setdefault(address)
             self.leader = address
 

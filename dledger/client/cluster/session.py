@@ -114,7 +114,9 @@ class ClientSession:
         )
         self._clock = clock
         self.denials = DenialLog(self.now_ms)
-        self._nameservers = Nameservers(nameservers, self.remoting)
+        self._nameservers = Nameservers(
+            nameservers, self.remoting, lambda name: self.routes.leader_state(name).superseded()
+        )
         self._tasks = TaskSet()
         self._finder = LeaderFinder(
             self.routes, config, clock, probe=self._probe, refresh=self._refresh_groups

@@ -7,6 +7,7 @@ import pytest
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import SessionConfig
 from dledger.clock import SystemClock
+from dledger.codes import RequestCode
 from dledger.errors import ConnectFailedError
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import lose_east
@@ -23,10 +24,10 @@ def clusters():
         yield new, old
 
 
-def run(clusters, check):
-    """Pass `check` a session that has used the new site, and the targets of its two nameservers."""
-    new, old = clusters
-    targets = {"first:1": new.nameserver, "second:1": old.nameserver}
+def run(clusters, check, *, starts_at=0):
+    """Pass `check` a session that has used one site, and the targets of its two nameservers."""
+    used, old = clusters[starts_at], clusters[1]
+    targets = {"first:1": used.nameserver, "second:1": old.nameserver}
 
     async def main():
         session = ClientSession(SessionConfig(), list(targets), SystemClock())
@@ -40,7 +41,7 @@ def run(clusters, check):
         session.remoting.request = redirected
         await session.start()
         try:
-            assert await leader(session) == new.address("broker-a-1")
+            assert await leader(session) == used.address(used.leader())
             await check(session, targets)
         finally:
             await session.close()
@@ -70,3 +71,22 @@ def test_a_client_accepts_a_broker_group_that_all_nameservers_list_as_new(cluste
         assert await leader(session) == clusters[1].address("broker-a-0")
 
     run(clusters, check)
+
+
+def test_a_late_response_of_the_old_leader_does_not_take_a_client_back(clusters):
+    new, old = clusters
+
+    async def check(session, targets):
+        async def overtaken(*arguments, **options):
+            response = await session.request_leader(*arguments, **options)
+            targets["first:1"] = new.nameserver
+            await leader(session)
+            return response
+
+        code, fields = RequestCode.GET_MAX_OFFSET, {"topic": "t", "queueId": 0}
+        await session.call_leader("broker-a", code, fields, first_attempt=overtaken)
+        state = session.routes.leader_state("broker-a")
+        assert state.leader == new.address("broker-a-1")
+        assert old.address("broker-a-0") not in state.addresses
+
+    run(clusters, check, starts_at=1)
