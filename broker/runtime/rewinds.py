@@ -1,8 +1,9 @@
 """The check of consumers' positions after a forced switch. See `broker.replicated.forced_switch`.
 
 RocketMQ's clients and consumers that store their own offsets do not say in which generation they
-read an offset. Until an operator ends the doubt, an offset beyond both the queue's kept end and the
-stored consumer offset is therefore refused, unless the same connection has pulled from a safe one.
+read an offset. Until an operator ends the doubt, an offset beyond the stored consumer offset, or
+else beyond the queue's kept end, is therefore refused, unless the same connection has pulled from a
+safe one. Even a kept message after the stored offset must be repeated: its retry may be lost.
 Physical offsets are assigned again too, so a request that names one must match its message.
 """
 
@@ -63,9 +64,9 @@ class Rewinds(Service):
         if reader in self._trusted.get(connection_id, ()):
             return None
         stored = store.consumer_offset(group, topic.name, queue_id)
-        kept = self._kept_end(topic_id, queue_id)
-        if offset > max(kept, stored or 0):
-            return kept if stored is None else stored
+        safe = self._kept_end(topic_id, queue_id) if stored is None else stored
+        if offset > max(safe, store.queue_bounds(topic_id, queue_id)[0]):
+            return safe
         if is_pull:
             self._trusted.setdefault(connection_id, set()).add(reader)
         return None

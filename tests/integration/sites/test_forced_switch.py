@@ -202,6 +202,10 @@ def test_clients_that_state_no_epoch_are_taken_back(cluster):
     assert pulls("stored", 4, 8, 3, 8) == [3, 3, None, None]
     # Another member returns after the first one has followed.
     assert pulls("stored", 8) == [3]
+    # Message 3 was kept, but its retry may be lost.
+    assert pulls("stored", 4) == [3]
+    commit("stored", 4)
+    assert committed("stored") == 3
     commit("stored", 8)
     assert committed("stored") == 3
     assert pulls("local", 8, 8, 4, 8) == [4, 4, None, None]
