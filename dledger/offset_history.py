@@ -21,6 +21,7 @@ from msgspec.structs import replace
 EVENTS_MAX: Final = 32  # per consumer group and queue
 # The remark of a PULL_OFFSET_MOVED response if the consumer may keep its later messages.
 SKIP_REMARK: Final = "OFFSET_SKIPPED"
+RESET_REMARK: Final = "OFFSET_RESET"  # that after any other reset, or after a forced switch
 
 
 class EventKind(StrEnum):

@@ -59,7 +59,7 @@ from dledger.errors import (
 )
 from dledger.message import stored_properties
 from dledger.model import TopicConfig
-from dledger.offset_history import SKIP_REMARK
+from dledger.offset_history import RESET_REMARK, SKIP_REMARK
 from dledger.remoting.bodies.clients import SubscriptionData
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import PullMessageHeader
@@ -158,7 +158,6 @@ MESSAGES_TESTED_MAX = 1024
 # How long a follower serves pulls after losing its leader. A restore may replace its broker group.
 LEADERLESS_S = 5.0
 
-_RESET_REMARK = "OFFSET_RESET"
 # Plain integers, because each operation on an IntFlag costs three calls.
 _COMMIT_OFFSET = int(PullFlag.COMMIT_OFFSET)
 _SUSPEND = int(PullFlag.SUSPEND)
@@ -334,7 +333,7 @@ class PullHandlers(Service):
 
     def _needs_leader(self, outcome: Outcome) -> bool:
         """Return whether a follower would act on a reset or time to live that may be outdated."""
-        skips = outcome.expiry is not None or outcome.status in (_RESET_REMARK, SKIP_REMARK)
+        skips = outcome.expiry is not None or outcome.status in (RESET_REMARK, SKIP_REMARK)
         return skips and not self._context.raft.is_serving
 
     def _start(self, pull: Pull) -> None:
@@ -478,16 +477,16 @@ class PullHandlers(Service):
             status = "OFFSET_OVERFLOW_ONE"
             return Outcome(ResponseCode.PULL_NOT_FOUND, status, start, offset_min, start)
         if (rewound := self._rewound_offset(pull)) is not None:
-            return Outcome(ResponseCode.PULL_OFFSET_MOVED, _RESET_REMARK, rewound, *bounds)
+            return Outcome(ResponseCode.PULL_OFFSET_MOVED, RESET_REMARK, rewound, *bounds)
         if self._is_fenced(pull):
             moved = store.consumer_offset(pull.group, pull.topic.name, pull.queue_id) or 0
-            return Outcome(ResponseCode.PULL_OFFSET_MOVED, _RESET_REMARK, moved, *bounds)
+            return Outcome(ResponseCode.PULL_OFFSET_MOVED, RESET_REMARK, moved, *bounds)
         target = self._resets.target(pull.queue_key)
         if target is not None and (target != start or pull.has_unfinished):
             skips = is_skip(self._context, *pull.queue_key, target)
             # A consumer with offsets of its own may be behind those that a forced switch has kept.
             if skips or start >= target or not is_only_rewind(store.rows, pull.queue_key):
-                status = SKIP_REMARK if skips else _RESET_REMARK
+                status = SKIP_REMARK if skips else RESET_REMARK
                 return Outcome(ResponseCode.PULL_OFFSET_MOVED, status, target, *bounds)
         if start >= offset_max or start < offset_min:
             return self._outside(start, offset_min, offset_max)

@@ -14,7 +14,7 @@ from dledger.client.consumer.decompression import decompress_body
 from dledger.client.consumer.filters import Sql, Subscription, subscribe
 from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.offset_requests import Offsets, epoch_ms
-from dledger.client.consumer.pull_requests import Puller
+from dledger.client.consumer.pull_requests import Puller, ResetResult
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import HandleHook, handle_hooks, run_receive_hooks
 from dledger.client.ignored_options import IgnoredOptions, NackWatch
@@ -476,6 +476,6 @@ def _moved_to(position: int, result: PullResult) -> int:
         OffsetOutOfRangeError: There was no reset; the position is outside the queue.
     """
     nearest = min(max(position, result.offset_min), result.offset_max)
-    if position != nearest == result.next_offset:
+    if position != nearest == result.next_offset and not isinstance(result, ResetResult):
         raise OffsetOutOfRangeError(position, result.offset_min, result.offset_max)
     return result.next_offset

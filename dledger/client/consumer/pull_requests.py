@@ -18,7 +18,7 @@ from dledger.errors import (
 )
 from dledger.message import ReceivedMessage, decode_stored_batch
 from dledger.model import MessageQueue, PullStatus
-from dledger.offset_history import SKIP_REMARK
+from dledger.offset_history import RESET_REMARK, SKIP_REMARK
 from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import PullMessageHeader, PullMessageResponse, to_ext
@@ -33,8 +33,15 @@ _FLAGS = int(PullFlag.SUSPEND | PullFlag.SUBSCRIPTION)
 _GRACE_S = 5.0  # added to the broker's long-poll timeout
 
 
-class SkipResult(PullResult, frozen=True):
+class ResetResult(PullResult, frozen=True):
+    """The result of a pull after a reset or a forced switch moved the group to `next_offset`."""
+
+
+class SkipResult(ResetResult, frozen=True):
     """The result of a pull after an operator skipped the message before `next_offset`."""
+
+
+_MOVES: dict[str | None, type[PullResult]] = {RESET_REMARK: ResetResult, SKIP_REMARK: SkipResult}
 
 
 class Puller:
@@ -146,8 +153,7 @@ class Puller:
                     f"pull of {queue} at offset {offset} returned messages but did "
                     f"not advance: next offset {bounds.next_begin_offset}"
                 )
-        is_skip = status is PullStatus.OFFSET_ILLEGAL and response.remark == SKIP_REMARK
-        return (SkipResult if is_skip else PullResult)(
+        return _MOVES.get(response.remark, PullResult)(
             status,
             messages,
             bounds.next_begin_offset,

@@ -422,3 +422,20 @@ def test_only_an_operators_reset_moves_a_consumer_forward(reset, first):
         with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
             consumer.seek(queue, 1)
             assert numbers(consumer.pull(queue))[0] == first
+
+
+def test_a_running_pull_consumer_goes_back_to_the_end_of_the_kept_messages():
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
+    ):
+        cluster.create_topic("t", queue_count=1)
+        [queue] = consumer.queues("t")
+        send(cluster, [0])
+        cut_off_west(cluster)
+        send(cluster, [1])
+        assert numbers(consumer.pull(queue)) == [0, 1]
+        lose_east(cluster)
+        assert consumer.pull(queue, timeout_s=0) == []
+        send(cluster, [2])
+        assert numbers(consumer.pull(queue)) == [2]
