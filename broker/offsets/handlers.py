@@ -14,7 +14,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
-from broker.pull.admission import check_not_lite
+from broker.pull.admission import check_not_lite, is_behind_rewind
 from broker.pull.latest_offset import (
     SubscriptionTimeHandlers,
     end_at_subscription,
@@ -363,6 +363,9 @@ class OffsetHandlers:
         """
         store, key = self._context.store, (group, topic.topic_id, queue_id)
         target = self._resets.target(key)
+        if target is not None and is_behind_rewind(self._context, key, target, offset):
+            self._resets.record_reached(key, target)
+            target = None
         if target is not None and offset != target:
             return True
         if target is not None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from broker.context import BrokerContext
+from broker.replicated.forced_switch import is_only_rewind
 from broker.replicated.lite_table import LiteTable
+from broker.replicated.offset_resets import Key
 from broker.runtime.consumer_activity import Refusal
 from broker.topics.catalog import Catalog
+from broker.topics.history_recorder import is_skip
 from dledger.attributes import GUARD, REFUSE, value_of
 from dledger.codes import Permission
 from dledger.errors import (
@@ -144,3 +147,15 @@ def charge_quota(context: BrokerContext, group: str, count: int, size_bytes: int
     """Charge messages to a consumer group's quota."""
     config = context.store.group(group)
     context.quotas.pulled(config, count, size_bytes, context.clock.monotonic())
+
+
+def is_behind_rewind(context: BrokerContext, key: Key, target: int, offset: int) -> bool:
+    """Return whether an offset is below the target of a pending reset that only takes back.
+
+    A forced switch makes such resets. A consumer that is further back has followed it already.
+    """
+    return (
+        offset < target
+        and is_only_rewind(context.store.rows, key)
+        and not is_skip(context, *key, target)
+    )

@@ -34,6 +34,7 @@ from broker.pull.admission import (
     check_filter,
     check_group,
     check_not_lite,
+    is_behind_rewind,
     read_limits,
     readable_topic,
 )
@@ -41,7 +42,6 @@ from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.long_polls import LongPolls
 from broker.pull.read_pacer import ReadPacer
 from broker.replicated.applied_effects import AppliedEffects
-from broker.replicated.forced_switch import is_only_rewind
 from broker.replicated.offset_resets import PendingResets, is_fenced
 from broker.runtime.waiting_requests import WaitingRequest
 from broker.service import Service
@@ -364,8 +364,9 @@ class PullHandlers(Service):
             return
         if not self._context.raft.is_serving:
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
-        if target == pull.offset and not pull.has_unfinished:
-            self._resets.record_reached(pull.queue_key, pull.offset)
+        is_at_target = target == pull.offset and not pull.has_unfinished
+        if is_at_target or is_behind_rewind(self._context, pull.queue_key, target, pull.offset):
+            self._resets.record_reached(pull.queue_key, target)
 
     def _is_fenced(self, pull: Pull) -> bool:
         return is_fenced(self._context.store.rows, pull.queue_key, pull.offset_epoch)
@@ -482,12 +483,14 @@ class PullHandlers(Service):
             moved = store.consumer_offset(pull.group, pull.topic.name, pull.queue_id) or 0
             return Outcome(ResponseCode.PULL_OFFSET_MOVED, RESET_REMARK, moved, *bounds)
         target = self._resets.target(pull.queue_key)
-        if target is not None and (target != start or pull.has_unfinished):
+        if (
+            target is not None
+            and (target != start or pull.has_unfinished)
+            and not is_behind_rewind(self._context, pull.queue_key, target, start)
+        ):
             skips = is_skip(self._context, *pull.queue_key, target)
-            # A consumer with offsets of its own may be behind those that a forced switch has kept.
-            if skips or start >= target or not is_only_rewind(store.rows, pull.queue_key):
-                status = SKIP_REMARK if skips else RESET_REMARK
-                return Outcome(ResponseCode.PULL_OFFSET_MOVED, status, target, *bounds)
+            status = SKIP_REMARK if skips else RESET_REMARK
+            return Outcome(ResponseCode.PULL_OFFSET_MOVED, status, target, *bounds)
         if start >= offset_max or start < offset_min:
             return self._outside(start, offset_min, offset_max)
         pull.count_max, pull.bytes_max = read_limits(

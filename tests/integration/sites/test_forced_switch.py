@@ -439,3 +439,25 @@ def test_a_running_pull_consumer_goes_back_to_the_end_of_the_kept_messages():
         assert consumer.pull(queue, timeout_s=0) == []
         send(cluster, [2])
         assert numbers(consumer.pull(queue)) == [2]
+
+
+def test_a_consumer_that_goes_further_back_has_followed_a_forced_switch():
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        PullConsumer("commits", nameserver=cluster.nameserver) as commits,
+        PullConsumer("pulls", nameserver=cluster.nameserver) as pulls,
+    ):
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, range(5))
+        [queue] = pulls.queues("t")
+        for consumer in (commits, pulls):
+            consumer.commit(queue, 3)
+        cluster.wait_until_replicated()
+        lose_east(cluster)
+        commits.commit(queue, 1)
+        assert commits.committed(queue) == 1
+        pulls.seek(queue, 1)
+        assert numbers(pulls.pull(queue)) == [1, 2, 3, 4]
+        pulls.commit()
+        assert pulls.committed(queue) == 5
+        assert pulls.pull(queue, timeout_s=0) == []
