@@ -1358,6 +1358,7 @@ class Engine(SyncObjAdapter):
         )
         self._drop_outgoing(node.id)
         self._outgoing[node.id] = OutgoingSnapshot(reader, self._time.now)
+        progress.received(1, self._time.now)  # the first start is an advance, after any silence
         return True
 
     def _is_last_usable_standby(self, peer_id: str) -> bool:

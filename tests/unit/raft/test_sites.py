@@ -278,12 +278,39 @@ def test_one_standby_keeps_a_usable_log_while_the_others_copy_a_snapshot(seed):
         for name in EAST:
             group.snapshots[name].take(keep=50)
         await group.start(WEST)
-        async with asyncio.timeout(30):
-            while not all(group.snapshots[name].installed for name in WEST):
-                await asyncio.sleep(0.001)
-                assert any(group.nodes[name].position.is_usable for name in WEST)
-        await group.converged()
-        await group.stop()
+        await copy_with_a_usable_standby(group)
+
+    run_virtual(main())
+
+
+async def copy_with_a_usable_standby(group):
+    async with asyncio.timeout(30):
+        while not all(group.snapshots[name].installed for name in WEST):
+            await asyncio.sleep(0.001)
+            assert any(group.nodes[name].position.is_usable for name in WEST)
+    await group.converged()
+    await group.stop()
+
+
+async def with_frozen_standbys(seed, pause_s):
+    """Return a group whose standbys need snapshots after a pause with open connections."""
+    config = RaftConfig(window_bytes=65_536, append_bytes_max=65_536)
+    group = await started(seed, config=config, with_snapshots=True, delay_s=0.02)
+    for name in WEST:
+        group.network.isolate(name)
+    for _ in range(60):
+        await group.put(bytes(65_536))
+    await asyncio.sleep(pause_s)
+    for name in EAST:
+        group.snapshots[name].take(keep=50)
+    group.network._cut.clear()
+    return group
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_standbys_that_were_frozen_for_long_do_not_count_as_stuck(seed):
+    async def main():
+        await copy_with_a_usable_standby(await with_frozen_standbys(seed, 70))
 
     run_virtual(main())
 
