@@ -1482,6 +1482,8 @@ class Engine(SyncObjAdapter):
             return  # the position refers to a transfer from an earlier term
         if not message["position"] and outgoing.confirmed == outgoing.reader.size_bytes:
             # The follower refused the whole file. If it is damaged, a new snapshot replaces it.
+            # It may also have installed the file, if the response to that was lost.
+            progress.is_copying = True
             self._drop_outgoing(node.id)
             self._probe_first_index(node)
             return

@@ -342,3 +342,19 @@ def test_a_standby_does_not_wait_for_one_that_cannot_copy_its_snapshot(fault):
         await group.stop()
 
     run_virtual(main())
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_standby_whose_report_of_an_installation_is_lost_does_not_count_as_usable(seed):
+    async def main():
+        group = await with_frozen_standbys(seed, 5)
+        transmit = group.network.transmit
+
+        def lossy(sender, receiver, message):
+            is_report = message["type"] == "snapshot_reply" and message["first_index"]
+            return bool(is_report) or transmit(sender, receiver, message)
+
+        group.network.transmit = lossy
+        await copy_with_a_usable_standby(group)
+
+    run_virtual(main())
