@@ -372,6 +372,7 @@ class AsyncPullConsumer(AsyncLifetime):
                 continue  # a concurrent `seek` made the result stale
             if result.status is PullStatus.OFFSET_ILLEGAL:
                 self._positions[queue] = _moved_to(position, result)
+                self._committed.pop(queue, None)  # the broker may no longer have it
                 continue
             if result.status is PullStatus.NO_NEW_MESSAGE and result.offset_max < position:
                 # This replica is behind, for example while it rebuilds its state. Had the position

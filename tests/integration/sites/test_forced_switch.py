@@ -435,10 +435,13 @@ def test_a_running_pull_consumer_goes_back_to_the_end_of_the_kept_messages():
         cut_off_west(cluster)
         send(cluster, [1])
         assert numbers(consumer.pull(queue)) == [0, 1]
+        consumer.commit()
         lose_east(cluster)
         assert consumer.pull(queue, timeout_s=0) == []
         send(cluster, [2])
         assert numbers(consumer.pull(queue)) == [2]
+        consumer.commit()  # the same offset as the lost commit
+        assert consumer.committed(queue) == 2
 
 
 def test_a_consumer_that_goes_further_back_has_followed_a_forced_switch():
