@@ -8,7 +8,6 @@ from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import Key
 from broker.runtime.consumer_activity import Refusal
 from broker.topics.catalog import Catalog
-from broker.topics.history_recorder import is_skip
 from dledger.attributes import GUARD, REFUSE, value_of
 from dledger.codes import Permission
 from dledger.errors import (
@@ -154,8 +153,4 @@ def is_behind_rewind(context: BrokerContext, key: Key, target: int, offset: int)
 
     A forced switch makes such resets. A consumer that is further back has followed it already.
     """
-    return (
-        offset < target
-        and is_only_rewind(context.store.rows, key)
-        and not is_skip(context, *key, target)
-    )
+    return offset < target and is_only_rewind(context.store.rows, key)

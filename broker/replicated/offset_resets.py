@@ -101,6 +101,9 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
         put_pending(batch.rows, key, offset)
         if batch.level >= Level.DATA_IN_LOG and queue_id not in skips:
             raise_epoch(batch.rows, key)
+        elif read_epoch_row(batch.rows, key) < (lowest := read_epoch_row(batch.rows, LOWEST)):
+            # The epoch stays the same, but the pending reset is no longer a forced switch's.
+            put_epoch_row(batch.rows, key, lowest)
         changed.append((topic.topic_id, queue_id))
         if batch.level >= Level.USERS:
             restart_popping(batch.rows, queue_key(command.group, topic.topic_id, queue_id))

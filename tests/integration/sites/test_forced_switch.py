@@ -10,6 +10,7 @@ from kombu import Connection, Exchange, Queue
 
 from dledger import (
     Admin,
+    AsyncAdmin,
     AsyncPushConsumer,
     Message,
     Producer,
@@ -464,3 +465,30 @@ def test_a_consumer_that_goes_further_back_has_followed_a_forced_switch():
         pulls.commit()
         assert pulls.committed(queue) == 5
         assert pulls.pull(queue, timeout_s=0) == []
+
+
+@pytest.mark.parametrize(("moment", "first"), [("followed", 0), ("before", 3), ("after", 3)])
+def test_only_a_pending_skip_moves_a_consumer_forward(moment, first):
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
+    ):
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, range(5))
+        [queue], message = consumer.queues("t"), read(cluster)[2]
+        consumer.commit(queue, 2)
+
+        async def skip():
+            async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+                await admin.interventions().skip("g", message)
+
+        if moment != "after":
+            asyncio.run(skip())
+        if moment == "followed":
+            consumer.commit(queue, 3)
+        cluster.wait_until_replicated()
+        lose_east(cluster)
+        if moment == "after":
+            asyncio.run(skip())
+        consumer.seek(queue, 0)
+        assert numbers(consumer.pull(queue))[0] == first
