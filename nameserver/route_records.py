@@ -139,7 +139,12 @@ class Member:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class GroupRoute:
-    """A broker group as returned to clients. `addresses` is ordered by broker id."""
+    """A broker group as returned to clients.
+
+    Attributes:
+        addresses: Ordered by broker id.
+        generation: The lowest of the listed replicas, so none of them is of an earlier one.
+    """
 
     cluster: str
     broker_name: str
@@ -209,7 +214,7 @@ class GroupRow:
             cluster=self.cluster,
             broker_name=self.broker_name,
             addresses=addresses,
-            generation=max((each.generation for each in self.members.values()), default=(0, 0)),
+            generation=min((each.generation for each in self.members.values()), default=(0, 0)),
         )
 
     def shown(self, config: TopicConfig) -> TopicConfig:

@@ -360,6 +360,8 @@ def test_a_leader_of_a_later_generation_removes_the_former_replicas(generation) 
     table.register(registration(2, "old:2", 1), 0)
     table.register(replace(registration(3, "new:3", 2), generation=generation), 0)
     assert addresses(table)[0] == "old:1"
+    assert [group.generation for group in table.groups()] == [(0, 0)]
     table.register(replace(registration(0, "new:1", 3, topics=("T",)), generation=generation), 0)
+    assert [group.generation for group in table.groups()] == [generation]
     assert addresses(table) == {0: "new:1", 3: "new:3"}
     assert table.topics() == ["T"]
