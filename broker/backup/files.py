@@ -27,6 +27,13 @@ class BackupError(StoreError):
     definite = True
 
 
+def group_folders(root: Path) -> list[Path]:
+    """Return the folders of the broker groups in a backup, also those of unfinished copies."""
+    # The backup may be at the top of a volume, where only root may enter lost+found.
+    folders = (path for path in root.iterdir() if path.name != "lost+found")
+    return sorted(path for path in folders if (path / "log").is_dir())
+
+
 def moment_text(time_ms: int) -> str:
     """Format a time in the local time zone, as `restore --until` accepts it."""
     return datetime.fromtimestamp(time_ms / 1000).astimezone().isoformat(timespec="milliseconds")

@@ -234,11 +234,11 @@ def restore(
     for `dledger up`.
     """
     from broker.backup import selection
-    from broker.backup.files import moment_text
+    from broker.backup.files import group_folders, moment_text
     from broker.backup.forwarded_outputs import UnknownCopyTimeError
     from broker.backup.generations import newest_manifest, records
 
-    folders = sorted(path for path in source.iterdir() if (path / "log").is_dir())
+    folders = group_folders(source)
     manifests = {path.name: each for path in folders if (each := newest_manifest(path))}
     groups = [*manifests]
     if not groups:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.backup.consistent_cut import take_cut, update_to_cut
 from broker.backup.create import amend_manifest, locked_for_run
+from broker.backup.files import group_folders
 from broker.backup.manifest import Cut, Manifest, read_manifest
 from broker.backup.retirements import was_retired
 from broker.backup.selection import common_time_ms
@@ -121,8 +122,8 @@ async def _take_cuts(admin: PartialAdmin, names: list[str]) -> dict[str, Cut]:
 
 def _mark_retired(target: Path, known: set[str], copies: dict[str, Manifest]) -> None:
     """Mark the copies of the broker groups whose retirement this run's `copies` record."""
-    for folder in sorted(target.iterdir()):
-        if folder.name in known or folder.name in copies or not (folder / "log").is_dir():
+    for folder in group_folders(target):
+        if folder.name in known or folder.name in copies:
             continue
         manifest = read_manifest(folder)
         if manifest is None or manifest.retired_ms is not None:

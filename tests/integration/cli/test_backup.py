@@ -1,6 +1,8 @@
 """Tests of `dledger backup` of a running cluster and `restore` onto other ports."""
 
+import errno
 import json
+import os
 import shutil
 import time
 from unittest import mock
@@ -45,6 +47,22 @@ def test_a_new_cluster_is_restored_from_a_backup(tmp_path):
     refusal = dledger("restore", folder, "--data", tmp_path / "y", code=2)
     assert b"has no broker group broker-a, only broker-b" in refusal
     assert not (tmp_path / "y").exists()
+
+
+def test_a_backup_may_be_at_the_top_of_a_volume(tmp_path, monkeypatch):
+    old, new, folder = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
+    (folder / "lost+found").mkdir(parents=True)
+    real_stat = os.stat
+
+    def stat(path, **options):  # permissions do not stop tests that run as root
+        if "lost+found/" in str(path):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
+        return real_stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", stat)
+    with LocalCluster(old, ClusterSpec(replicas=1, port_base=free_port_base())):
+        dledger("backup", folder, "--data", old)
+    dledger("restore", folder, "--data", new, "--replicas", 1, "--port-base", free_port_base())
 
 
 def test_lite_topics_are_restored_with_their_positions_and_subscriptions(tmp_path):
