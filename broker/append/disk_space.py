@@ -36,6 +36,7 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
         retained_offset: The start of the log that the replica knew it had to keep.
         preallocated_bytes: What the active segment can still take. None from a released version.
         released_bytes: The size of the segments that the replica has yet to delete.
+        overhang_bytes: The released part of its oldest other segment. 0 from a released version.
         segment_bytes: The size of its largest sealed segment. 0 from a released version.
         allows_early_deletion: Its `store.retention_free_bytes` is not 0.
     """
@@ -45,6 +46,7 @@ class DiskReport(msgspec.Struct, frozen=True, kw_only=True):
     retained_offset: int
     preallocated_bytes: int | None = None
     released_bytes: int = 0
+    overhang_bytes: int = 0
     segment_bytes: int = 0
     allows_early_deletion: bool = True
 
@@ -76,6 +78,7 @@ class Reserves:
         owed_bytes: For the copies that pending delayed messages and open transactions will need.
         overhang_bytes: For the released part of another replica's oldest segment. Nothing is freed
             for a minority, and a full replica cannot store the entry that lets it delete.
+        move_overhang_bytes: The part of `move_bytes` that is for the same purpose.
     """
 
     unit_bytes: int
@@ -86,6 +89,7 @@ class Reserves:
     move_bytes: int = 0
     owed_bytes: int = 0
     overhang_bytes: int = 0
+    move_overhang_bytes: int = 0
 
     @property
     def for_log(self) -> int:
@@ -162,9 +166,8 @@ class GroupSpace:
         """Return the limits that keep the reserves on this replica and on a majority."""
         reserves, end = self.reserves, self.own.offset_end
 
-        def cautious(reserved_bytes: int) -> Limit:
+        def cautious(limit: Limit) -> Limit:
             # Until the next measurement, assume that each new byte is owed again.
-            limit = self._limit(reserved_bytes)
             return limit._replace(offset=min(limit.offset, end + (limit.offset - end + 1) // 2))
 
         def log_end(name: str, report: DiskReport | None) -> int:
@@ -175,8 +178,8 @@ class GroupSpace:
 
         return Limits(
             optional=self._limit(reserves.wanted),
-            new_data=cautious(reserves.for_new_data),
-            copies=cautious(reserves.for_copies),
+            new_data=cautious(self._limit(reserves.for_new_data, reserves.overhang_bytes)),
+            copies=cautious(self._limit(reserves.for_copies)),
             owed_copies=self._limit(reserves.for_owed_copies),
             log=self._lowest(log_end),
             maintenance=self._limit(reserves.for_maintenance),
@@ -269,12 +272,20 @@ class GroupSpace:
         margin_bytes = max(self.reserves.unit_bytes // 4, 1 << 20)
         return one.capacity_bytes > other.capacity_bytes + margin_bytes
 
-    def _limit(self, reserved_bytes: int) -> Limit:
+    def _limit(self, reserved_bytes: int, overhang_bytes: int = 0) -> Limit:
+        """Return the limit that keeps a reserve.
+
+        A replica's overhang may use the part that is meant for it: `overhang_bytes`, and
+        `move_overhang_bytes`. Otherwise a follower would refuse writes before the leader is short.
+        """
+        overhang_bytes += self.reserves.move_overhang_bytes
+
         def end(_name: str, report: DiskReport | None) -> int:
             if report is None or report.preallocated_bytes is None:
                 return UNLIMITED
             # Segments may wait for a snapshot of their size until the replica itself is short.
             waiting_bytes = min(report.released_bytes, self.reserves.snapshot_bytes)
+            waiting_bytes += min(report.overhang_bytes, overhang_bytes)
             return report.allocated_end + report.free_bytes + waiting_bytes - reserved_bytes
 
         return self._lowest(end)

@@ -239,12 +239,14 @@ class DiskBudget:
     def _own_report(self) -> DiskReport:
         log, retained = self._stores.log, self._stores.store.retained_offset
         ends = (segment.end for segment in log.segments() if segment.end <= retained)
+        start = max(ends, default=log.offset_min)
         return DiskReport(
             free_bytes=self._free_bytes(),
             offset_end=log.offset_end,
             retained_offset=max(retained, log.offset_min),
             preallocated_bytes=log.preallocated_bytes,
-            released_bytes=max(ends, default=log.offset_min) - log.offset_min,
+            released_bytes=start - log.offset_min,
+            overhang_bytes=max(0, retained - start),
             segment_bytes=max((each.end - each.base for each in log.segments()), default=0),
             allows_early_deletion=self._context.config.store.retention_free_bytes > 0,
         )
@@ -267,12 +269,13 @@ class DiskBudget:
         # A follower's segments end elsewhere, so it may keep one that the leader has emptied.
         segment_count = 2 if len(context.raft.configuration.voters) > 1 else 1
         move_bytes = min(self._movable_bytes, segment_count * max(sizes))
+        move_overhang_bytes = max(0, move_bytes - max(sizes))
         if move_bytes:
             move_bytes += context.gate.acknowledgement_bytes + _UNUSABLE_BYTES
             # Leases and the like are never refused. They use this margin until they are reclaimed.
             move_bytes += 2 * context.gate.acknowledgement_bytes
             move_bytes += 2 * self._stores.log.size_bytes // AMPLIFICATION_RESCUE
-        overhang_bytes = max(0, max(sizes) - move_bytes) if segment_count > 1 else 0
+        overhang_bytes = max(sizes) - move_overhang_bytes if segment_count > 1 else 0
         if context.raft.configuration.standbys:
             overhang_bytes = max(sizes)
         # An inline timer owes nothing more: its delivery frees its share of the snapshot reserve.
@@ -287,4 +290,5 @@ class DiskBudget:
             move_bytes=move_bytes,
             owed_bytes=delayed_bytes + context.gate.owed_half_bytes,
             overhang_bytes=overhang_bytes,
+            move_overhang_bytes=move_overhang_bytes,
         )

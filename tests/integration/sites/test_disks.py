@@ -1,8 +1,10 @@
 """Standbys and followers with disks as large as the leader's, while the disks limit the history."""
 
+import os
+
 import pytest
 
-from dledger import Message, Producer, ProducerConfig
+from dledger import Admin, Message, Producer, ProducerConfig
 from dledger.testing import LocalCluster
 
 KIB, MIB = 1 << 10, 1 << 20
@@ -17,7 +19,8 @@ STORE = {
 @pytest.fixture
 def cluster(request, monkeypatch):
     """A broker group whose replicas each have a volume that only their log fills."""
-    with LocalCluster(**request.param, settings={"store": STORE}) as cluster:
+    settings = {"store": STORE, "timing": {"retention_wait_s": 1, "disk_check_s": 0.1}}
+    with LocalCluster(**request.param, settings=settings) as cluster:
 
         def free_bytes(_fs, path):
             [name] = set(path.parts).intersection(cluster.replicas())
@@ -38,7 +41,8 @@ def send(cluster, size_bytes):
             producer.send(Message("t", bytes(BODY)))
             for host in map(cluster._host, cluster.replicas()):
                 cluster.wait_until_replicated()
-                host._loop.run(host._broker.time_skipper._retention.run_once())
+                if host.progress is not None:
+                    host._loop.run(host._broker.time_skipper._retention.run_once())
 
 
 def turn_over_with_other_segments(cluster, replica_id):
@@ -66,3 +70,18 @@ def test_a_standby_whose_segments_end_elsewhere_keeps_up_and_can_take_over(clust
 def test_a_follower_whose_segments_end_elsewhere_keeps_up(cluster):
     follower = next(name for name in cluster.replicas() if name != cluster.leader())
     assert turn_over_with_other_segments(cluster, follower) >= STORE["retention_free_bytes"]
+
+
+@pytest.mark.parametrize("cluster", [{"replicas": 3}], indirect=True)
+@pytest.mark.parametrize("waiting", ["nothing", "delayed", "kept"])
+def test_sends_continue_while_they_depend_on_such_a_follower(cluster, waiting):
+    follower, other = (name for name in cluster.replicas() if name != cluster.leader())
+    if waiting == "kept":
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.create_topic("kept", keep_until_consumed=True)
+    elif waiting == "delayed":
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", os.urandom(SEGMENT // 2)), delay=3600)
+    turn_over_with_other_segments(cluster, follower)
+    cluster.kill(other)
+    send(cluster, VOLUME)
