@@ -282,6 +282,7 @@ def _scan_from(
         limit = segments[position + 1].base - segment.base if position + 1 < len(segments) else None
         scanner, stop = segment.scan(index=index, term=term)
         segment.adopt_scan(scanner)
+        segment.unmap()  # a mapping holds a file descriptor, and a backup scans all segments
         index, term = scanner.index, scanner.term
         found.record_count += segment.count
         if progress is not None:

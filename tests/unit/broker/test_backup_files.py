@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import os
+import resource
 import shutil
 from pathlib import Path
 
@@ -132,6 +133,20 @@ def test_the_whole_log_is_copied_without_a_mark(replica: Replica, target: Path, 
         (replica.log / "durable.mark").unlink()
     replica.back_up(target)
     assert restored_last_index(target) == 40
+
+
+def test_a_log_may_have_more_segments_than_files_can_be_open(
+    replica: Replica, target: Path
+) -> None:
+    replica.append(900)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    open_max = len(os.listdir("/proc/self/fd")) + len(segments(replica.log)) // 2
+    resource.setrlimit(resource.RLIMIT_NOFILE, (open_max, limits[1]))
+    try:
+        replica.back_up(target)
+        assert restored_last_index(target) == 900
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
 def test_a_torn_tail_above_the_mark_is_truncated(replica: Replica, target: Path) -> None:
