@@ -38,7 +38,6 @@ from tests.support.waiting import wait_until
 
 NUMBERS = itertools.count()
 ROUTED = Queue("mail", Exchange("jobs", "topic"), "mail.#")
-LATER = datetime.now(UTC).replace(microsecond=0) + timedelta(hours=1)
 
 
 @pytest.fixture(scope="module")
@@ -141,7 +140,7 @@ def comparable(shop):
         ({"task_queues": [ROUTED]}, {"queue": "mail", "routing_key": "mail.eu"}),
         ({"task_queues": [Broadcast("all")]}, {"queue": "all"}),
         ({"task_protocol": 1}, {}),
-        ({}, {"eta": LATER}),
+        ({}, {"eta": timedelta(hours=1)}),
     ],
 )
 def test_the_cluster_gets_what_the_transport_would_have_sent(
@@ -152,6 +151,8 @@ def test_the_cluster_gets_what_the_transport_would_have_sent(
     for shop in (direct, relayed):
         monkeypatch.setattr(shop.app, "now", lambda: now)
     options = {"task_id": "id-1", "reply_to": "me", **options}
+    if "eta" in options:
+        options["eta"] += now.replace(microsecond=0)
     direct.add.apply_async((1, 2), **options)
     with relayed.transaction():
         relayed.add.apply_async((1, 2), **options)

@@ -130,6 +130,7 @@ KEPT = {
         "_destinations",
     ),
     "sites/lost_messages.py:LostMessages": ("one export, before Raft starts", None),
+    "sites/waiting_outputs.py:WaitingOutputs": ("one export, before Raft starts", None),
     "topics/deletion_cleanup.py:DeletionCleanup": ("looks the names up again", "_groups _topics"),
     "topics/queue_changes.py:TopicChanges": (LEADER_ONLY, None),
     "transactions/service.py:TransactionService": (LEADER_ONLY, None),
