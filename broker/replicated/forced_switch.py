@@ -13,7 +13,8 @@ Nothing shows when the last of those consumers has returned, so offsets stay *do
 operator says so with `TrustOffsets`.
 
 The leader chooses the offsets of pops, and a lost lease matches no new one. Only a consumer group
-whose start was lost needs the kept end.
+whose start was lost needs the kept end. Kept leases are no longer renewed (`pop_leases`): their
+consumers may have acknowledged or returned the messages in the lost entries.
 
 Rows in `offset_epochs`, under the empty group name. Requires `Level.DATA_IN_LOG`:
 
@@ -29,7 +30,7 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated import offset_resets
+from broker.replicated import offset_resets, pop_leases
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import Key, put_epoch_row, read_epoch_row
 from broker.replicated.pop_table import queue_key, queue_row
@@ -56,7 +57,7 @@ class TrustOffsets(msgspec.Struct, frozen=True, array_like=True):
 
 
 def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) -> None:
-    """Take the consumers back. Cost: linear in the number of queues and of consumer offsets."""
+    """Take the consumers back. Cost: linear in the number of queues, offsets and leases."""
     rows = batch.rows
     # A consumer may not have returned since an earlier switch, whose kept ends are lower.
     keeps_ends = are_offsets_doubted(rows)
@@ -73,6 +74,7 @@ def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) 
         offset_resets.put_pending(rows, key, offset)
         effects.resets.append(key[1:])
     effects.resets = list(dict.fromkeys(effects.resets))
+    pop_leases.stop_renewals(rows)
 
 
 def apply_trust(batch: WriteBatch, command: TrustOffsets, effects: AppliedEffects) -> None:

@@ -30,7 +30,7 @@ from broker.replicated.pop_table import (
     runs_of_holder,
     set_time,
 )
-from store.state.feature_tables import POP, RowReader
+from store.state.feature_tables import POP, RowChanges, RowReader
 from store.state.keys import TOPIC_ID
 from store.state.state_store import StateStore
 from store.state.write_batch import WriteBatch
@@ -38,6 +38,7 @@ from store.state.write_batch import WriteBatch
 HOLDER_BYTES: Final = 16
 RUNS_PER_COMMAND_MAX: Final = 4096
 HOLDERS_PER_COMMAND_MAX: Final = 1024
+_ROWS_MAX: Final = 1 << 30
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _Holder = Annotated[bytes, msgspec.Meta(min_length=HOLDER_BYTES, max_length=HOLDER_BYTES)]
@@ -200,6 +201,15 @@ def apply_end(batch: WriteBatch, command: EndLeases) -> tuple[int, ...]:
         left -= len(runs)
         rows.delete(POP, b"l" + ended.holder)
     return tuple(sorted(topics))
+
+
+def stop_renewals(rows: RowChanges) -> None:
+    """Make all leased messages visible when their lease expires, even if their consumer lives."""
+    for key, raw in rows.scan(POP, b"l", limit=_ROWS_MAX):
+        for queue, run_key in runs_of_holder(rows, key[1:], limit=_ROWS_MAX):
+            if (run := run_row(rows, queue, run_key)) is not None:
+                set_time(rows, queue, run_key, min(run.until_ms, _decode(raw).until_ms), b"")
+        rows.delete(POP, key)
 
 
 def _queue_of(batch: WriteBatch, run: LeasedRun) -> bytes | None:
