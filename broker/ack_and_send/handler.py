@@ -242,6 +242,13 @@ class AckAndSendHandlers:
                     self._context.require(command, of_topic(output.topic, PUB), named=output.topic)
                     permitted.add(output.topic)
             topic = self._context.existing_topic(name)
+            if request.commit_offset and request.offset_epoch is None:
+                key, rewinds = (group, topic.topic_id, request.queue_id), self._context.rewinds
+                safe = rewinds.target(
+                    connection.id, command, key, topic, request.commit_offset, None
+                )
+                if safe is not None:  # the offset may predate a forced switch
+                    request = replace(request, commit_offset=0)
             [mark] = digests_of(scope, [check_dedup_id(request.input_id).encode()])
             here = [output for output in request.outputs if not output.broker_name]
             origin = self._origin(topic, request)

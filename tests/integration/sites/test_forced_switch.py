@@ -23,6 +23,9 @@ from dledger import (
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import ChangeRefusedError
+from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, encode_heartbeat
+from dledger.remoting.bodies.dedup import AckAndSend, Output
+from dledger.remoting.bodies.migration import encode_body
 from dledger.testing import LocalCluster
 from store.filesystem import OsFileSystem
 from store.log.vote_file import Vote, save_vote
@@ -218,6 +221,51 @@ def test_clients_that_state_no_epoch_are_taken_back(cluster):
         assert admin.sites().trust_offsets() == ["broker-a"]
         assert admin.sites().trust_offsets() == []
     assert pulls("local", 8) == [None]
+
+
+def test_an_ack_and_send_without_an_epoch_commits_no_lost_offset():
+    """The push consumers of version 0.2 send it like this."""
+
+    async def ack_and_send(client, offset):
+        request = AckAndSend(
+            queue_id=0,
+            queue_offset=offset,
+            input_id=str(offset),
+            client_id="c",
+            commit_offset=offset + 1,
+            outputs=[Output("out", 0, str(offset), 0, 0, "", b"x")],
+        )
+        ext = {"consumerGroup": "g", "topic": "t"}
+        response = await client.call(RequestCode.ACK_AND_SEND, ext, encode_body(request))
+        assert response.code == ResponseCode.SUCCESS, response.remark
+
+    async def run(client):
+        heartbeat = HeartbeatData(client_id="c", consumers=[ConsumerData(group="g")])
+        await client.call(RequestCode.HEART_BEAT, {}, encode_heartbeat(heartbeat))
+        await ack_and_send(client, 5)
+        moved = await client.pull("t", 6, group="g")
+        assert (moved.code, moved.ext["nextBeginOffset"]) == (ResponseCode.PULL_OFFSET_MOVED, "2")
+        await client.pull("t", 2, group="g")
+        await ack_and_send(client, 2)
+        ext = {"consumerGroup": "g", "topic": "t", "queueId": 0}
+        assert (await client.call(RequestCode.QUERY_CONSUMER_OFFSET, ext)).ext["offset"] == "3"
+
+    async def connect(address):
+        client = TestClient(address)
+        try:
+            await run(client)
+        finally:
+            await client.close()
+
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        for topic in ("t", "out"):
+            cluster.create_topic(topic, queue_count=1)
+        send(cluster, range(2))
+        cut_off_west(cluster)
+        send(cluster, range(2, 6))
+        lose_east(cluster)
+        send(cluster, range(10, 20))
+        asyncio.run(connect(cluster.address(cluster.leader())))
 
 
 def test_lost_leases_and_acknowledgements_are_delivered_again(cluster):
