@@ -20,6 +20,7 @@ Rows in `offset_epochs`, under the empty group name. Requires `Level.DATA_IN_LOG
 
     topic id 0, queue id 1  -> the epoch of the latest switch u64
     topic id 0, queue id 2  -> 1 while offsets are doubted, u64
+    topic id 0, queue id 3  -> the group clock at the latest switch u64
     topic id, queue id      -> the kept end u64
 """
 
@@ -30,7 +31,7 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated import offset_resets, pop_leases
+from broker.replicated import group_clock, offset_resets, pop_leases
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import Key, put_epoch_row, read_epoch_row
 from broker.replicated.pop_table import queue_key, queue_row
@@ -39,6 +40,7 @@ from store.state.feature_tables import RowChanges, RowReader
 from store.state.write_batch import WriteBatch
 
 _IS_DOUBTED: Final[Key] = ("", 0, 2)
+_KEPT_MS: Final[Key] = ("", 0, 3)
 _PAGE: Final = 1000
 
 
@@ -66,6 +68,7 @@ def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) 
         if not keeps_ends:
             put_epoch_row(rows, ("", *queue), end)
     put_epoch_row(rows, _IS_DOUBTED, 1)
+    put_epoch_row(rows, _KEPT_MS, group_clock.clock_ms(rows) or 0)
     former_epoch = read_epoch_row(rows, offset_resets.LOWEST)
     offset_resets.raise_all_epochs(rows, command.switched_ms)
     for key, offset in _pulled_offsets(batch):
@@ -101,6 +104,11 @@ def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, int]]:
 def are_offsets_doubted(rows: RowReader | RowChanges) -> bool:
     """Return whether a consumer may still return with an offset from before a forced switch."""
     return read_epoch_row(rows, _IS_DOUBTED) > 0
+
+
+def may_be_outdated(rows: RowChanges, group_ms: int) -> bool:
+    """Return whether lost entries may have replaced what a consumer stored at a time."""
+    return are_offsets_doubted(rows) and group_ms <= read_epoch_row(rows, _KEPT_MS)
 
 
 def is_only_rewind(rows: RowReader, key: Key) -> bool:

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec.structs import replace
 
-from broker.replicated import offset_resets, pop_table, topic_groups
+from broker.replicated import forced_switch, offset_resets, pop_table, topic_groups
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import (
@@ -495,7 +495,11 @@ def _subscribe(
 
     rivals = table.subscribers(name, group) if command.is_exclusive else []
     rivals = [rival for rival in rivals if rival != client]
-    loses = bool(rivals) and not command.takes_over
+    # A renewal may restore a takeover that a forced switch has lost, after its rival has let go.
+    held = filter(None, (table.subscription(group, rival, name) for rival in rivals))
+    loses = not command.takes_over and not all(
+        forced_switch.may_be_outdated(rows, each.since_ms) for each in held
+    )
     for rival in () if loses else rivals:
         put(rival, is_evicted=True)
     put(client, is_evicted=loses)

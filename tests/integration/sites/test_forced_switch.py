@@ -12,6 +12,8 @@ from dledger import (
     Admin,
     AsyncAdmin,
     AsyncPushConsumer,
+    GroupConfig,
+    LiteConsumer,
     Message,
     Producer,
     PullConsumer,
@@ -540,3 +542,22 @@ def test_only_a_pending_skip_moves_a_consumer_forward(moment, first):
             asyncio.run(skip())
         consumer.seek(queue, 0)
         assert numbers(consumer.pull(queue))[0] == first
+
+
+def test_a_lite_topic_that_was_taken_over_in_the_lost_time_keeps_its_new_owner():
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        Producer("p", nameserver=cluster.nameserver) as producer,
+    ):
+        cluster.create_topic("chats", lite=True)
+        admin.create_group(GroupConfig(name="g", attributes={"lite.sub.model": "Exclusive"}))
+        lost = []
+        options = {"lite_topics": "zoe", "nameserver": cluster.nameserver}
+        with LiteConsumer("g", "chats", on_takeover=lost.append, **options) as old:
+            cut_off_west(cluster)
+            with LiteConsumer("g", "chats", **options) as new:
+                wait_until(lambda: old.receive(wait_s=0) or lost)
+                lose_east(cluster)
+                producer.send(Message("chats", b"7").with_lite_topic("zoe"))
+                assert numbers(new.receive(wait_s=10)) == [7]
