@@ -23,7 +23,8 @@ from dledger.model import TopicConfig
 
 def queue_for(topic: TopicConfig, queue_id: int) -> int:
     """Map a queue ID into a topic's current range, which may have shrunk since the send."""
-    return queue_id % max(1, topic.write_queue_count or topic.read_queue_count)
+    count = max(1, topic.write_queue_count or topic.read_queue_count)
+    return min(queue_id, count - 1) if topic.has_priorities else queue_id % count
 
 
 def copy_of(

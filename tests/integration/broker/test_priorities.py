@@ -181,6 +181,19 @@ def test_plain_messages_have_priority_0_in_a_topic_that_a_priority_has_just_crea
         assert [bounds.offset_max for bounds in admin.bounds("new")] == [8, 0, 0, 1]
 
 
+def test_a_delayed_message_above_a_reduced_range_gets_the_highest_priority():
+    with (
+        LocalCluster(replicas=1) as cluster,
+        Producer(nameserver=cluster.nameserver) as producer,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        admin.create_topic("t", priorities=9)
+        producer.send(Message("t", b"urgent"), priority=8, delay=3600)
+        admin.create_topic("t", priorities=4)
+        cluster.advance(hours=2)
+        assert [bounds.offset_max for bounds in admin.bounds("t")][:4] == [0, 0, 0, 1]
+
+
 def test_priorities_work_with_grpc_clients(tmp_path):
     async def main():
         async with grpc_group(tmp_path, 1) as (_, leader):
