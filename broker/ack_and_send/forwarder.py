@@ -444,7 +444,8 @@ class OutputForwarder(Service):
         """Return where to store outputs. `is_stale` says that their own queues may be gone."""
         if not is_stale:
             return Target(destination.broker_name)
-        route = await topic_route(self._client, self._context.config.nameservers, destination.topic)
+        nameservers = self._context.config.nameservers
+        route = await topic_route(self._client, nameservers, destination.topic, own_addresses=True)
         return target_for(destination.broker_name, route)
 
     async def _store(self, name: str, topic: str, sets: list[OutputSet]) -> Locations:

@@ -16,17 +16,23 @@ class Target(NamedTuple):
 
     Attributes:
         queue_count: The number of its queues that take outputs, or 0 if each keeps its queue id.
+        has_priorities: Whether each of these queues is a priority.
     """
 
     broker_name: str
     queue_count: int = 0
+    has_priorities: bool = False
 
     def place(self, outputs: OutputSet) -> OutputSet:
         """Return a set whose outputs all have one of the target's queues."""
         if not self.queue_count:
             return outputs
-        placed = [replace(one, queue_id=one.queue_id % self.queue_count) for one in outputs.outputs]
+        placed = [replace(one, queue_id=self._queue(one.queue_id)) for one in outputs.outputs]
         return replace(outputs, outputs=placed)
+
+    def _queue(self, queue_id: int) -> int:
+        count = self.queue_count
+        return min(queue_id, count - 1) if self.has_priorities else queue_id % count
 
 
 def target_for(broker_name: str, route: TopicRouteData | None) -> Target:
@@ -50,4 +56,5 @@ def target_for(broker_name: str, route: TopicRouteData | None) -> Target:
     if pins := {name: n for name, n in parse_order(route.order_topic_conf).items() if n}:
         counts = {name: n for name, n in pins.items() if name in counts or name == broker_name}
     name = broker_name if broker_name in counts or not counts else min(counts)
-    return Target(name, counts.get(name, 0))
+    ranked = {queues.broker_name for queues in route.queue_datas if queues.has_priorities}
+    return Target(name, counts.get(name, 0), name in ranked)

@@ -21,10 +21,15 @@ RESPONSE_TIMEOUT_S: Final = 1.0
 
 
 async def topic_route(
-    client: RemotingClient, nameservers: Sequence[str], topic: str
+    client: RemotingClient, nameservers: Sequence[str], topic: str, *, own_addresses: bool = False
 ) -> TopicRouteData | None:
-    """Return a topic's route, or None if it does not exist or no nameserver responds."""
-    ext = to_ext(GetRouteHeader(topic=topic, accept_standard_json_only=True))
+    """Return a topic's route, or None if it does not exist or no nameserver responds.
+
+    Only a route with `own_addresses` says whether the topic has priorities.
+    """
+    ext = to_ext(
+        GetRouteHeader(topic=topic, accept_standard_json_only=True, own_addresses=own_addresses)
+    )
     for address in nameservers:
         try:
             response = await client.request(

@@ -205,6 +205,15 @@ def test_pending_outputs_leave_a_queue_that_is_gone(stage, keyed):
     assert wait_until(lambda: places(stage, keyed.topic)) == [("broker-b", 0)]
 
 
+def test_a_pending_output_above_a_reduced_range_gets_the_highest_priority(stage):
+    topic = f"{stage.name}-ranked"
+    with losing("request", topic), Admin(**stage.place) as admin:
+        admin.create_topic(topic, priorities=9, broker_names=["broker-b"])
+        leave_pending(stage, Message(topic, b"").with_priority(8))
+        admin.create_topic(topic, priorities=4, broker_names=["broker-b"])
+    assert wait_until(lambda: places(stage, topic)) == [("broker-b", 3)]
+
+
 def test_pending_outputs_return_to_a_broker_group_that_is_writable_again(stage, keyed):
     topic = keyed.topic
     with obstacle(topic) as requests:
