@@ -569,6 +569,9 @@ class AssignedQueues:
         This is used when the consumer group's offset was reset or is out of range. If another
         member has followed the reset already, the commit has no effect.
         """
+        if not self.offsets.are_shared and offset <= window.next_offset:
+            # After a forced switch, the broker does not know what this member has yet to process.
+            offset = min(offset, window.commit_offset)
         logger.warning(
             "offset was reset or is out of range, continuing at the broker's offset: "
             "queue=%s offset=%s continued_at=%s",

@@ -18,6 +18,7 @@ from dledger import (
     Producer,
     PullConsumer,
     PushConsumer,
+    PushConsumerConfig,
     SimpleConsumer,
     TransactionProducer,
     TransactionState,
@@ -561,3 +562,26 @@ def test_a_lite_topic_that_was_taken_over_in_the_lost_time_keeps_its_new_owner()
                 lose_east(cluster)
                 producer.send(Message("chats", b"7").with_lite_topic("zoe"))
                 assert numbers(new.receive(wait_s=10)) == [7]
+
+
+def test_a_broadcasting_consumer_keeps_the_kept_messages_that_it_has_prefetched(tmp_path, caplog):
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, range(3))
+        cut_off_west(cluster)
+        send(cluster, [3])
+        with PushConsumer(
+            "g",
+            subscriptions={"t": "*"},
+            consume_from="earliest",
+            message_model="broadcasting",
+            manual_ack=True,
+            config=PushConsumerConfig(offset_directory=str(tmp_path)),
+            nameserver=cluster.nameserver,
+        ) as consumer:
+            messages = iter(consumer)
+            consumer.ack(next(messages))
+            lose_east(cluster)
+            send(cluster, [4])
+            wait_until(lambda: "continuing at the broker's offset" in caplog.text)
+            assert numbers([next(messages)]) == [1]
