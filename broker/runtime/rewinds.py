@@ -3,19 +3,23 @@
 RocketMQ's clients and consumers that store their own offsets do not say in which generation they
 read an offset. Until an operator ends the doubt, an offset beyond the stored consumer offset, or
 else beyond the queue's kept end, is therefore refused, unless the same connection has pulled from a
-safe one. Even a kept message after the stored offset must be repeated: its retry may be lost.
+safe one. Even a kept message after the stored offset must be repeated: its retry may be lost, and a
+push consumer that is moved drops what it has prefetched. A group of push consumers whose first
+commit was lost goes back to its start for the same reasons.
+
 Physical offsets are assigned again too, so a request that names one must match its message.
 """
 
 from __future__ import annotations
 
-from broker.replicated import forced_switch
+from broker.replicated import forced_switch, topic_groups
 from broker.replicated.offset_resets import Key
+from broker.runtime.client_registry import ClientRegistry
 from broker.service import Service
 from broker.system_topics import is_tool_group
 from dledger.codes import EXT_BORN_HOST
 from dledger.message import ReceivedMessage
-from dledger.model import TopicConfig
+from dledger.model import ConsumeFrom, TopicConfig
 from dledger.remoting.commands import Command
 from store.state.state_store import StateStore
 
@@ -23,8 +27,9 @@ from store.state.state_store import StateStore
 class Rewinds(Service):
     """The connections whose positions are known to be from the current generation."""
 
-    def __init__(self, store: StateStore) -> None:
+    def __init__(self, store: StateStore, clients: ClientRegistry) -> None:
         self._store = store
+        self._clients = clients
         self._trusted: dict[int, set[tuple[str, Key]]] = {}  # with the client, if forwarded
         self._epoch = 0  # of the switch to which `_trusted` refers
 
@@ -64,7 +69,7 @@ class Rewinds(Service):
         if reader in self._trusted.get(connection_id, ()):
             return None
         stored = store.consumer_offset(group, topic.name, queue_id)
-        safe = self._kept_end(topic_id, queue_id) if stored is None else stored
+        safe = self._restart_offset(group, topic, queue_id) if stored is None else stored
         if offset > max(safe, store.queue_bounds(topic_id, queue_id)[0]):
             return safe
         if is_pull:
@@ -91,6 +96,18 @@ class Rewinds(Service):
 
     def _is_doubted(self) -> bool:
         return forced_switch.are_offsets_doubted(self._store.rows)
+
+    def _restart_offset(self, group: str, topic: TopicConfig, queue_id: int) -> int:
+        """Return the highest safe offset of a consumer group without a stored one."""
+        end, online = self._kept_end(topic.topic_id, queue_id), self._clients.consumer_group(group)
+        kind = None if online is None else (online.consume_type, online.message_model)
+        if online is None or kind != ("CONSUME_PASSIVELY", "CLUSTERING"):
+            return end  # it may store its own offsets
+        offset_min = self._store.queue_bounds(topic.topic_id, queue_id)[0]
+        if online.consume_from == ConsumeFrom.EARLIEST.value:
+            return offset_min
+        start = topic_groups.subscribed_end(self._store.rows, topic.name, group, queue_id)
+        return end if start is None else min(max(start, offset_min), end)
 
     def _kept_end(self, topic_id: int, queue_id: int) -> int:
         offset_min = self._store.queue_bounds(topic_id, queue_id)[0]

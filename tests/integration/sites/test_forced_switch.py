@@ -585,3 +585,34 @@ def test_a_broadcasting_consumer_keeps_the_kept_messages_that_it_has_prefetched(
             send(cluster, [4])
             wait_until(lambda: "continuing at the broker's offset" in caplog.text)
             assert numbers([next(messages)]) == [1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "moved_to"),
+    [
+        ({"consume_from": "CONSUME_FROM_FIRST_OFFSET"}, 0),
+        ({"consume_from": "CONSUME_FROM_LAST_OFFSET"}, 1),
+        ({"consume_from": "CONSUME_FROM_FIRST_OFFSET", "consume_type": "CONSUME_ACTIVELY"}, 3),
+    ],
+)
+def test_push_consumers_whose_first_commit_was_lost_go_back_to_their_start(kind, moved_to):
+    """RocketMQ's push consumers drop their prefetched messages when they are moved."""
+
+    async def pull(offset):
+        client = TestClient(cluster.address(cluster.leader()))
+        try:
+            await client.heartbeat("c", "g", {"t": "*"}, **kind)
+            return int((await client.pull("t", offset, group="g")).ext["nextBeginOffset"])
+        finally:
+            await client.close()
+
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        asyncio.run(pull(1))
+        send(cluster, [1, 2])
+        cut_off_west(cluster)
+        send(cluster, [3])
+        lose_east(cluster)
+        send(cluster, [4, 5])
+        assert asyncio.run(pull(4)) == moved_to
