@@ -616,3 +616,32 @@ def test_push_consumers_whose_first_commit_was_lost_go_back_to_their_start(kind,
         lose_east(cluster)
         send(cluster, [4, 5])
         assert asyncio.run(pull(4)) == moved_to
+
+
+def test_a_lite_consumer_that_resumes_at_a_lost_offset_skips_no_new_message():
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        Producer("p", nameserver=cluster.nameserver) as producer,
+    ):
+
+        def say(*said):
+            for number in said:
+                producer.send(Message("chats", b"%d" % number).with_lite_topic("zoe"))
+
+        def resume(offset):
+            with LiteConsumer("g", "chats", nameserver=cluster.nameserver) as consumer:
+                consumer.subscribe("zoe", start=offset)
+                messages = consumer.receive(per_topic=16, wait_s=10)
+                consumer.ack_all(messages)
+                return numbers(messages)
+
+        cluster.create_topic("chats", lite=True)
+        say(0, 1)
+        assert resume(0) == [0, 1]
+        cut_off_west(cluster)
+        say(2, 3)
+        lose_east(cluster)
+        say(12, 13, 14)
+        assert resume(4) == [12, 13, 14]
+        assert resume(4) == [14]
+        assert resume(1) == [1, 12, 13, 14]
