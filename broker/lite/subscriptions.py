@@ -28,6 +28,7 @@ from broker.messages.lite_rules import (
 from broker.pull.admission import check_group_may_consume, readable_topic
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
+from broker.replicated.forced_switch import may_be_outdated
 from broker.replicated.lite_commands import ChangeSubscriptions
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, Subscription
 from broker.replicated.pop_leases import holder_of
@@ -51,13 +52,14 @@ from dledger.remoting.bodies.lite import (
 )
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
+from store.state.feature_tables import RowReader
 
 logger = logging.getLogger(__name__)
 
 # A client that neither pops nor renews for this long loses its subscriptions.
 SILENCE_MAX_MS: Final = 180_000
 # A renewal may have been assembled before the client's latest subscription. It removes none that
-# is younger than this.
+# is younger than this, unless a forced switch lies between them.
 RENEWAL_RACE_MS: Final = 10_000
 EVICTIONS_REPORTED_MAX: Final = 256
 CHANGES_MAX: Final = 64
@@ -128,7 +130,7 @@ class LiteSubscriptions(Service):
         now_ms = context.group_clock.now_ms()
         is_complete = change.action.startswith("COMPLETE")
         known = table.subscriptions(group, client) if is_complete else {}
-        added, removed = _difference(change, names, known, now_ms)
+        added, removed = _difference(context.store.rows, change, names, known, now_ms)
         self._check_limits(table, rules, change, added, removed)
         command = ChangeSubscriptions(
             topic.topic_id,
@@ -354,7 +356,11 @@ def _checked_names(change: SubscriptionChange, rules: GroupRules) -> list[str]:
 
 
 def _difference(
-    change: SubscriptionChange, names: list[str], known: Mapping[str, Subscription], now_ms: int
+    rows: RowReader,
+    change: SubscriptionChange,
+    names: list[str],
+    known: Mapping[str, Subscription],
+    now_ms: int,
 ) -> tuple[list[str], list[str]]:
     """Return the names to add and to remove. `known` is needed for the COMPLETE actions."""
     match change.action:
@@ -368,7 +374,12 @@ def _difference(
     return [name for name in names if name not in known], [
         name
         for name, each in known.items()
-        if name not in listed and (each.is_evicted or now_ms - each.since_ms > RENEWAL_RACE_MS)
+        if name not in listed
+        and (
+            each.is_evicted
+            or now_ms - each.since_ms > RENEWAL_RACE_MS
+            or may_be_outdated(rows, each.since_ms)
+        )
     ]
 
 

@@ -106,7 +106,7 @@ def are_offsets_doubted(rows: RowReader | RowChanges) -> bool:
     return read_epoch_row(rows, _IS_DOUBTED) > 0
 
 
-def may_be_outdated(rows: RowChanges, group_ms: int) -> bool:
+def may_be_outdated(rows: RowReader | RowChanges, group_ms: int) -> bool:
     """Return whether lost entries may have replaced what a consumer stored at a time."""
     return are_offsets_doubted(rows) and group_ms <= read_epoch_row(rows, _KEPT_MS)
 

@@ -645,3 +645,19 @@ def test_a_lite_consumer_that_resumes_at_a_lost_offset_skips_no_new_message():
         assert resume(4) == [12, 13, 14]
         assert resume(4) == [14]
         assert resume(1) == [1, 12, 13, 14]
+
+
+def test_a_lite_consumer_gets_nothing_from_a_subscription_that_it_ended_in_the_lost_time():
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        Producer("p", nameserver=cluster.nameserver) as producer,
+    ):
+        cluster.create_topic("chats", lite=True)
+        options = {"lite_topics": ["ann", "zoe"], "nameserver": cluster.nameserver}
+        with LiteConsumer("g", "chats", **options) as consumer:
+            cut_off_west(cluster)
+            consumer.unsubscribe("zoe")
+            lose_east(cluster)
+            for name in ("zoe", "ann"):
+                producer.send(Message("chats", b"0").with_lite_topic(name))
+            assert [message.lite_topic for message in consumer.receive(wait_s=10)] == ["ann"]
