@@ -20,6 +20,7 @@ from broker.pull.latest_offset import (
     end_at_subscription,
     reads_whole,
 )
+from broker.replicated.forced_switch import epoch_of_switch
 from broker.replicated.offset_resets import PendingResets, is_fenced, offset_epoch
 from broker.replicated.topic_generations import first_offset
 from broker.runtime.consumer_activity import GroupQueue
@@ -242,11 +243,14 @@ class OffsetHandlers:
             )
 
     def _skips_future_messages(self, topic: TopicConfig, queue_id: int, offset: int) -> bool:
-        """Return whether a commit would acknowledge kept messages that have yet to be sent."""
-        return (
-            policy_of(topic).keep_until_consumed
-            and offset > self._context.store.queue_bounds(topic.topic_id, queue_id)[1]
-        )
+        """Return whether a commit is beyond the queue's end, where that is not allowed.
+
+        RocketMQ's lite pull consumer follows a forced switch, but repeats the commit of its lost
+        offset until the queue gets a message. That can outlast the doubt about offsets.
+        """
+        store = self._context.store
+        is_checked = policy_of(topic).keep_until_consumed or epoch_of_switch(store.rows) > 0
+        return is_checked and offset > store.queue_bounds(topic.topic_id, queue_id)[1]
 
     def _beyond_end_error(self, topic: TopicConfig, queue_id: int, offset: int) -> DLedgerError:
         if self._context.store.applied_index < self._context.raft.commit_index:
@@ -255,9 +259,13 @@ class OffsetHandlers:
                 f"the leader has yet to apply offset {offset} of queue {queue_id} of "
                 f"{topic.name}: try again"
             )
+        is_kept = policy_of(topic).keep_until_consumed
+        reason = (
+            "keeps its messages until they are consumed" if is_kept else "has had a forced switch"
+        )
         return InvalidParameterError(
             f"offset {offset} is beyond the end of queue {queue_id} of {topic.name}, "
-            "which keeps its messages until they are consumed: commit at most the queue's end"
+            f"which {reason}: commit at most the queue's end"
         )
 
     async def _ignore(self, connection: Connection, command: Command) -> None:

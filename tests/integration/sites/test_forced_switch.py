@@ -25,7 +25,7 @@ from dledger import (
 )
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import RequestCode, ResponseCode
-from dledger.errors import ChangeRefusedError
+from dledger.errors import ChangeRefusedError, DLedgerError
 from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger.remoting.bodies.dedup import AckAndSend, Output
 from dledger.remoting.bodies.migration import encode_body
@@ -661,3 +661,26 @@ def test_a_lite_consumer_gets_nothing_from_a_subscription_that_it_ended_in_the_l
             for name in ("zoe", "ann"):
                 producer.send(Message("chats", b"0").with_lite_topic(name))
             assert [message.lite_topic for message in consumer.receive(wait_s=10)] == ["ann"]
+
+
+def test_a_consumer_that_has_gone_back_cannot_commit_its_lost_offset():
+    """RocketMQ's lite pull consumer repeats that commit until its queue gets a message."""
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
+    ):
+        cluster.create_topic("t", queue_count=1)
+        [queue] = consumer.queues("t")
+        send(cluster, [0])
+        consumer.commit(queue, 1)
+        cut_off_west(cluster)
+        send(cluster, [1])
+        assert numbers(consumer.pull(queue)) == [1]
+        lose_east(cluster)
+        assert consumer.pull(queue, timeout_s=0) == []
+        for _ in range(2):
+            with pytest.raises(DLedgerError, match="beyond the end"):
+                consumer.commit(queue, 2)
+            admin.sites().trust_offsets()
+        assert consumer.committed(queue) == 1
