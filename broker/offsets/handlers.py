@@ -20,7 +20,7 @@ from broker.pull.latest_offset import (
     end_at_subscription,
     reads_whole,
 )
-from broker.replicated.forced_switch import epoch_of_switch
+from broker.replicated.forced_switch import epoch_of_switch, is_only_rewind
 from broker.replicated.offset_resets import PendingResets, is_fenced, offset_epoch
 from broker.replicated.topic_generations import first_offset
 from broker.runtime.consumer_activity import GroupQueue
@@ -367,7 +367,8 @@ class OffsetHandlers:
     ) -> bool:
         """Return whether a commit predates a reset or belongs to an earlier topic generation.
 
-        A commit of exactly the reset's target offset completes the reset, in any epoch.
+        A commit of exactly the reset's target offset completes the reset, in any epoch. That of a
+        forced switch needs a pull: its target is what a consumer that has not moved commits too.
         """
         store, key = self._context.store, (group, topic.topic_id, queue_id)
         target = self._resets.target(key)
@@ -377,7 +378,8 @@ class OffsetHandlers:
         if target is not None and offset != target:
             return True
         if target is not None:
-            self._resets.record_reached(key, offset)
+            if not is_only_rewind(store.rows, key):
+                self._resets.record_reached(key, offset)
         elif is_fenced(store.rows, key, epoch):
             return True
         elif offset < store.queue_bounds(topic.topic_id, queue_id)[0]:

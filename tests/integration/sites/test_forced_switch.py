@@ -684,3 +684,24 @@ def test_a_consumer_that_has_gone_back_cannot_commit_its_lost_offset():
                 consumer.commit(queue, 2)
             admin.sites().trust_offsets()
         assert consumer.committed(queue) == 1
+
+
+def test_a_queue_that_is_not_pulled_until_offsets_are_trusted_skips_no_new_message():
+    """RocketMQ's push consumer commits regularly, but does not pull while its buffer is full."""
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
+    ):
+        cluster.create_topic("t", queue_count=1)
+        [queue] = consumer.queues("t")
+        send(cluster, [0])
+        consumer.commit(queue, 1)
+        cut_off_west(cluster)
+        send(cluster, [1])
+        assert numbers(consumer.pull(queue)) == [1]
+        lose_east(cluster)
+        send(cluster, [2, 3])
+        consumer.commit(queue, 1)
+        admin.sites().trust_offsets()
+        assert numbers(consumer.pull(queue)) == [2, 3]
