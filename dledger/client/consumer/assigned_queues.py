@@ -22,7 +22,7 @@ from dledger.client.consumer.isolation import Isolation
 from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.ordering import OrderedBuffer, QueueLocks
 from dledger.client.consumer.process_queue import UNKNOWN, ProcessQueue
-from dledger.client.consumer.pull_requests import Puller, SkipResult
+from dledger.client.consumer.pull_requests import Puller, ResetResult, SkipResult
 from dledger.client.results import PullResult
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import log_failure, run_concurrently
@@ -499,10 +499,9 @@ class AssignedQueues:
         """Restart a queue at its new offset if the group's offset was reset.
 
         Brokers report a reset in the response to a pull. This pull filters by an unused tag, so
-        that it transfers no messages, and does not advance the pull offset.
+        that it transfers no messages, and does not advance the pull offset. A broadcasting consumer
+        learns of a forced switch like this, which it must before an operator trusts its offsets.
         """
-        if not self.offsets.are_shared:
-            return
         queue = window.queue
         version = self._subscriptions[queue.topic].version
         try:
@@ -520,6 +519,8 @@ class AssignedQueues:
             logger.debug(
                 "cannot check whether the queue's offset was reset: queue=%s error=%s", queue, error
             )
+            return
+        if not (self.offsets.are_shared or isinstance(result, ResetResult)):
             return
         is_moved = result.status is PullStatus.OFFSET_ILLEGAL and not window.dropped
         if is_moved and not await self._follow_skip(window, result):

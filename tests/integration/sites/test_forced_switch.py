@@ -564,7 +564,10 @@ def test_a_lite_topic_that_was_taken_over_in_the_lost_time_keeps_its_new_owner()
                 assert numbers(new.receive(wait_s=10)) == [7]
 
 
-def test_a_broadcasting_consumer_keeps_the_kept_messages_that_it_has_prefetched(tmp_path, caplog):
+@pytest.mark.parametrize("prefetched", [2, 100], ids=["full", "pulling"])
+def test_a_broadcasting_consumer_goes_back_to_the_kept_messages_that_it_has_prefetched(
+    prefetched, tmp_path, caplog
+):
     with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
         cluster.create_topic("t", queue_count=1)
         send(cluster, range(3))
@@ -576,7 +579,9 @@ def test_a_broadcasting_consumer_keeps_the_kept_messages_that_it_has_prefetched(
             consume_from="earliest",
             message_model="broadcasting",
             manual_ack=True,
-            config=PushConsumerConfig(offset_directory=str(tmp_path)),
+            config=PushConsumerConfig(
+                offset_directory=str(tmp_path), queue_messages_max=prefetched
+            ),
             nameserver=cluster.nameserver,
         ) as consumer:
             messages = iter(consumer)
