@@ -34,7 +34,7 @@ import msgspec
 from broker.replicated import group_clock, offset_resets, pop_leases
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import Key, put_epoch_row, read_epoch_row
-from broker.replicated.pop_table import queue_key, queue_row
+from broker.replicated.pop_table import queue_key, queue_row, valid_cursor
 from broker.system_topics import is_tool_group
 from store.state.feature_tables import RowChanges, RowReader
 from store.state.write_batch import WriteBatch
@@ -97,7 +97,8 @@ def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, int]]:
             for queue_id in range(topic.queue_count):
                 key = group, topic.topic_id, queue_id
                 offset = batch.consumer_offset(*key)
-                if offset is not None and queue_row(batch.rows, queue_key(*key)) is None:
+                row = queue_row(batch.rows, queue_key(*key))  # outdated if the group pulls by now
+                if offset is not None and valid_cursor(row, offset) < 0:
                     yield key, offset
 
 

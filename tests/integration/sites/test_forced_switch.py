@@ -691,7 +691,8 @@ def test_a_consumer_that_has_gone_back_cannot_commit_its_lost_offset():
         assert consumer.committed(queue) == 1
 
 
-def test_a_queue_that_is_not_pulled_until_offsets_are_trusted_skips_no_new_message():
+@pytest.mark.parametrize("has_popped", [False, True])
+def test_a_queue_that_is_not_pulled_until_offsets_are_trusted_skips_no_new_message(has_popped):
     """RocketMQ's push consumer commits regularly, but does not pull while its buffer is full."""
     with (
         LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
@@ -701,6 +702,10 @@ def test_a_queue_that_is_not_pulled_until_offsets_are_trusted_skips_no_new_messa
         cluster.create_topic("t", queue_count=1)
         [queue] = consumer.queues("t")
         send(cluster, [0])
+        if has_popped:
+            options = {"subscriptions": {"t": "*"}, "consume_from": "earliest"}
+            with SimpleConsumer("g", nameserver=cluster.nameserver, **options) as former:
+                assert numbers(former.receive(wait_s=10)) == [0]
         consumer.commit(queue, 1)
         cut_off_west(cluster)
         send(cluster, [1])
