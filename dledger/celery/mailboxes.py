@@ -175,7 +175,7 @@ class TopicTailer:
             self._puller.seek(queue, cursor.positions[queue])
             return True
         for message in messages:
-            if cursor.admit(queue, message):
+            if cursor.advance(queue, message) and cursor.admit(queue, message):
                 self._deliver(message, cursor.bindings)
         cursor.positions[queue] = await self._puller.position(queue)
         return bool(messages)

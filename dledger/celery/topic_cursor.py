@@ -3,6 +3,9 @@
 A topic can gain queues, and a retired broker group copies its old messages into them. A mailbox
 skips the copies of what it has read, and of what preceded its binding. Hosts' clocks differ, so it
 keeps the time of the binding by the clock of each broker group.
+
+After a forced switch, brokers take each new connection back to the first message after it. A
+mailbox must not repeat those messages, which can be commands such as a shutdown.
 """
 
 from __future__ import annotations
@@ -26,13 +29,26 @@ class TopicCursor:
         now_s: The time of the binding, by this process's monotonic clock.
     """
 
-    __slots__ = ("_added", "_bound_ms", "_bound_s", "_read_ms", "_recent", "bindings", "positions")
+    __slots__ = (
+        "_added",
+        "_bound_ms",
+        "_bound_s",
+        "_latest",
+        "_read_ms",
+        "_recent",
+        "bindings",
+        "positions",
+    )
 
     def __init__(self, positions: dict[MessageQueue, int], now_s: float) -> None:
         self.bindings: list[Binding] = []
         self.positions = positions
         self._bound_s = now_s
         self._bound_ms: dict[str, int] = {}  # by broker group
+        # The offset and, once one was read, the store time of each queue's latest message.
+        self._latest: dict[MessageQueue, tuple[int, int | None]] = {
+            queue: (offset - 1, None) for queue, offset in positions.items()
+        }
         self._added: set[MessageQueue] = set()  # since the binding
         self._recent = OrderedDict[tuple[str, int], str]()  # the broker group by ID and due time
         self._read_ms: dict[str, int] = {}  # by broker group: its older messages have been read
@@ -51,6 +67,19 @@ class TopicCursor:
     def set_clock(self, broker_name: str, wall_ms: int, now_s: float) -> None:
         """Record the time that a broker group has just reported."""
         self._bound_ms[broker_name] = wall_ms - int((now_s - self._bound_s) * 1000)
+
+    def advance(self, queue: MessageQueue, message: ReceivedMessage) -> bool:
+        """Move to a message, unless it was read or precedes the binding. Return whether it did.
+
+        A lower offset with a later time is a new message at the offset of a lost one.
+        """
+        offset, stored_ms = self._latest.get(queue, (-1, None))
+        if stored_ms is None:
+            stored_ms = self._bound_ms[queue.broker_name]
+        if message.queue_offset <= offset and message.store_timestamp_ms <= stored_ms:
+            return False
+        self._latest[queue] = message.queue_offset, message.store_timestamp_ms
+        return True
 
     def admit(self, queue: MessageQueue, message: ReceivedMessage) -> bool:
         """Record that a message was read, and return whether to deliver it."""

@@ -1,0 +1,50 @@
+"""The private queues of Celery's workers across a forced switch."""
+
+import pytest
+from kombu import Connection, Exchange, Queue
+
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.testing import LocalCluster
+from tests.integration.sites.test_forced_switch import cut_off_west, lose_east
+
+CONTROL = Exchange("celery.pidbox", "fanout")
+
+
+@pytest.fixture
+def cluster():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        yield cluster
+        CLUSTER_CLIENTS.close()
+
+
+def test_a_mailbox_gets_each_command_after_its_binding_once(cluster):
+    with Connection(f"dledger://{cluster.nameserver}") as connection:
+
+        def bind(name):
+            queue = Queue(f"{name}.celery.pidbox", CONTROL, durable=False, auto_delete=True)
+            queue(connection).declare()
+            return queue
+
+        def publish(*commands):
+            for command in commands:
+                connection.Producer().publish(command, exchange=CONTROL)
+
+        def take(queue, last):
+            taken = []
+            callbacks = [lambda body, _message: taken.append(body)]
+            with connection.Consumer(queue, callbacks=callbacks, no_ack=True):
+                while last not in taken:
+                    connection.drain_events(timeout=60)
+            return taken
+
+        old = bind("old")
+        cut_off_west(cluster)
+        publish("lost")
+        assert take(old, "lost") == ["lost"]
+        lose_east(cluster)
+        publish("ping", "shutdown")
+        assert take(old, "shutdown") == ["ping", "shutdown"]
+        new = bind("new")
+        publish("stats")
+        assert take(new, "stats") == ["stats"]
+        assert take(old, "stats") == ["stats"]
