@@ -10,6 +10,7 @@ from benchmarks.machine import disk_bytes
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger import Admin
+from tests.support.waiting import wait_until
 
 REPLICA = "broker-a-0"
 MEASURED = 10_000
@@ -31,13 +32,13 @@ def send(cluster, count, batch):
 
 
 def wait_for_snapshot(cluster):
-    """Wait until a snapshot covers every entry."""
-
-    def is_covered(status):
-        names = [path.name for path in (cluster.directory / REPLICA / "snapshots").glob("[0-9]*")]
-        return f"{status.groups[0].replicas[0].commit_index:020d}" in names
-
-    cluster.wait(is_covered, 60)
+    """Wait until a snapshot covers every message."""
+    index = cluster.status().groups[0].replicas[0].commit_index
+    send(cluster, 4, batch=1)  # entries that only advance the clock cause no snapshot
+    snapshots = cluster.directory / REPLICA / "snapshots"
+    wait_until(
+        lambda: any(int(each.name) > index for each in snapshots.glob("[0-9]*")), within_s=60
+    )
 
 
 def bytes_written_per_message(cluster):
