@@ -33,6 +33,7 @@ from broker.tasks import Tasks
 from dledger.codes import (
     EXT_BORN_HOST,
     EXT_FORWARDED,
+    EXT_LANGUAGE,
     EXT_LEADER_ADDRESS,
     EXT_NO_FORWARD,
     EXT_OUTCOME,
@@ -128,7 +129,6 @@ def _wake_waiter(waiter: asyncio.Future[None]) -> None:
         waiter.set_result(None)
 
 
-EXT_LANGUAGE = "dlLanguage"
 EXT_ONCE = "dlOnce"
 _ID_MARK = f"{Property.UNIQUE_KEY}\x01"
 # Grace period for a former leader's responses. A paused process would never respond.
@@ -149,11 +149,6 @@ SENDS = (
 )
 # Requests for which the leader must tell clients apart; see also `broker.runtime.rewinds`.
 _WITH_CLIENT_ADDRESS = (*SENDS, *_PULLS, RequestCode.UPDATE_CONSUMER_OFFSET)
-
-
-def language_of(command: Command) -> str:
-    """Return the language of the original client, even if the request was forwarded."""
-    return command.ext.get(EXT_LANGUAGE) or command.language
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -396,7 +391,7 @@ class Forwarder(Service):
 
 def _is_known_by_id(command: Command) -> bool:
     """Return whether this is a RocketMQ client's single send that can be deduplicated by ID."""
-    if command.code not in _MESSAGE_FIELDS or language_of(command) == LANGUAGE:
+    if command.code not in _MESSAGE_FIELDS or command.client_language == LANGUAGE:
         return False
     properties, batch = _MESSAGE_FIELDS[RequestCode(command.code)]
     return (

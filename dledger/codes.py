@@ -331,6 +331,7 @@ class Refusal(StrEnum):
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
 EXT_BORN_HOST = "dlBornHost"
+EXT_LANGUAGE = "dlLanguage"  # the client's, in a forwarded request
 EXT_OUTCOME = "dlOutcome"
 EXT_REFUSAL = "dlRefusal"
 EXT_ADVISED_COUNT = "dlAdvisedCount"

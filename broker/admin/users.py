@@ -18,7 +18,6 @@ from broker.access.users import (
     user_row,
 )
 from broker.context import BrokerContext
-from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
@@ -450,7 +449,7 @@ def _may_be_done(command: Command) -> bool:
     It does for RocketMQ's tools. They send the same delete to every replica, as if each had its own
     users, so every request after the first finds nothing to delete.
     """
-    return language_of(command) != LANGUAGE
+    return command.client_language != LANGUAGE
 
 
 def _user_name(command: Command) -> str:

@@ -22,7 +22,6 @@ from broker.clients.crashes import CrashHandlers
 from broker.context import BrokerContext
 from broker.filters.sql import compile_sql
 from broker.filters.tags import check_subscription_size, is_sql
-from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.runtime.client_registry import ClientIdentity, SubscriptionDiffersError, latest
 from broker.runtime.consumer_activity import Refusal
@@ -440,7 +439,7 @@ class ClientHandlers(Service):
 
 def _resumes_by_release(command: Command) -> bool:
     """Return whether releasing its queues ends the client's wait for pulls that were lost."""
-    language = language_of(command)
+    language = command.client_language
     if language == "CPP":
         # It takes a queue back only after the lost pull has timed out, and further notifications
         # during that wait can deadlock it.

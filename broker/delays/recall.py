@@ -8,7 +8,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from broker.access.permissions import PUB, on_topic
 from broker.context import BrokerContext
 from broker.delays.delivery import TimerDelivery
-from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.recalls import was_recalled
 from broker.runtime.message_reader import MessageReader
@@ -71,7 +70,7 @@ class RecallHandlers:
         header = command.header(RecallMessageHeader)
         handle = self._checked(header)
         name = handle.topic, handle.unique_key
-        is_rocketmq_client = language_of(command) != LANGUAGE
+        is_rocketmq_client = command.client_language != LANGUAGE
         if not await self._cancel_timers(handle):
             # A deposed leader might not know of the timer.
             await self._context.raft.read_barrier()

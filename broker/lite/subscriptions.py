@@ -217,13 +217,13 @@ class LiteSubscriptions(Service):
                 ]
             offsets = [(name, self._offset(table, name, option)) for name in names]
             if option.type == "OFFSET":
-                return [(name, self._safe(table, name, group, at)) for name, at in offsets]
+                return [(name, self._rewound(table, name, group, at)) for name, at in offsets]
             return offsets
         if rules.is_exclusive and rules.rewinds_on_takeover:
             return [(name, 0) for name in names if set(table.subscribers(name, group)) - {client}]
         return []
 
-    def _safe(self, table: LiteTable, name: str, group: str, offset: int) -> int:
+    def _rewound(self, table: LiteTable, name: str, group: str, offset: int) -> int:
         """Lower an offset that may predate a forced switch, so that it skips no new message."""
         store, topic_id = self._context.store, table.topic_id
         safe = self._context.rewinds.start_offset(topic_id, QUEUE_ID, offset)
@@ -371,7 +371,13 @@ def _difference(
         case "COMPLETE_REMOVE":
             return [], list(known)
     listed = set(names)
-    return [name for name in names if name not in known], [
+    # The client may have taken an evicted name back in entries that a forced switch has lost.
+    settled = {
+        name
+        for name, each in known.items()
+        if not (each.is_evicted and may_be_outdated(rows, each.since_ms))
+    }
+    return [name for name in names if name not in settled], [
         name
         for name, each in known.items()
         if name not in listed

@@ -122,6 +122,8 @@ class OffsetHandlers:
                     header.consumer_group, header.topic, header.queue_id
                 )
         if offset is None:
+            if topic is not None:
+                self._context.rewinds.record_start(connection.id, command, key)
             raise NotFoundError("Not found, maybe this group consumer boot first")
         queue = GroupQueue(header.consumer_group, header.topic, header.queue_id)
         report = self._crashes.claim(connection.id, queue) if EXT_CLAIM in command.ext else b""

@@ -24,11 +24,11 @@ from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import BrokerContext
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
-from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
 from broker.messages.read_budget import ReadBudget
 from broker.messages.retention_policy import policy_of
+from broker.pull import prefetched_messages
 from broker.pull.admission import (
     charge_quota,
     check_filter,
@@ -58,7 +58,7 @@ from dledger.errors import (
     RequestError,
 )
 from dledger.message import stored_properties
-from dledger.model import TopicConfig
+from dledger.model import MessageQueue, TopicConfig
 from dledger.offset_history import RESET_REMARK, SKIP_REMARK
 from dledger.remoting.bodies.clients import SubscriptionData
 from dledger.remoting.commands import Command
@@ -381,6 +381,7 @@ class PullHandlers(Service):
             pull.offset,
             pull.offset_epoch,
             is_pull=True,
+            may_push=pull.deadline_ms > 0,
         )
 
     def _is_outdated(self, pull: Pull) -> bool:
@@ -603,8 +604,24 @@ class PullHandlers(Service):
         elif outcome.expiry is not None and outcome.expiry.dead_letters:
             storing = self._dead_letter_expired(pull, outcome, outcome.expiry)
             self._context.tasks.spawn(storing, "dead-letter-expired")
+        elif outcome.status == RESET_REMARK and (client_id := self._rewound_broadcaster(pull)):
+            moving = self._move_broadcaster(pull, outcome, client_id)
+            self._context.tasks.spawn(moving, "move-broadcaster")
         else:
             self._send(pull, outcome)
+
+    def _rewound_broadcaster(self, pull: Pull) -> str | None:
+        """Return the ID of the client if it broadcasts, and a forced switch takes it back."""
+        client_id = self._context.rewinds.broadcasting_client(pull.connection.id, pull.group)
+        return client_id if client_id and self._rewound_offset(pull) is not None else None
+
+    async def _move_broadcaster(self, pull: Pull, outcome: Outcome, client_id: str) -> None:
+        """Send a result that moves a consumer, but not past a message that it has to process."""
+        queue = MessageQueue(pull.topic.name, self._context.config.broker_name, pull.queue_id)
+        offset = await prefetched_messages.restart_offset(
+            pull.connection, pull.group, client_id, queue, outcome.next_offset
+        )
+        self._send(pull, outcome._replace(next_offset=max(offset or 0, outcome.offset_min)))
 
     def _send(self, pull: Pull, outcome: Outcome) -> None:
         if outcome.expiry is not None:
@@ -665,7 +682,7 @@ class PullHandlers(Service):
                 return None, compile_sql(header.subscription)
             return parse_tag_expression(header.subscription), None
         group = self._context.clients.consumer_group(header.consumer_group)
-        filters_itself = language_of(command) == _FILTERS_TAGS_ITSELF
+        filters_itself = command.client_language == _FILTERS_TAGS_ITSELF
         if group is None:
             # A standby attaches no filter while its own is outdated: see the version check below.
             is_forwarded = EXT_FORWARDED in command.ext

@@ -6,7 +6,6 @@ import asyncio
 
 from broker.access.permissions import SUB, checks, of_topic, on_topic
 from broker.context import BrokerContext
-from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.runtime.message_reader import MessageReader, real_topic
 from dledger.codes import LANGUAGE
@@ -57,7 +56,7 @@ class QueryHandlers:
         topic = self._context.existing_topic(header.topic)
         if not 0 < len(header.key) <= KEY_LENGTH_MAX:
             raise InvalidParameterError(f"key must have 1 to {KEY_LENGTH_MAX} characters")
-        is_rocketmq_client = language_of(command) != LANGUAGE
+        is_rocketmq_client = command.client_language != LANGUAGE
         limit = ROCKETMQ_COUNT_MAX if is_rocketmq_client else QUERY_COUNT_MAX
         count_max = min(max(1, header.count_max), limit)
         found = await self._reader.find_by_key(
@@ -105,7 +104,7 @@ class QueryHandlers:
                 f"can not find message by the offset, {header.physical_offset}"
             )
         self._context.require(command, of_topic(real_topic(data), SUB))
-        is_rocketmq_client = language_of(command) != LANGUAGE
+        is_rocketmq_client = command.client_language != LANGUAGE
         connection.reply(
             command, body=[self._with_shared_host(data) if is_rocketmq_client else data]
         )

@@ -5,23 +5,45 @@ read an offset. Until an operator ends the doubt, an offset beyond the stored co
 else beyond the queue's kept end, is therefore refused, unless the same connection has pulled from a
 safe one. Even a kept message after the stored offset must be repeated: its retry may be lost, and a
 push consumer that is moved drops what it has prefetched. A group of push consumers whose first
-commit was lost goes back to its start for the same reasons.
+commit was lost goes back to its start for the same reasons, and a broadcasting one to its first
+prefetched message (`broker.pull.prefetched_messages`). Only a heartbeat tells these apart.
 
 Physical offsets are assigned again too, so a request that names one must match its message.
 """
 
 from __future__ import annotations
 
+from typing import Final
+
 from broker.replicated import forced_switch, topic_groups
 from broker.replicated.offset_resets import Key
 from broker.runtime.client_registry import ClientRegistry
 from broker.service import Service
 from broker.system_topics import is_tool_group
-from dledger.codes import EXT_BORN_HOST
+from dledger.codes import EXT_BORN_HOST, LANGUAGE, ResponseCode
+from dledger.errors import RequestError
 from dledger.message import ReceivedMessage
 from dledger.model import ConsumeFrom, TopicConfig
 from dledger.remoting.commands import Command
 from store.state.state_store import StateStore
+
+_CLUSTERING_PUSH: Final = ("CONSUME_PASSIVELY", "CLUSTERING")
+_BROADCASTING_PUSH: Final = ("CONSUME_PASSIVELY", "BROADCASTING")
+
+_Reader = tuple[str, Key]  # the client's address if its request was forwarded, and what it reads
+
+
+class HeartbeatNeededError(RequestError):
+    """A safe offset depends on the kind of the consumer, which this replica does not know yet."""
+
+    retryable = True
+    response_code = ResponseCode.SUBSCRIPTION_NOT_EXIST
+
+    def __init__(self, group: str) -> None:
+        super().__init__(
+            f"offsets are doubted after a forced switch, and consumer group {group} has none: try "
+            "again after the consumer's next heartbeat, or after `dledger site trust-offsets`"
+        )
 
 
 class Rewinds(Service):
@@ -30,8 +52,9 @@ class Rewinds(Service):
     def __init__(self, store: StateStore, clients: ClientRegistry) -> None:
         self._store = store
         self._clients = clients
-        self._trusted: dict[int, set[tuple[str, Key]]] = {}  # with the client, if forwarded
-        self._epoch = 0  # of the switch to which `_trusted` refers
+        self._trusted: dict[int, set[_Reader]] = {}
+        self._started: dict[int, set[_Reader]] = {}  # found no offset, and chose their start anew
+        self._epoch = 0  # of the switch to which these refer
 
     def target(
         self,
@@ -43,6 +66,7 @@ class Rewinds(Service):
         epoch: int | None,
         *,
         is_pull: bool = False,
+        may_push: bool = True,
     ) -> int | None:
         """Return the offset to which a consumer must go back, or None if its own is safe.
 
@@ -54,27 +78,41 @@ class Rewinds(Service):
             offset: The offset that the consumer pulls from or commits.
             epoch: The offset epoch that it states.
             is_pull: Whether it pulls. A safe commit says nothing about its next pull.
+            may_push: Whether a push consumer can have made such a request.
+
+        Raises:
+            HeartbeatNeededError: The consumer must try again.
         """
         store, (group, topic_id, queue_id) = self._store, key
-        switch_epoch = forced_switch.epoch_of_switch(store.rows)
-        if not switch_epoch:
+        if not self._is_doubted() or (epoch or 0) >= self._epoch or is_tool_group(group):
             return None
-        is_doubted = self._is_doubted()
-        if switch_epoch != self._epoch or not is_doubted:
-            self._epoch = switch_epoch
-            self._trusted.clear()
-        if not is_doubted or (epoch or 0) >= switch_epoch or is_tool_group(group):
-            return None
-        reader = command.ext.get(EXT_BORN_HOST, ""), key
+        reader = _reader(command, key)
         if reader in self._trusted.get(connection_id, ()):
             return None
-        stored = store.consumer_offset(group, topic.name, queue_id)
-        safe = self._restart_offset(group, topic, queue_id) if stored is None else stored
-        if offset > max(safe, store.queue_bounds(topic_id, queue_id)[0]):
-            return safe
+        if offset > store.queue_bounds(topic_id, queue_id)[0]:
+            safe = store.consumer_offset(group, topic.name, queue_id)
+            if safe is None:
+                if may_push and command.client_language != LANGUAGE:
+                    self._check_heartbeat(connection_id, group)
+                safe = self._restart_offset(connection_id, command, key, topic)
+            if offset > safe:
+                return safe
         if is_pull:
             self._trusted.setdefault(connection_id, set()).add(reader)
         return None
+
+    def record_start(self, connection_id: int, command: Command, key: Key) -> None:
+        """Record that a consumer was told that its group has no offset in a queue."""
+        if self._is_doubted():
+            self._started.setdefault(connection_id, set()).add(_reader(command, key))
+
+    def broadcasting_client(self, connection_id: int, group: str) -> str | None:
+        """Return the client ID on a connection if that is a broadcasting push consumer."""
+        online = self._clients.consumer_group(group)
+        member = None if online is None else online.members.get(connection_id)
+        if member is None or member.kind[:2] != _BROADCASTING_PUSH:
+            return None
+        return member.identity.client_id
 
     def start_offset(self, topic_id: int, queue_id: int, latest: int) -> int:
         """Return where a consumer group without an offset begins, if it asks for the latest one.
@@ -95,17 +133,46 @@ class Rewinds(Service):
         return bool(named) and named.isdisjoint(own) and self._is_doubted()
 
     def _is_doubted(self) -> bool:
-        return forced_switch.are_offsets_doubted(self._store.rows)
+        """Return whether offsets are doubted, and forget the readers of an earlier doubt."""
+        rows = self._store.rows
+        epoch = forced_switch.epoch_of_switch(rows)
+        is_doubted = epoch > 0 and forced_switch.are_offsets_doubted(rows)
+        if epoch != self._epoch or not is_doubted:
+            self._epoch = epoch
+            self._trusted.clear()
+            self._started.clear()
+        return is_doubted
 
-    def _restart_offset(self, group: str, topic: TopicConfig, queue_id: int) -> int:
+    def _check_heartbeat(self, connection_id: int, group: str) -> None:
+        """Raise unless a consumer's kind is known, and a broadcasting one can be asked.
+
+        RocketMQ's clients find a new leader up to 30 s before they send it a heartbeat.
+        """
+        online = self._clients.consumer_group(group)
+        if online is None or (
+            (online.consume_type, online.message_model) == _BROADCASTING_PUSH
+            and connection_id not in online.members
+        ):
+            raise HeartbeatNeededError(group)
+
+    def _restart_offset(
+        self, connection_id: int, command: Command, key: Key, topic: TopicConfig
+    ) -> int:
         """Return the highest safe offset of a consumer group without a stored one."""
-        end, online = self._kept_end(topic.topic_id, queue_id), self._clients.consumer_group(group)
-        kind = None if online is None else (online.consume_type, online.message_model)
-        if online is None or kind != ("CONSUME_PASSIVELY", "CLUSTERING"):
+        group, topic_id, queue_id = key
+        end, online = self._kept_end(topic_id, queue_id), self._clients.consumer_group(group)
+        if online is None or (online.consume_type, online.message_model) != _CLUSTERING_PUSH:
             return end  # it may store its own offsets
-        offset_min = self._store.queue_bounds(topic.topic_id, queue_id)[0]
+        offset_min = self._store.queue_bounds(topic_id, queue_id)[0]
         if online.consume_from == ConsumeFrom.EARLIEST.value:
             return offset_min
+        if (
+            online.consume_from == ConsumeFrom.TIMESTAMP.value
+            and command.client_language != LANGUAGE
+        ):
+            # Only the client knows the timestamp, and only dledger's own looks it up again.
+            has_started = _reader(command, key) in self._started.get(connection_id, ())
+            return end if has_started else offset_min
         start = topic_groups.subscribed_end(self._store.rows, topic.name, group, queue_id)
         return end if start is None else min(max(start, offset_min), end)
 
@@ -116,3 +183,8 @@ class Rewinds(Service):
     def on_connection_lost(self, connection_id: int) -> None:
         """Forget a connection."""
         self._trusted.pop(connection_id, None)
+        self._started.pop(connection_id, None)
+
+
+def _reader(command: Command, key: Key) -> _Reader:
+    return command.ext.get(EXT_BORN_HOST, ""), key

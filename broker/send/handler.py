@@ -22,7 +22,7 @@ from broker.context import BrokerContext
 from broker.dedup.admission import Admission, Found
 from broker.dedup.table import IdTable
 from broker.delays.admission import Delays
-from broker.forwarding import EXT_ONCE, language_of
+from broker.forwarding import EXT_ONCE
 from broker.handler_registry import HandledBy, handles, respond
 from broker.messages import dead_letters
 from broker.messages.half_messages import is_half
@@ -374,7 +374,7 @@ class SendHandlers:
         fields = {"transactionId": key} if key else {}
         # RocketMQ's clients can recall messages with a delivery time, but not with a delay level.
         if send.due_ms and (
-            send.target.name != system_topics.SCHEDULE_TOPIC or language_of(command) == LANGUAGE
+            send.target.name != system_topics.SCHEDULE_TOPIC or command.client_language == LANGUAGE
         ):
             fields["recallHandle"] = self._delays.recall_handle(
                 send.topic.name, send.due_ms[0], key

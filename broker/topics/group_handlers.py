@@ -20,7 +20,6 @@ from broker.access.permissions import (
     on_group,
 )
 from broker.context import BrokerContext
-from broker.forwarding import language_of
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import group_rules
 from broker.replicated import commands
@@ -88,7 +87,7 @@ class GroupHandlers:
         Durability: committed on a majority and applied here before the response.
         """
         group = decode_group_config(command.body)
-        if language_of(command) != LANGUAGE:
+        if command.client_language != LANGUAGE:
             group = self._altered(group)
         else:  # dledger's clients replace all attributes
             group = msgspec.structs.replace(group, attributes=without_signs(group.attributes))

@@ -29,7 +29,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from dledger.codes import FRAME_BYTES_MAX, LANGUAGE, PROTOCOL_VERSION, CommandFlag
+from dledger.codes import EXT_LANGUAGE, FRAME_BYTES_MAX, LANGUAGE, PROTOCOL_VERSION, CommandFlag
 from dledger.errors import (
     FrameTooLargeError,
     InvalidParameterError,
@@ -254,6 +254,11 @@ class Command(msgspec.Struct):
     def is_oneway(self) -> bool:
         """Whether this is a one-way request, which must not get a response."""
         return self.flag & _ONEWAY != 0
+
+    @property
+    def client_language(self) -> str:
+        """The language of the original client, even if the request was forwarded."""
+        return self.ext.get(EXT_LANGUAGE) or self.language
 
     @property
     def ext(self) -> dict[str, str]:

@@ -9,10 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from broker.access.authorizer import Principal, on_behalf_of
-from broker.forwarding import EXT_LANGUAGE
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.access.signing import sign, sign_login
-from dledger.codes import EXT_BORN_HOST, ResponseCode
+from dledger.codes import EXT_BORN_HOST, EXT_LANGUAGE, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.message import decode_stored, parse_offset_message_id
 from dledger.remoting.bodies.admin import decode_differences

@@ -6,8 +6,7 @@ import contextlib
 import msgspec
 import pytest
 
-from broker.forwarding import EXT_LANGUAGE
-from dledger.codes import EXT_FORWARDED, RequestCode, ResponseCode
+from dledger.codes import EXT_FORWARDED, EXT_LANGUAGE, RequestCode, ResponseCode
 from dledger.message import iter_stored, parse_offset_message_id
 from dledger.model import GroupConfig, MessageQueue
 from dledger.remoting.bodies.clients import decode_connection_list

@@ -545,7 +545,8 @@ def test_only_a_pending_skip_moves_a_consumer_forward(moment, first):
         assert numbers(consumer.pull(queue))[0] == first
 
 
-def test_a_lite_topic_that_was_taken_over_in_the_lost_time_keeps_its_new_owner():
+@pytest.mark.parametrize("is_taken_back", [False, True])
+def test_a_lite_topic_that_was_taken_over_in_the_lost_time_keeps_its_new_owner(is_taken_back):
     with (
         LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
@@ -554,14 +555,21 @@ def test_a_lite_topic_that_was_taken_over_in_the_lost_time_keeps_its_new_owner()
         cluster.create_topic("chats", lite=True)
         admin.create_group(GroupConfig(name="g", attributes={"lite.sub.model": "Exclusive"}))
         lost = []
-        options = {"lite_topics": "zoe", "nameserver": cluster.nameserver}
-        with LiteConsumer("g", "chats", on_takeover=lost.append, **options) as old:
+        with (
+            LiteConsumer(
+                "g", "chats", on_takeover=lost.append, nameserver=cluster.nameserver
+            ) as old,
+            LiteConsumer("g", "chats", nameserver=cluster.nameserver) as new,
+        ):
+            if is_taken_back:
+                new.subscribe("zoe")
+            old.subscribe("zoe")
             cut_off_west(cluster)
-            with LiteConsumer("g", "chats", **options) as new:
-                wait_until(lambda: old.receive(wait_s=0) or lost)
-                lose_east(cluster)
-                producer.send(Message("chats", b"7").with_lite_topic("zoe"))
-                assert numbers(new.receive(wait_s=10)) == [7]
+            new.subscribe("zoe")
+            wait_until(lambda: old.receive(wait_s=0) or lost)
+            lose_east(cluster)
+            producer.send(Message("chats", b"7").with_lite_topic("zoe"))
+            assert numbers(new.receive(wait_s=10)) == [7]
 
 
 @pytest.mark.parametrize("prefetched", [2, 100], ids=["full", "pulling"])
@@ -590,37 +598,6 @@ def test_a_broadcasting_consumer_goes_back_to_the_kept_messages_that_it_has_pref
             send(cluster, [4])
             wait_until(lambda: "continuing at the broker's offset" in caplog.text)
             assert numbers([next(messages)]) == [1]
-
-
-@pytest.mark.parametrize(
-    ("kind", "moved_to"),
-    [
-        ({"consume_from": "CONSUME_FROM_FIRST_OFFSET"}, 0),
-        ({"consume_from": "CONSUME_FROM_LAST_OFFSET"}, 1),
-        ({"consume_from": "CONSUME_FROM_FIRST_OFFSET", "consume_type": "CONSUME_ACTIVELY"}, 3),
-    ],
-)
-def test_push_consumers_whose_first_commit_was_lost_go_back_to_their_start(kind, moved_to):
-    """RocketMQ's push consumers drop their prefetched messages when they are moved."""
-
-    async def pull(offset):
-        client = TestClient(cluster.address(cluster.leader()))
-        try:
-            await client.heartbeat("c", "g", {"t": "*"}, **kind)
-            return int((await client.pull("t", offset, group="g")).ext["nextBeginOffset"])
-        finally:
-            await client.close()
-
-    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
-        cluster.create_topic("t", queue_count=1)
-        send(cluster, [0])
-        asyncio.run(pull(1))
-        send(cluster, [1, 2])
-        cut_off_west(cluster)
-        send(cluster, [3])
-        lose_east(cluster)
-        send(cluster, [4, 5])
-        assert asyncio.run(pull(4)) == moved_to
 
 
 def test_a_lite_consumer_that_resumes_at_a_lost_offset_skips_no_new_message():

@@ -7,10 +7,9 @@ import threading
 
 import pytest
 
-from broker.forwarding import EXT_LANGUAGE
 from dledger import Admin, Message, Producer, PushConsumer
 from dledger.client.admin import sites
-from dledger.codes import RequestCode
+from dledger.codes import EXT_LANGUAGE, RequestCode
 from dledger.errors import BrokerResponseError, RequestTimeoutError
 from dledger.message import iter_stored
 from dledger.remoting.bodies.lists import decode_consumer_ids

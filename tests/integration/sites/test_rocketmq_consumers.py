@@ -1,0 +1,152 @@
+"""Where a forced switch moves RocketMQ's consumers that have no stored offset.
+
+Their push consumers drop all prefetched messages when they are moved, and continue exactly there.
+"""
+
+import asyncio
+
+import pytest
+
+from dledger import MessageQueue
+from dledger.codes import EXT_LANGUAGE, RequestCode, ResponseCode
+from dledger.remoting.bodies.admin import ProcessQueueInfo, RunningInfo, encode_running_info
+from dledger.testing import LocalCluster
+from tests.integration.sites.test_forced_switch import cut_off_west, lose_east, send
+from tests.support.brokers import TestClient
+
+KEPT_END = 3
+LOST_END = 5
+FIRST = {"consume_from": "CONSUME_FROM_FIRST_OFFSET"}
+TIMESTAMP = {"consume_from": "CONSUME_FROM_TIMESTAMP"}
+BROADCASTING = {"message_model": "BROADCASTING"}
+
+
+class JavaConsumer(TestClient):
+    """A member of a consumer group of topic t. It reports `prefetched`, or with None an error."""
+
+    __test__ = False
+
+    def __init__(self, cluster, group, prefetched=None):
+        super().__init__(cluster.address(cluster.leader()))
+        self.group, self.prefetched = group, prefetched
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *_):
+        await self.close()
+
+    def _on_request(self, connection, command):
+        if command.code != RequestCode.GET_CONSUMER_RUNNING_INFO:
+            return
+        if self.prefetched is None:
+            connection.reply(command, ResponseCode.SYSTEM_ERROR)
+            return
+        queues = {MessageQueue("t", "broker-a", 0): self.prefetched}
+        info = RunningInfo(properties={}, subscriptions=[], queues=queues)
+        connection.reply(command, body=encode_running_info(info))
+
+    async def join(self, **kind):
+        await self.heartbeat(f"client-{id(self)}", self.group, {"t": "*"}, **kind)
+
+    async def poll(self, offset, wait_ms=15_000):
+        java = {EXT_LANGUAGE: "JAVA"}
+        return await self.pull("t", offset, group=self.group, wait_ms=wait_ms, ext=java)
+
+    async def moved_from(self, offset, **options):
+        response = await self.poll(offset, **options)
+        assert response.code == ResponseCode.PULL_OFFSET_MOVED, response.remark
+        return int(response.ext["nextBeginOffset"])
+
+    async def about_offset(self, code, **fields):
+        queue = {"consumerGroup": self.group, "topic": "t", "queueId": 0}
+        return await self.call(code, {**queue, EXT_LANGUAGE: "JAVA", **fields})
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    """Topic t has kept 3 messages, lost 2 and got 3. Group early subscribed after the first."""
+    settings = {"young_queue_bytes": 0}
+    with LocalCluster(replicas=1, sites=["east", "west"], settings=settings) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        asyncio.run(subscribe(cluster, "early"))
+        send(cluster, range(1, KEPT_END))
+        cut_off_west(cluster)
+        send(cluster, range(KEPT_END, LOST_END))
+        lose_east(cluster)
+        send(cluster, range(10, 13))
+        yield cluster
+
+
+async def subscribe(cluster, group):
+    async with JavaConsumer(cluster, group) as consumer:
+        await consumer.join()
+        await consumer.poll(1, wait_ms=0)
+
+
+@pytest.mark.parametrize(
+    ("group", "kind", "moved_to"),
+    [
+        ("first", FIRST, 0),
+        ("early", {"consume_from": "CONSUME_FROM_LAST_OFFSET"}, 1),
+        ("timestamp", TIMESTAMP, 0),
+        ("pulls", {**FIRST, "consume_type": "CONSUME_ACTIVELY"}, KEPT_END),
+    ],
+)
+async def test_a_group_whose_first_commit_was_lost_goes_back_to_its_start(
+    cluster, group, kind, moved_to
+):
+    async with JavaConsumer(cluster, group) as consumer:
+        await consumer.join(**kind)
+        assert await consumer.moved_from(LOST_END) == moved_to
+
+
+async def test_a_new_group_starts_at_its_timestamp(cluster):
+    async with JavaConsumer(cluster, "new") as consumer:
+        await consumer.join(**TIMESTAMP)
+        response = await consumer.about_offset(RequestCode.QUERY_CONSUMER_OFFSET)
+        assert response.code == ResponseCode.QUERY_NOT_FOUND
+        assert (await consumer.poll(2)).code == ResponseCode.SUCCESS
+
+
+@pytest.mark.parametrize(
+    ("prefetched", "moved_to"),
+    [
+        (ProcessQueueInfo(), KEPT_END),
+        (ProcessQueueInfo(cached_min=2, cached_count=3), 2),
+        (ProcessQueueInfo(cached_min=4, cached_count=1), KEPT_END),
+        (ProcessQueueInfo(cached_min=2, cached_count=3, transaction_min=1, transaction_count=1), 1),
+        (None, 0),
+    ],
+    ids=["none", "kept", "lost", "ordered", "unknown"],
+)
+async def test_a_broadcasting_consumer_goes_back_to_its_first_prefetched_message(
+    cluster, prefetched, moved_to
+):
+    async with JavaConsumer(cluster, "all", prefetched) as consumer:
+        await consumer.join(**BROADCASTING)
+        assert await consumer.moved_from(LOST_END) == moved_to
+        assert (await consumer.poll(moved_to)).code == ResponseCode.SUCCESS
+
+
+async def test_a_broadcasting_consumer_is_not_moved_before_its_own_heartbeat(cluster):
+    async with (
+        JavaConsumer(cluster, "both") as other,
+        JavaConsumer(cluster, "both") as consumer,
+    ):
+        await other.join(**BROADCASTING)
+        assert (await consumer.poll(LOST_END)).code == ResponseCode.SUBSCRIPTION_NOT_EXIST
+
+
+async def test_a_first_commit_before_the_heartbeat_skips_no_lost_retry(cluster):
+    async with JavaConsumer(cluster, "commits") as consumer:
+        response = await consumer.about_offset(RequestCode.UPDATE_CONSUMER_OFFSET, commitOffset=2)
+        assert response.code == ResponseCode.SUBSCRIPTION_NOT_EXIST
+        await consumer.join(**FIRST)
+        assert await consumer.moved_from(LOST_END) == 0
+
+
+async def test_a_pull_that_does_not_wait_needs_no_heartbeat(cluster):
+    async with JavaConsumer(cluster, "script") as consumer:
+        assert await consumer.moved_from(LOST_END, wait_ms=0) == KEPT_END
