@@ -1,21 +1,27 @@
-"""Handler for CHANGE_BINDINGS, a dledger extension. Leader only."""
+"""Handler for CHANGE_BINDINGS, a dledger extension. Leader only.
+
+While offsets are doubted after a forced switch, a new rule may restore a lost one. It therefore
+applies from the first message after the switch.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
 from broker.access.permissions import PUB, SUB, checks, of_topic, on_group, on_topic
 from broker.context import BrokerContext
-from broker.exchanges.router import ExchangeRouter
+from broker.exchanges.router import ExchangeRouter, Routed
 from broker.handler_registry import HandledBy, handles
 from broker.pull.admission import readable_topic
 from broker.replicated import bindings
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
+from broker.replicated.forced_switch import are_offsets_doubted
 from broker.replicated.pop_table import queue_key, queue_row
 from broker.replicated.topic_generations import generation_of
 from broker.topics.initial_offsets import encode_initial_offsets
@@ -222,13 +228,19 @@ class BindingHandlers:
                 f"{BINDINGS_MAX}: unbind some, or use a pattern"
             )
         context.gate.check()
+        old, new = set(known or ()), set(rules)
+        rewinds = known is not None and bool(new - old) and are_offsets_doubted(store.rows)
         is_new = not (change.from_start or is_late or known is not None)
-        first_offsets = [high if is_new else low for low, high in self._bounds(source)]
+        first_offsets = [
+            context.rewinds.start_offset(source.topic_id, at, high) if is_new or rewinds else low
+            for at, (low, high) in enumerate(self._bounds(source))
+        ]
         entry = bindings.ChangeBindings(
-            source.name, queue, change.add, change.remove, first_offsets
+            source.name, queue, change.add, change.remove, first_offsets, rewinds
         )
         await context.raft.submit(encode_entry(entry))
-        old, new = set(known or ()), set(rules)
+        if rewinds:
+            self._router.add(source.topic_id, queue)
         for verb, changed in (("removed", old - new), ("added", new - old)):
             for rule in sorted(changed, key=msgspec.structs.astuple):
                 context.audit(
@@ -241,15 +253,31 @@ class BindingHandlers:
         bounds = self._context.store.queue_bounds
         return [bounds(topic.topic_id, queue_id) for queue_id in range(topic.read_queue_count)]
 
+    def _physical_end(self, topic: TopicConfig) -> int:
+        """Return the physical offset that follows the newest message of a topic."""
+        newest = (
+            unit
+            for queue_id, (low, high) in enumerate(self._bounds(topic))
+            for unit in self._context.store.read_units(
+                topic.topic_id, queue_id, max(low, high - 1), 1
+            )
+        )
+        return max((unit.physical_offset + unit.size_bytes for unit in newest), default=0)
+
     async def _catch_up(self, source: TopicConfig, queue: str) -> bool:
         """Wait up to `CATCH_UP_S` for the present messages to be routed; return if they are."""
         store, clock = self._context.store, self._context.clock
+        rules_now = partial(bindings.rules_of, store.rows, source.topic_id, queue)
+        rules = rules_now() if are_offsets_doubted(store.rows) else None
+        routed = Routed(rules, self._physical_end(source)) if rules else None
         deadline_s = clock.monotonic() + CATCH_UP_S
         for queue_id, (low, high) in enumerate(self._bounds(source)):
             while max(low, store.consumer_offset(queue, source.name, queue_id) or 0) < high:
                 if clock.monotonic() > deadline_s:
                     return False
                 await asyncio.sleep(_POLL_S)
+        if routed is not None and routed.rules == rules_now():
+            self._router.exclude(source.topic_id, queue, routed)
         return True
 
 

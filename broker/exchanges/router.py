@@ -15,7 +15,7 @@ import contextlib
 import functools
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -51,6 +51,13 @@ _SKIP_INTERVAL_S: Final = 0.05  # between log entries that only skip messages
 _ROUTINGS_CACHED: Final = 4096
 
 
+class Routed(NamedTuple):
+    """Before the physical offset `end`, the messages that match `rules` have been routed."""
+
+    rules: list[BindingRule]
+    end: int
+
+
 class ExchangeRouter(Service):
     """The router of all exchanges. Call on the event loop."""
 
@@ -62,6 +69,7 @@ class ExchangeRouter(Service):
         self._queues: dict[int, list[str]] = {}  # bound queues by the exchange's topic ID
         self._running: dict[tuple[int, str], tuple[asyncio.Task[None], asyncio.Event]] = {}
         self._paused_s: dict[tuple[int, str], float] = {}  # until when, in monotonic time
+        self._routed: dict[tuple[int, str], Routed] = {}
         self._rewriting = asyncio.Lock()  # one slow step per loop iteration, for all queues
         # Every queue of an exchange examines the same messages.
         self._routing = functools.lru_cache(_ROUTINGS_CACHED)(self._read_routing)
@@ -84,6 +92,10 @@ class ExchangeRouter(Service):
             if queue not in queues:
                 queues.append(queue)
             self._wake(topic_id, queue)
+
+    def exclude(self, topic_id: int, queue: str, routed: Routed) -> None:
+        """Copy no routed message again when a new rule rewinds a queue. The next leader may."""
+        self._routed[topic_id, queue] = routed
 
     def pause(self, topic_id: int, queue: str, seconds: float) -> None:
         """Route nothing from an exchange to a queue for the next seconds."""
@@ -122,6 +134,7 @@ class ExchangeRouter(Service):
         for task, _ in running.values():
             task.cancel()
         self._paused_s.clear()
+        self._routed.clear()
         self._routing.cache_clear()
 
     def _wake(self, topic_id: int, queue: str) -> None:
@@ -168,6 +181,7 @@ class ExchangeRouter(Service):
         source = store.topic_by_id(topic_id)
         rules = bindings.rules_of(store.rows, topic_id, queue)
         if source is None or rules is None:
+            self._routed.pop((topic_id, queue), None)
             self._queues[topic_id].remove(queue)
             if not self._queues[topic_id]:
                 del self._queues[topic_id]
@@ -175,7 +189,10 @@ class ExchangeRouter(Service):
         if self.is_paused(topic_id, queue):
             return _FULL_S
         target, backlog = self._target(source, queue)
-        criteria = PopCriteria(queue, test=functools.partial(self._matches, rules))
+        routed = self._routed.get((topic_id, queue))
+        if routed is not None and routed.rules == rules:
+            routed = None  # the change is yet to come
+        criteria = PopCriteria(queue, test=functools.partial(self._matches, rules, routed))
         if min(room := backlog.room(policy_of(target))) > 0:
             choices = self._choose(source, criteria, *room)
         else:  # the exchange must not keep the messages of other queues for this one
@@ -183,6 +200,8 @@ class ExchangeRouter(Service):
             if all(choice.part is None for choice in choices):
                 return _FULL_S
         if all(choice.part is None for choice in choices):
+            if routed is not None:
+                del self._routed[topic_id, queue]
             # Messages in flight, of a former leader or of a worker, return if they are not acked.
             return _RETRY_S if any(choice.visible_ms for choice in choices) else None
         context.gate.check()
@@ -269,8 +288,13 @@ class ExchangeRouter(Service):
     def _read_routing(self, physical_offset: int, size_bytes: int) -> Routing | None:
         return routing_of(bytes(self._context.log.read(physical_offset, size_bytes)))
 
-    def _matches(self, rules: list[BindingRule], physical_offset: int, size_bytes: int) -> bool:
-        return is_selected(self._routing(physical_offset, size_bytes), rules)
+    def _matches(
+        self, rules: list[BindingRule], routed: Routed | None, physical_offset: int, size_bytes: int
+    ) -> bool:
+        routing = self._routing(physical_offset, size_bytes)
+        if routed and physical_offset < routed.end and is_selected(routing, routed.rules):
+            return False
+        return is_selected(routing, rules)
 
     async def _copy(
         self,

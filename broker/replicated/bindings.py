@@ -15,6 +15,7 @@ from typing import Annotated, Final
 import msgspec
 
 from broker.replicated import topic_groups
+from broker.replicated.pop_table import queue_key, restart_popping
 from dledger.message.binding_rules import BindingRule
 from store.state.feature_tables import POP, RowChanges, RowReader
 from store.state.keys import TOPIC_ID, group_prefix
@@ -26,7 +27,7 @@ _NAME_AT: Final = 2 + TOPIC_ID.size
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 
 
-class ChangeBindings(msgspec.Struct, frozen=True, array_like=True):
+class ChangeBindings(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Command that changes the bindings of a queue to an exchange. Needs `Level.TOPIC_POLICIES`.
 
     Attributes:
@@ -34,6 +35,7 @@ class ChangeBindings(msgspec.Struct, frozen=True, array_like=True):
         queue: The task queue.
         add, remove: The rules to add and to remove.
         first_offsets: By queue ID of `topic`: where routing begins, unless an offset is stored.
+        rewinds: Whether `first_offsets` also replace higher ones. Needs `Level.DATA_IN_LOG`.
     """
 
     topic: _Name
@@ -41,6 +43,7 @@ class ChangeBindings(msgspec.Struct, frozen=True, array_like=True):
     add: list[BindingRule]
     remove: list[BindingRule]
     first_offsets: list[int]
+    rewinds: bool = False
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -57,13 +60,16 @@ def apply(batch: WriteBatch, command: ChangeBindings) -> None:
     batch.rows.put(POP, _key(topic.topic_id, command.queue), _encode(rules))
     if command.add:
         topic_groups.enter(batch, command.topic, command.queue)
-    batch.put_consumer_offsets(
-        [
-            ConsumerOffset(command.queue, command.topic, queue_id, offset)
-            for queue_id, offset in enumerate(command.first_offsets)
-            if batch.consumer_offset(command.queue, topic.topic_id, queue_id) is None
-        ]
-    )
+    offsets = []
+    for queue_id, first in enumerate(command.first_offsets):
+        stored = batch.consumer_offset(command.queue, topic.topic_id, queue_id)
+        if stored is None:
+            offsets.append(ConsumerOffset(command.queue, command.topic, queue_id, first))
+        elif command.rewinds:
+            restart_popping(batch.rows, queue_key(command.queue, topic.topic_id, queue_id))
+            if first < stored:
+                offsets.append(ConsumerOffset(command.queue, command.topic, queue_id, first))
+    batch.put_consumer_offsets(offsets)
 
 
 def changed(

@@ -51,6 +51,7 @@ class ExchangeBindings:
         self._is_missing = False  # at the last repair
         self._topic_ids: dict[str, int] = {}  # by broker group, from its last response
         self._declared: set[tuple[str, int]] = set()  # those that once had all the worker's rules
+        self._generation_changes = 0  # after which the rules were declared again
 
     async def add(self, rules: Sequence[BindingRule], *, is_complete: bool = False) -> bool:
         """Add rules, and return whether all brokers of the topic route to the queue.
@@ -141,13 +142,18 @@ class ExchangeBindings:
 
         `was_routed` says that the worker relies on the brokers, and does not read the topic. Its
         rules are then declared again if the exchange is a new one. In the same exchange, a missing
-        rule was removed on purpose. An exchange that stays missing is created again.
+        rule was removed on purpose, unless a forced switch has lost it. An exchange that stays
+        missing is created again.
         """
         if rules and self._topic.endswith(EXCHANGE_SUFFIX):
             await self._restore_exchange()
             if self._is_missing:
                 return
         names = await self._broker_names(refresh=True)
+        changes = self._client.session.generation_changes
+        if rules and was_routed and changes != self._generation_changes:
+            await self.add(rules, is_complete=True)
+            self._generation_changes = changes
         await self._spread(names, rules, was_routed=was_routed)
         if was_routed:
             current = {(name, self._topic_ids[name]) for name in names}

@@ -114,9 +114,8 @@ class ClientSession:
         )
         self._clock = clock
         self.denials = DenialLog(self.now_ms)
-        self._nameservers = Nameservers(
-            nameservers, self.remoting, lambda name: self.routes.leader_state(name).superseded()
-        )
+        self.generation_changes = 0  # forced switches and restores that this session has noticed
+        self._nameservers = Nameservers(nameservers, self.remoting, self._on_superseded)
         self._tasks = TaskSet()
         self._finder = LeaderFinder(
             self.routes, config, clock, probe=self._probe, refresh=self._refresh_groups
@@ -713,6 +712,10 @@ class ClientSession:
         response = await self.request_nameserver(RequestCode.GET_ROUTEINFO_BY_TOPIC, to_ext(header))
         data = decode_topic_route(response.body)
         return topic_route(topic, data, queues_max=queues_max or None, guessed=route_topic != topic)
+
+    def _on_superseded(self, broker_name: str) -> None:
+        self.generation_changes += 1
+        self.routes.leader_state(broker_name).superseded()
 
     async def _unlisted_route(self, topic: str) -> TopicRoute | None:
         """Return the route of a topic that the nameserver did not list, or None if it is new.
