@@ -153,6 +153,15 @@ def is_dead_letter_topic(topic: str) -> bool:
     return topic.startswith(DEAD_LETTER_PREFIX)
 
 
+def reads_whole(group: str, topic: str) -> bool:
+    """Return whether a consumer group starts at a topic's oldest message, whatever it asks for.
+
+    Every message in its retry topic is meant for it. A broker group creates its queue of a
+    dead-letter topic without asking the others for the topic's groups, so no group counts as new.
+    """
+    return topic == RETRY_PREFIX + group or topic.startswith(DEAD_LETTER_PREFIX)
+
+
 def _topic(
     name: str, queue_count: int, permission: int = int(Permission.READ | Permission.WRITE)
 ) -> TopicConfig:

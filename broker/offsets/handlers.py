@@ -15,16 +15,13 @@ from broker.handler_registry import HandledBy, handles, respond
 from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.pull.admission import check_not_lite, is_behind_rewind
-from broker.pull.latest_offset import (
-    SubscriptionTimeHandlers,
-    end_at_subscription,
-    reads_whole,
-)
+from broker.pull.latest_offset import SubscriptionTimeHandlers, end_at_subscription
 from broker.replicated.forced_switch import epoch_of_switch, is_only_rewind
 from broker.replicated.offset_resets import PendingResets, is_fenced, offset_epoch
 from broker.replicated.topic_generations import first_offset
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
+from broker.system_topics import reads_whole
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.codes import (

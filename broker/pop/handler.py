@@ -55,7 +55,7 @@ from broker.pull.admission import (
     readable_topic,
 )
 from broker.pull.expired_messages import ExpiredMessages
-from broker.pull.latest_offset import SubscriptionTimeHandlers, end_at_subscription, reads_whole
+from broker.pull.latest_offset import SubscriptionTimeHandlers, end_at_subscription
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.bindings import is_routed
@@ -66,6 +66,7 @@ from broker.runtime.alarm import Alarm
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.service import Service
+from broker.system_topics import reads_whole
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import HistoryRecorder, filtering

@@ -24,7 +24,6 @@ from broker.runtime.message_reader import MessageReader
 from broker.system_topics import is_tool_group
 from broker.topics.subscribers import Subscribers
 from broker.topics.topic_owners import TopicOwners
-from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError
 from dledger.model import ConsumeFrom
@@ -227,15 +226,6 @@ def _is_kept_for(context: BrokerContext, group: str, topic: str) -> bool:
         and group not in context.unrecorded_subscriptions.get(topic, ())
         and topic_groups.has_used(context.store, topic, group)
     )
-
-
-def reads_whole(group: str, topic: str) -> bool:
-    """Return whether a consumer group starts at a topic's oldest message, whatever it asks for.
-
-    Every message in its retry topic is meant for it. A broker group creates its queue of a
-    dead-letter topic without asking the others for the topic's groups, so no group counts as new.
-    """
-    return topic == RETRY_PREFIX + group or topic.startswith(DEAD_LETTER_PREFIX)
 
 
 def end_at_subscription(

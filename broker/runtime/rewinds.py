@@ -17,9 +17,11 @@ from typing import Final
 
 from broker.replicated import forced_switch, topic_groups
 from broker.replicated.offset_resets import Key
+from broker.replicated.topic_generations import first_offset
 from broker.runtime.client_registry import ClientRegistry
+from broker.runtime.message_reader import MessageReader
 from broker.service import Service
-from broker.system_topics import is_tool_group
+from broker.system_topics import is_tool_group, reads_whole
 from dledger.codes import EXT_BORN_HOST, LANGUAGE, ResponseCode
 from dledger.errors import RequestError
 from dledger.message import ReceivedMessage
@@ -49,9 +51,13 @@ class HeartbeatNeededError(RequestError):
 class Rewinds(Service):
     """The connections whose positions are known to be from the current generation."""
 
-    def __init__(self, store: StateStore, clients: ClientRegistry) -> None:
+    def __init__(
+        self, store: StateStore, clients: ClientRegistry, messages: MessageReader, young_bytes: int
+    ) -> None:
         self._store = store
         self._clients = clients
+        self._messages = messages
+        self._young_bytes = young_bytes
         self._trusted: dict[int, set[_Reader]] = {}
         self._started: dict[int, set[_Reader]] = {}  # found no offset, and chose their start anew
         self._epoch = 0  # of the switch to which these refer
@@ -164,12 +170,15 @@ class Rewinds(Service):
         if online is None or (online.consume_type, online.message_model) != _CLUSTERING_PUSH:
             return end  # it may store its own offsets
         offset_min = self._store.queue_bounds(topic_id, queue_id)[0]
-        if online.consume_from == ConsumeFrom.EARLIEST.value:
+        if online.consume_from == ConsumeFrom.EARLIEST.value or reads_whole(group, topic.name):
             return offset_min
-        if (
-            online.consume_from == ConsumeFrom.TIMESTAMP.value
-            and command.client_language != LANGUAGE
+        is_rocketmq_client = command.client_language != LANGUAGE
+        first = first_offset(self._store.rows, topic.name, queue_id)
+        if is_rocketmq_client and self._messages.is_young_queue(
+            topic_id, queue_id, self._young_bytes, first=first
         ):
+            return offset_min  # QUERY_CONSUMER_OFFSET has started it there, whatever its setting
+        if is_rocketmq_client and online.consume_from == ConsumeFrom.TIMESTAMP.value:
             # Only the client knows the timestamp, and only dledger's own looks it up again.
             has_started = _reader(command, key) in self._started.get(connection_id, ())
             return end if has_started else offset_min

@@ -17,18 +17,19 @@ from tests.support.brokers import TestClient
 KEPT_END = 3
 LOST_END = 5
 FIRST = {"consume_from": "CONSUME_FROM_FIRST_OFFSET"}
+LAST = {"consume_from": "CONSUME_FROM_LAST_OFFSET"}
 TIMESTAMP = {"consume_from": "CONSUME_FROM_TIMESTAMP"}
 BROADCASTING = {"message_model": "BROADCASTING"}
 
 
 class JavaConsumer(TestClient):
-    """A member of a consumer group of topic t. It reports `prefetched`, or with None an error."""
+    """A member of a consumer group. It reports `prefetched`, or with None an error."""
 
     __test__ = False
 
-    def __init__(self, cluster, group, prefetched=None):
+    def __init__(self, cluster, group, prefetched=None, topic="t"):
         super().__init__(cluster.address(cluster.leader()))
-        self.group, self.prefetched = group, prefetched
+        self.group, self.prefetched, self.topic = group, prefetched, topic
 
     async def __aenter__(self):
         return self
@@ -42,16 +43,16 @@ class JavaConsumer(TestClient):
         if self.prefetched is None:
             connection.reply(command, ResponseCode.SYSTEM_ERROR)
             return
-        queues = {MessageQueue("t", "broker-a", 0): self.prefetched}
+        queues = {MessageQueue(self.topic, "broker-a", 0): self.prefetched}
         info = RunningInfo(properties={}, subscriptions=[], queues=queues)
         connection.reply(command, body=encode_running_info(info))
 
     async def join(self, **kind):
-        await self.heartbeat(f"client-{id(self)}", self.group, {"t": "*"}, **kind)
+        await self.heartbeat(f"client-{id(self)}", self.group, {self.topic: "*"}, **kind)
 
     async def poll(self, offset, wait_ms=15_000):
         java = {EXT_LANGUAGE: "JAVA"}
-        return await self.pull("t", offset, group=self.group, wait_ms=wait_ms, ext=java)
+        return await self.pull(self.topic, offset, group=self.group, wait_ms=wait_ms, ext=java)
 
     async def moved_from(self, offset, **options):
         response = await self.poll(offset, **options)
@@ -59,7 +60,7 @@ class JavaConsumer(TestClient):
         return int(response.ext["nextBeginOffset"])
 
     async def about_offset(self, code, **fields):
-        queue = {"consumerGroup": self.group, "topic": "t", "queueId": 0}
+        queue = {"consumerGroup": self.group, "topic": self.topic, "queueId": 0}
         return await self.call(code, {**queue, EXT_LANGUAGE: "JAVA", **fields})
 
 
@@ -89,7 +90,7 @@ async def subscribe(cluster, group):
     ("group", "kind", "moved_to"),
     [
         ("first", FIRST, 0),
-        ("early", {"consume_from": "CONSUME_FROM_LAST_OFFSET"}, 1),
+        ("early", LAST, 1),
         ("timestamp", TIMESTAMP, 0),
         ("pulls", {**FIRST, "consume_type": "CONSUME_ACTIVELY"}, KEPT_END),
     ],
@@ -100,6 +101,33 @@ async def test_a_group_whose_first_commit_was_lost_goes_back_to_its_start(
     async with JavaConsumer(cluster, group) as consumer:
         await consumer.join(**kind)
         assert await consumer.moved_from(LOST_END) == moved_to
+
+
+@pytest.mark.parametrize(
+    ("topic", "settings"),
+    [("t", {}), ("%DLQ%other", {"young_queue_bytes": 0}), ("%RETRY%g", {"young_queue_bytes": 0})],
+    ids=["young", "dead letters", "retries"],
+)
+def test_a_group_that_the_broker_started_at_the_oldest_message_goes_back_there(topic, settings):
+    async def start():
+        async with JavaConsumer(cluster, "g", topic=topic) as consumer:
+            await consumer.join(**LAST)
+            response = await consumer.about_offset(RequestCode.QUERY_CONSUMER_OFFSET)
+            return int(response.ext["offset"])
+
+    async def go_back():
+        async with JavaConsumer(cluster, "g", topic=topic) as consumer:
+            await consumer.join(**LAST)
+            return await consumer.moved_from(LOST_END)
+
+    with LocalCluster(replicas=1, sites=["east", "west"], settings=settings) as cluster:
+        cluster.create_topic(topic, queue_count=1)
+        send(cluster, range(KEPT_END), topic)
+        cut_off_west(cluster)
+        send(cluster, range(KEPT_END, LOST_END), topic)
+        assert asyncio.run(start()) == 0
+        lose_east(cluster)
+        assert asyncio.run(go_back()) == 0
 
 
 async def test_a_new_group_starts_at_its_timestamp(cluster):
