@@ -637,6 +637,9 @@ class PullHandlers(Service):
             self._context.statistics.record_pull_offset(*pull.queue_key, outcome.next_offset)
         else:
             self._context.statistics.found_nothing()
+        self._context.rewinds.record_pull(
+            pull.connection.id, pull.command, pull.queue_key, outcome.next_offset
+        )
         ext = {
             "suggestWhichBrokerId": "0",
             "nextBeginOffset": str(outcome.next_offset),

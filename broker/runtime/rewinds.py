@@ -3,10 +3,13 @@
 RocketMQ's clients and consumers that store their own offsets do not say in which generation they
 read an offset. Until an operator ends the doubt, an offset beyond the stored consumer offset, or
 else beyond the queue's kept end, is therefore refused, unless the same connection has pulled from a
-safe one. Even a kept message after the stored offset must be repeated: its retry may be lost, and a
-push consumer that is moved drops what it has prefetched. A group of push consumers whose first
-commit was lost goes back to its start for the same reasons, and a broadcasting one to its first
-prefetched message (`broker.pull.prefetched_messages`). Only a heartbeat tells these apart.
+safe one. Its pulls are then accepted up to the offset that it has reached, because an application
+may seek to its lost offset again.
+
+Even a kept message after the stored offset must be repeated: its retry may be lost, and a push
+consumer that is moved drops what it has prefetched. A group of push consumers whose first commit
+was lost goes back to its start for the same reasons, and a broadcasting one to its first prefetched
+message (`broker.pull.prefetched_messages`). Only a heartbeat tells these apart.
 
 Physical offsets are assigned again too, so a request that names one must match its message.
 """
@@ -58,7 +61,7 @@ class Rewinds(Service):
         self._clients = clients
         self._messages = messages
         self._young_bytes = young_bytes
-        self._trusted: dict[int, set[_Reader]] = {}
+        self._trusted: dict[int, dict[_Reader, int]] = {}  # the highest offset that each reached
         self._started: dict[int, set[_Reader]] = {}  # found no offset, and chose their start anew
         self._epoch = 0  # of the switch to which these refer
 
@@ -93,7 +96,8 @@ class Rewinds(Service):
         if not self._is_doubted() or (epoch or 0) >= self._epoch or is_tool_group(group):
             return None
         reader = _reader(command, key)
-        if reader in self._trusted.get(connection_id, ()):
+        reached = self._trusted.get(connection_id, {}).get(reader)
+        if reached is not None and (offset <= reached or not is_pull):
             return None
         if offset > store.queue_bounds(topic_id, queue_id)[0]:
             safe = store.consumer_offset(group, topic.name, queue_id)
@@ -104,8 +108,14 @@ class Rewinds(Service):
             if offset > safe:
                 return safe
         if is_pull:
-            self._trusted.setdefault(connection_id, set()).add(reader)
+            self._trusted.setdefault(connection_id, {})[reader] = offset
         return None
+
+    def record_pull(self, connection_id: int, command: Command, key: Key, next_offset: int) -> None:
+        """Record the offset at which a response lets a consumer continue."""
+        trusted = self._trusted.get(connection_id)
+        if trusted and (reader := _reader(command, key)) in trusted:
+            trusted[reader] = max(trusted[reader], next_offset)
 
     def record_start(self, connection_id: int, command: Command, key: Key) -> None:
         """Record that a consumer was told that its group has no offset in a queue."""

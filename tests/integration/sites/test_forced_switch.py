@@ -496,6 +496,31 @@ def test_a_running_pull_consumer_goes_back_to_the_end_of_the_kept_messages():
         assert consumer.committed(queue) == 2
 
 
+def test_a_pull_consumer_that_seeks_to_its_lost_offset_again_skips_no_new_message():
+    """An application that stores its own offsets does not notice that an empty pull went back."""
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
+    ):
+        cluster.create_topic("t", queue_count=1)
+        [queue] = consumer.queues("t")
+
+        def pull_from(offset):
+            consumer.seek(queue, offset)
+            return numbers(consumer.pull(queue, timeout_s=0))
+
+        send(cluster, [0])
+        cut_off_west(cluster)
+        send(cluster, [1])
+        assert pull_from(0) == [0, 1]
+        lose_east(cluster)
+        assert pull_from(2) == []
+        send(cluster, [2, 3])
+        assert pull_from(2) == [2, 3]
+        assert pull_from(3) == []
+        assert pull_from(2) == [3]
+
+
 def test_a_consumer_that_goes_further_back_has_followed_a_forced_switch():
     with (
         LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
