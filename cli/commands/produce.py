@@ -19,7 +19,7 @@ from cli.streams.send_report import INTERRUPTED, ProduceCounts
 from cli.streams.shutdown import ShutdownSignals
 from cli.streams.text_lines import TextLines, check_encoding
 from cli.streams.wait_notices import report_waits
-from dledger.codes import MESSAGE_BODY_BYTES_MAX
+from dledger.codes import FRAME_BYTES_MAX, MESSAGE_BODY_BYTES_MAX
 from dledger.dedup import check_dedup_id
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.lite import check_lite_name
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 PRODUCER_GROUP = "dledger-cli"
 _JSON_GROWTH = 7  # maximum bytes of JSON per byte of body
+# A consumed or exported body is decompressed, while the brokers limit its compressed size.
+_JSON_BODY_BYTES_MAX = FRAME_BYTES_MAX // 2  # the most that a producer allows
 _PROGRESS_S = 0.2
 
 
@@ -249,7 +251,11 @@ async def run_produce(
     from dledger.client.config import ProducerConfig
     from dledger.client.producer.producer import AsyncProducer
 
-    config = ProducerConfig(send_timeout_s=job.timeout_s, batch_messages_max=job.batch)
+    config = ProducerConfig(
+        send_timeout_s=job.timeout_s,
+        batch_messages_max=job.batch,
+        message_bytes_max=_JSON_BODY_BYTES_MAX if job.form.is_json else MESSAGE_BODY_BYTES_MAX,
+    )
     async with AsyncProducer(PRODUCER_GROUP, nameserver=job.nameserver, config=config) as producer:
         progress = asyncio.create_task(_show_progress(counts), name="progress")
         explaining = asyncio.create_task(
@@ -277,9 +283,8 @@ async def send_lines(
     When stopping, the lines already read are still sent and a partial line is completed, because
     data read from a pipe cannot be read again.
     """
-    limit = MESSAGE_BODY_BYTES_MAX
     splitter = TextLines(
-        limit * _JSON_GROWTH if job.form.is_json else limit,
+        _JSON_BODY_BYTES_MAX * _JSON_GROWTH if job.form.is_json else MESSAGE_BODY_BYTES_MAX,
         encoding=job.encoding,
         is_whole=job.is_whole,
         warn=print_notice,

@@ -16,6 +16,7 @@ from dledger import (
     LiteConsumer,
     Message,
     Producer,
+    ProducerConfig,
     PullConsumer,
     PushConsumer,
     PushConsumerConfig,
@@ -341,6 +342,21 @@ def test_the_export_has_what_clients_sent_and_keeps_retries_apart(cluster):
     cluster.advance(days=1)
     bodies = sorted(message.body for message in read(cluster))
     assert bodies == [b"committed", b"delayed", b"due", b"kept delay", b"\xff" * 10_000]
+
+
+def test_an_exported_message_that_fits_only_when_compressed_can_be_sent_again():
+    body, config = bytes(6 << 20), ProducerConfig(message_bytes_max=8 << 20)
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        cut_off_west(cluster)
+        with Producer("p", nameserver=cluster.nameserver, config=config) as producer:
+            producer.send(Message("t", body))
+        lose_east(cluster)
+        bring_back(cluster)
+        [path] = cluster.exported_files("t")
+        command = ["produce", "t", path, "--format", "json", "--nameserver", cluster.nameserver]
+        subprocess.run([sys.executable, "-m", "cli", *command], check=True)
+        assert [message.body == body for message in read(cluster)] == [True]
 
 
 def test_a_routed_task_is_exported_only_from_its_exchange():
