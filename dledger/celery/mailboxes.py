@@ -171,7 +171,8 @@ class TopicTailer:
         try:
             messages = await self._puller.pull(queue, timeout_s=wait_s, expression=expression)
         except OffsetOutOfRangeError as error:
-            cursor.positions[queue] = min(max(error.requested, error.offset_min), error.offset_max)
+            # Beyond the end, offsets were assigned again. The cursor skips what it has read.
+            cursor.positions[queue] = error.offset_min
             self._puller.seek(queue, cursor.positions[queue])
             return True
         for message in messages:

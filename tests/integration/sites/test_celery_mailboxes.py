@@ -3,6 +3,7 @@
 import pytest
 from kombu import Connection, Exchange, Queue
 
+from dledger import Admin
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import cut_off_west, lose_east
@@ -48,3 +49,22 @@ def test_a_mailbox_gets_each_command_after_its_binding_once(cluster):
         publish("stats")
         assert take(new, "stats") == ["stats"]
         assert take(old, "stats") == ["stats"]
+
+
+def test_a_mailbox_that_is_idle_until_offsets_are_trusted_gets_the_new_message(cluster):
+    with Connection(f"dledger://{cluster.nameserver}") as connection:
+        queue = Queue("idle.celery.pidbox", CONTROL, durable=False, auto_delete=True)(connection)
+        queue.declare()
+
+        def exchange(*commands):
+            for command in commands:
+                connection.Producer().publish(command, exchange=CONTROL)
+            return [message.payload for message in iter(lambda: queue.get(no_ack=True), None)]
+
+        assert exchange("kept") == ["kept"]
+        cut_off_west(cluster)
+        assert exchange("lost", "lost too") == ["lost", "lost too"]
+        lose_east(cluster)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.sites().trust_offsets()
+        assert exchange("new") == ["new"]
