@@ -3,8 +3,8 @@
 RocketMQ's clients and consumers that store their own offsets do not say in which generation they
 read an offset. Until an operator ends the doubt, an offset beyond the stored consumer offset, or
 else beyond the queue's kept end, is therefore refused, unless the same connection has pulled from a
-safe one. Its pulls are then accepted up to the offset that it has reached, because an application
-may seek to its lost offset again.
+safe one. It is then trusted only up to the offset that it has reached, because an application may
+seek to its lost offset again, or commit it late.
 
 Even a kept message after the stored offset must be repeated: its retry may be lost, and a push
 consumer that is moved drops what it has prefetched. A group of push consumers whose first commit
@@ -97,7 +97,7 @@ class Rewinds(Service):
             return None
         reader = _reader(command, key)
         reached = self._trusted.get(connection_id, {}).get(reader)
-        if reached is not None and (offset <= reached or not is_pull):
+        if reached is not None and offset <= reached:
             return None
         if offset > store.queue_bounds(topic_id, queue_id)[0]:
             safe = store.consumer_offset(group, topic.name, queue_id)

@@ -702,10 +702,11 @@ def test_a_consumer_that_has_gone_back_cannot_commit_its_lost_offset():
         assert numbers(consumer.pull(queue)) == [1]
         lose_east(cluster)
         assert consumer.pull(queue, timeout_s=0) == []
-        for _ in range(2):
-            with pytest.raises(DLedgerError, match="beyond the end"):
-                consumer.commit(queue, 2)
-            admin.sites().trust_offsets()
+        send(cluster, [2])
+        consumer.commit(queue, 2)  # no longer beyond the end, but not pulled either
+        admin.sites().trust_offsets()
+        with pytest.raises(DLedgerError, match="beyond the end"):
+            consumer.commit(queue, 3)
         assert consumer.committed(queue) == 1
 
 
