@@ -19,7 +19,6 @@ from broker.runtime.consumer_activity import Activity
 from broker.runtime.dropped_duplicates import DroppedDuplicates
 from broker.runtime.fence import Fence, RetiredError
 from broker.runtime.message_ages import MessageAges
-from broker.runtime.message_reader import MessageReader
 from broker.runtime.quotas import Quotas
 from broker.runtime.recent_releases import RecentReleases
 from broker.runtime.rewinds import Rewinds
@@ -132,8 +131,7 @@ class BrokerContext:
     quotas: Quotas = field(init=False)
 
     def __post_init__(self) -> None:
-        reader = MessageReader(self.store, self.log)
-        self.rewinds = Rewinds(self.store, self.clients, reader, self.config.young_queue_bytes)
+        self.rewinds = Rewinds(self.store, self.clients)
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
         self.fence = Fence(self.store.rows)

@@ -109,6 +109,8 @@ class OffsetHandlers:
             offset, epoch = self._resets.target(key), offset_epoch(store.rows, key)
         if offset is None:
             offset = store.consumer_offset(header.consumer_group, header.topic, header.queue_id)
+        if offset is None and topic is not None:
+            self._context.rewinds.record_start(connection.id, command, key)
         if offset is None and header.set_zero_if_not_found is not False:
             if topic is not None and reads_whole(header.consumer_group, topic.name):
                 offset = store.queue_bounds(topic.topic_id, header.queue_id)[0]
@@ -119,8 +121,6 @@ class OffsetHandlers:
                     header.consumer_group, header.topic, header.queue_id
                 )
         if offset is None:
-            if topic is not None:
-                self._context.rewinds.record_start(connection.id, command, key)
             raise NotFoundError("Not found, maybe this group consumer boot first")
         queue = GroupQueue(header.consumer_group, header.topic, header.queue_id)
         report = self._crashes.claim(connection.id, queue) if EXT_CLAIM in command.ext else b""

@@ -20,9 +20,7 @@ from typing import Final
 
 from broker.replicated import forced_switch, topic_groups
 from broker.replicated.offset_resets import Key
-from broker.replicated.topic_generations import first_offset
 from broker.runtime.client_registry import ClientRegistry
-from broker.runtime.message_reader import MessageReader
 from broker.service import Service
 from broker.system_topics import is_tool_group, reads_whole
 from dledger.codes import EXT_BORN_HOST, LANGUAGE, ResponseCode
@@ -54,13 +52,9 @@ class HeartbeatNeededError(RequestError):
 class Rewinds(Service):
     """The connections whose positions are known to be from the current generation."""
 
-    def __init__(
-        self, store: StateStore, clients: ClientRegistry, messages: MessageReader, young_bytes: int
-    ) -> None:
+    def __init__(self, store: StateStore, clients: ClientRegistry) -> None:
         self._store = store
         self._clients = clients
-        self._messages = messages
-        self._young_bytes = young_bytes
         self._trusted: dict[int, dict[_Reader, int]] = {}  # the highest offset that each reached
         self._started: dict[int, set[_Reader]] = {}  # found no offset, and chose their start anew
         self._epoch = 0  # of the switch to which these refer
@@ -118,7 +112,7 @@ class Rewinds(Service):
             trusted[reader] = max(trusted[reader], next_offset)
 
     def record_start(self, connection_id: int, command: Command, key: Key) -> None:
-        """Record that a consumer was told that its group has no offset in a queue."""
+        """Record that a consumer has asked for its start, and that its group has no offset."""
         if self._is_doubted():
             self._started.setdefault(connection_id, set()).add(_reader(command, key))
 
@@ -182,16 +176,9 @@ class Rewinds(Service):
         offset_min = self._store.queue_bounds(topic_id, queue_id)[0]
         if online.consume_from == ConsumeFrom.EARLIEST.value or reads_whole(group, topic.name):
             return offset_min
-        is_rocketmq_client = command.client_language != LANGUAGE
-        first = first_offset(self._store.rows, topic.name, queue_id)
-        if is_rocketmq_client and self._messages.is_young_queue(
-            topic_id, queue_id, self._young_bytes, first=first
-        ):
-            return offset_min  # QUERY_CONSUMER_OFFSET has started it there, whatever its setting
-        if is_rocketmq_client and online.consume_from == ConsumeFrom.TIMESTAMP.value:
-            # Only the client knows the timestamp, and only dledger's own looks it up again.
-            has_started = _reader(command, key) in self._started.get(connection_id, ())
-            return end if has_started else offset_min
+        has_started = _reader(command, key) in self._started.get(connection_id, ())
+        if command.client_language != LANGUAGE and not has_started:
+            return offset_min  # its start is lost, and only dledger's clients look it up again
         start = topic_groups.subscribed_end(self._store.rows, topic.name, group, queue_id)
         return end if start is None else min(max(start, offset_min), end)
 

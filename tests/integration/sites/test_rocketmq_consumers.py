@@ -90,7 +90,7 @@ async def subscribe(cluster, group):
     ("group", "kind", "moved_to"),
     [
         ("first", FIRST, 0),
-        ("early", LAST, 1),
+        ("last", LAST, 0),
         ("timestamp", TIMESTAMP, 0),
         ("pulls", {**FIRST, "consume_type": "CONSUME_ACTIVELY"}, KEPT_END),
     ],
@@ -128,6 +128,20 @@ def test_a_group_that_the_broker_started_at_the_oldest_message_goes_back_there(t
         assert asyncio.run(start()) == 0
         lose_east(cluster)
         assert asyncio.run(go_back()) == 0
+
+
+async def test_a_python_group_whose_first_commit_was_lost_goes_back_to_its_subscription(cluster):
+    async with JavaConsumer(cluster, "early") as consumer:
+        await consumer.join(**LAST)
+        response = await consumer.pull("t", LOST_END, group="early")
+        assert int(response.ext["nextBeginOffset"]) == 1
+
+
+async def test_a_new_group_that_starts_at_the_latest_message_begins_after_the_switch(cluster):
+    async with JavaConsumer(cluster, "latest") as consumer:
+        await consumer.join(**LAST)
+        response = await consumer.about_offset(RequestCode.QUERY_CONSUMER_OFFSET)
+        assert await consumer.moved_from(int(response.ext["offset"])) == KEPT_END
 
 
 async def test_a_new_group_starts_at_its_timestamp(cluster):
