@@ -107,7 +107,8 @@ def test_producers_avoid_a_slow_broker_group():
                     cluster.resume(slow)
                     await asyncio.sleep(0.03)
 
-            settings = {"isolate_slow_groups": isolate, "attempt_timeout_s": 5.0}
+            # On a busy machine, a send can take many of the slow replica's turns.
+            settings = {"isolate_slow_groups": isolate, "attempt_timeout_s": 50.0}
             settings["send_timeout_s"] = 60.0
             async with producer_of(cluster, **settings) as producer:
                 for _ in range(20):

@@ -14,6 +14,7 @@ class Brokers:
     def __init__(self, monkeypatch, **rules):
         self.rules, self.topic_id, self.added = rules, 1, []
         self.client = AsyncMock(is_gone=AsyncMock(return_value=False))
+        self.client.session.generation_changes = 0
         self.bindings = ExchangeBindings(self.client, "mail", "shop%exchange")
         self.bindings._broker_names = AsyncMock(side_effect=lambda **_: sorted(self.rules))
         monkeypatch.setattr("dledger.celery.bindings.change_bindings", self._change)
@@ -42,6 +43,16 @@ async def test_a_broker_group_gets_the_rules_that_it_missed_but_none_that_was_re
     brokers.rules = {"a": ["old", "missed"], "b": ["old"]}
     await brokers.bindings.repair(rules, was_routed=True)
     assert brokers.rules == {"a": ["old", "missed"], "b": ["old", "missed"]}
+
+
+async def test_a_worker_declares_its_rules_once_after_a_forced_switch(monkeypatch):
+    brokers, rules = Brokers(monkeypatch, a=None), ["kept", "lost"]
+    await brokers.bindings.add(rules, is_complete=True)
+    brokers.client.session.generation_changes = 1
+    for expected in (rules, ["kept"]):
+        brokers.rules = {"a": ["kept"]}
+        await brokers.bindings.repair(rules, was_routed=True)
+        assert brokers.rules == {"a": expected}
 
 
 async def test_a_worker_that_relies_on_routing_restores_it_where_none_is_left(monkeypatch):
