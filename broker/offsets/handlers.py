@@ -165,8 +165,9 @@ class OffsetHandlers:
         offset = header.commit_offset
         if EXT_BY_HAND not in command.ext:
             key = header.consumer_group, topic.topic_id, header.queue_id
+            may_push = command.ext.get(EXT_ONLY) != ONLY_FIRST  # a start precedes the heartbeat
             rewound = self._context.rewinds.target(
-                connection.id, command, key, topic, offset, header.offset_epoch
+                connection.id, command, key, topic, offset, header.offset_epoch, may_push=may_push
             )
             offset = offset if rewound is None else rewound
         if self._skips_future_messages(topic, header.queue_id, offset):

@@ -23,7 +23,7 @@ from broker.replicated.offset_resets import Key
 from broker.runtime.client_registry import ClientRegistry
 from broker.service import Service
 from broker.system_topics import is_tool_group, reads_whole
-from dledger.codes import EXT_BORN_HOST, LANGUAGE, ResponseCode
+from dledger.codes import EXT_BORN_HOST, EXT_FORWARDED, LANGUAGE, ResponseCode
 from dledger.errors import RequestError
 from dledger.message import ReceivedMessage
 from dledger.model import ConsumeFrom, TopicConfig
@@ -47,6 +47,12 @@ class HeartbeatNeededError(RequestError):
             f"offsets are doubted after a forced switch, and consumer group {group} has none: try "
             "again after the consumer's next heartbeat, or after `dledger site trust-offsets`"
         )
+
+
+class HeartbeatAwaitedError(HeartbeatNeededError):
+    """The same refusal, with a code after which dledger's clients try again by themselves."""
+
+    response_code = ResponseCode.SYSTEM_BUSY
 
 
 class Rewinds(Service):
@@ -96,9 +102,9 @@ class Rewinds(Service):
         if offset > store.queue_bounds(topic_id, queue_id)[0]:
             safe = store.consumer_offset(group, topic.name, queue_id)
             if safe is None:
-                if may_push and command.client_language != LANGUAGE:
-                    self._check_heartbeat(connection_id, group)
-                safe = self._restart_offset(connection_id, command, key, topic)
+                if may_push and epoch is None:
+                    self._check_heartbeat(connection_id, command, group)
+                safe = self._restart_offset(connection_id, command, key, topic, epoch)
             if offset > safe:
                 return safe
         if is_pull:
@@ -153,20 +159,24 @@ class Rewinds(Service):
             self._started.clear()
         return is_doubted
 
-    def _check_heartbeat(self, connection_id: int, group: str) -> None:
+    def _check_heartbeat(self, connection_id: int, command: Command, group: str) -> None:
         """Raise unless a consumer's kind is known, and a broadcasting one can be asked.
 
-        RocketMQ's clients find a new leader up to 30 s before they send it a heartbeat.
+        RocketMQ's clients find a new leader up to 30 s before they send it a heartbeat. dledger's
+        send one within a second, but only to the replicas that they know.
         """
         online = self._clients.consumer_group(group)
-        if online is None or (
+        if command.client_language == LANGUAGE:
+            if online is None and EXT_FORWARDED not in command.ext:
+                raise HeartbeatAwaitedError(group)
+        elif online is None or (
             (online.consume_type, online.message_model) == _BROADCASTING_PUSH
             and connection_id not in online.members
         ):
             raise HeartbeatNeededError(group)
 
     def _restart_offset(
-        self, connection_id: int, command: Command, key: Key, topic: TopicConfig
+        self, connection_id: int, command: Command, key: Key, topic: TopicConfig, epoch: int | None
     ) -> int:
         """Return the highest safe offset of a consumer group without a stored one."""
         group, topic_id, queue_id = key
@@ -177,8 +187,12 @@ class Rewinds(Service):
         if online.consume_from == ConsumeFrom.EARLIEST.value or reads_whole(group, topic.name):
             return offset_min
         has_started = _reader(command, key) in self._started.get(connection_id, ())
-        if command.client_language != LANGUAGE and not has_started:
-            return offset_min  # its start is lost, and only dledger's clients look it up again
+        may_start_earlier = (
+            command.client_language != LANGUAGE
+            or online.consume_from == ConsumeFrom.TIMESTAMP.value
+        )
+        if may_start_earlier and epoch is None and not has_started:
+            return offset_min  # its start is lost, and only a client with epochs looks it up again
         start = topic_groups.subscribed_end(self._store.rows, topic.name, group, queue_id)
         return end if start is None else min(max(start, offset_min), end)
 

@@ -217,7 +217,12 @@ def test_clients_that_state_no_epoch_are_taken_back(cluster):
     commit("stored", 8)
     assert committed("stored") == 3
     assert pulls("local", 8, 8, 4, 8) == [4, 4, None, None]
-    commit("new", 8)
+
+    async def first_commit(client):
+        await client.heartbeat("client", "new", {"t": "*"}, consume_type="CONSUME_ACTIVELY")
+        return await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, fields("new", commitOffset=8))
+
+    assert request(first_commit).code == ResponseCode.SUCCESS
     assert committed("new") == 4
     cluster.advance(hours=30)
     assert pulls("local", 8) == [4]

@@ -86,6 +86,19 @@ def test_the_failure_of_a_lost_message_does_not_dead_letter_another(cluster):
         assert send_back(own) == ResponseCode.SUCCESS
 
 
+def test_a_python_consumer_that_knows_only_a_standby_waits_for_no_heartbeat(cluster):
+    """After a planned switch, it learns of the leader only at its next route refresh."""
+
+    async def run():
+        client = TestClient(cluster.address("broker-a-0"))
+        try:
+            return (await client.pull("t", 5, group="forwarded", wait_ms=15_000)).code
+        finally:
+            await client.close()
+
+    assert asyncio.run(run()) == ResponseCode.PULL_OFFSET_MOVED
+
+
 def test_members_behind_one_forwarding_replica_are_each_taken_back(cluster):
     async def run():
         first, second = (TestClient(cluster.address("broker-a-0")) for _ in range(2))

@@ -137,6 +137,17 @@ async def test_a_python_group_whose_first_commit_was_lost_goes_back_to_its_subsc
         assert int(response.ext["nextBeginOffset"]) == 1
 
 
+@pytest.mark.parametrize(("group", "kind"), [("old-first", FIRST), ("old-timestamp", TIMESTAMP)])
+async def test_a_python_group_that_states_no_epoch_goes_back_to_its_start(cluster, group, kind):
+    """Version 0.2 can pull before its heartbeat, and commits the offset to which it is moved."""
+    async with JavaConsumer(cluster, group) as consumer:
+        response = await consumer.pull("t", LOST_END, group=group, wait_ms=15_000)
+        assert response.code == ResponseCode.SYSTEM_BUSY
+        await consumer.join(**kind)
+        response = await consumer.pull("t", LOST_END, group=group, wait_ms=15_000)
+        assert int(response.ext["nextBeginOffset"]) == 0
+
+
 async def test_a_new_group_that_starts_at_the_latest_message_begins_after_the_switch(cluster):
     async with JavaConsumer(cluster, "latest") as consumer:
         await consumer.join(**LAST)
