@@ -7,6 +7,7 @@ import datetime
 from typing import Any
 
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
+from dledger.client.consumer.process_queue import is_stored_at
 from dledger.message import ReceivedMessage
 
 _Key = tuple[str, int, int, int, bool]
@@ -77,8 +78,8 @@ class ManualAckQueue(DeliveryQueue):
 
     def outputs_failed(self, message: ReceivedMessage) -> None:
         """Redeliver a message soon, if it has left its handler or loop."""
-        for is_direct in (False, True):
-            if (delivery := self._open.get(_key(message, is_direct))) is not None:
+        for key in self._open_keys(message):
+            if (delivery := self._open.get(key)) is not None:
                 self._expire_soon(delivery)
 
     def reject(
@@ -91,7 +92,7 @@ class ManualAckQueue(DeliveryQueue):
     ) -> bool:
         """Reject an unacknowledged delivery of a message; return whether that counts."""
         message.nack(delay, reason=reason, dead_letter=dead_letter)
-        delivery = self._forget(_key(message, False)) or self._forget(_key(message, True))
+        delivery = next(filter(None, map(self._forget, self._open_keys(message))), None)
         if delivery is None:
             return False
         delivery.message.rejection = message.rejection  # `message` may be rebuilt
@@ -151,8 +152,17 @@ class ManualAckQueue(DeliveryQueue):
             super().finish(delivery)
 
     def _forget_all(self, message: ReceivedMessage) -> list[Delivery]:
-        found = (self._forget(_key(message, is_direct)) for is_direct in (False, True))
+        found = map(self._forget, self._open_keys(message))
         return [delivery for delivery in found if delivery is not None]
+
+    def _open_keys(self, message: ReceivedMessage) -> list[_Key]:
+        """Return the keys of a message's open deliveries, and not those of a successor."""
+        return [
+            key
+            for key in (_key(message, False), _key(message, True))
+            if (delivery := self._open.get(key)) is not None
+            and is_stored_at(message, delivery.message.store_timestamp_ms)
+        ]
 
     def _forget(self, key: _Key) -> Delivery | None:
         delivery = self._open.pop(key, None)

@@ -17,6 +17,15 @@ class Stored(Protocol):
     queue_offset: int
     physical_offset: int
     size_bytes: int
+    store_timestamp_ms: int
+
+
+def is_stored_at(message: Stored, time_ms: int) -> bool:
+    """Return whether a message was stored at a time, or is a rebuilt one that states none.
+
+    That tells it from another at the same position, which a forced switch assigns again.
+    """
+    return message.store_timestamp_ms in (time_ms, 0)
 
 
 M = TypeVar("M", bound=Stored)
@@ -62,8 +71,8 @@ class ProcessQueue:
         self._messages_max = messages_max
         self._bytes_max = bytes_max
         self._order: deque[int] = deque()  # pulled offsets, ascending, from `commit_offset`
-        # Unfinished offset -> the message's position in the CommitLog, and its size in bytes.
-        self._unfinished: dict[int, tuple[int, int]] = {}
+        # Unfinished offset -> the message's physical offset, size in bytes and store time.
+        self._unfinished: dict[int, tuple[int, int, int]] = {}
         self._bytes = 0
 
     def __repr__(self) -> str:
@@ -104,7 +113,11 @@ class ProcessQueue:
         The offset alone does not identify a message, because its topic may have been re-created.
         """
         found = self._unfinished.get(message.queue_offset)
-        return found is not None and found[0] == message.physical_offset
+        return (
+            found is not None
+            and found[0] == message.physical_offset
+            and is_stored_at(message, found[2])
+        )
 
     def has_finished(self, queue_offset: int) -> bool:
         """Return whether a message was pulled into this window and has been processed."""
@@ -137,7 +150,11 @@ class ProcessQueue:
         fresh = [message for message in messages if message.queue_offset >= position]
         for message in fresh:
             self._order.append(message.queue_offset)
-            self._unfinished[message.queue_offset] = message.physical_offset, message.size_bytes
+            self._unfinished[message.queue_offset] = (
+                message.physical_offset,
+                message.size_bytes,
+                message.store_timestamp_ms,
+            )
             self._bytes += message.size_bytes
         if fresh:
             position = fresh[-1].queue_offset + 1

@@ -3,8 +3,16 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
-from dledger import Message, SimpleConsumer, TransactionProducer, TransactionState
+from dledger import (
+    Admin,
+    Message,
+    PushConsumer,
+    SimpleConsumer,
+    TransactionProducer,
+    TransactionState,
+)
 from dledger.codes import RequestCode, ResponseCode
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import (
@@ -84,6 +92,24 @@ def test_the_failure_of_a_lost_message_does_not_dead_letter_another(cluster):
     assert send_back("AB" * 16) != ResponseCode.SUCCESS
     for own in (message.message_id, message.offset_message_id, ""):
         assert send_back(own) == ResponseCode.SUCCESS
+
+
+@pytest.mark.parametrize("late", ["ack", "dead_letter", "ack_and_send"])
+def test_the_end_of_a_lost_message_does_not_end_another_at_its_position(cluster, late):
+    cluster.create_topic("outputs", queue_count=1)
+    options = {"subscriptions": {"t": "*"}, "consume_from": "earliest", "manual_ack": True}
+    with PushConsumer(late, nameserver=cluster.nameserver, **options) as consumer:
+        new = next(consumer.messages(idle_timeout_s=30))
+        lost = replace(new, store_timestamp_ms=1, properties={}, delivery_state=None)
+        if late == "ack":
+            assert not consumer.ack(lost)
+        elif late == "dead_letter":
+            assert not consumer.nack(lost, dead_letter=True)
+        else:
+            consumer.ack_and_send(lost, Message("outputs", b"1"))
+            with Admin(nameserver=cluster.nameserver) as admin:
+                assert admin.committed(late, admin.queues("t")[0]) == new.queue_offset
+        assert consumer.ack(new)
 
 
 def test_a_python_consumer_that_knows_only_a_standby_waits_for_no_heartbeat(cluster):

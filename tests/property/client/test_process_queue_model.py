@@ -19,6 +19,7 @@ class Stored:
     queue_offset: int
     size_bytes: int
     physical_offset: int = 0
+    store_timestamp_ms: int = 0
 
 
 class Window(RuleBasedStateMachine):
