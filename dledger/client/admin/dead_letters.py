@@ -84,6 +84,7 @@ class DeadLetterQueue(msgspec.Struct, frozen=True):
         queue: The queue in the group's dead-letter topic.
         offset_min, offset_max: The oldest retained offset, and the offset after the newest.
         replayed: The offset of the next dead letter to replay, or None if none was replayed.
+        epoch: The offset epoch of `replayed`, which a reset or a forced switch raises.
     """
 
     group: str
@@ -91,6 +92,7 @@ class DeadLetterQueue(msgspec.Struct, frozen=True):
     offset_min: int
     offset_max: int
     replayed: int | None
+    epoch: int | None = None
 
     @property
     def count(self) -> int:
@@ -150,17 +152,19 @@ class DeadLetters:
         if self._session.routes.is_unlisted(route.topic):  # its broker groups may be forgotten
             running = (await self._session.cluster_info()).brokers
             names &= {*running, *await self._session.missing_groups(running)}
-        return [
-            DeadLetterQueue(
-                group,
-                queue,
-                await self._offsets.minimum(queue),
-                await self._offsets.maximum(queue),
-                await self._offsets.committed(REPLAY_GROUP, queue),
-            )
-            for queue in route.subscribe_queues
-            if queue.broker_name in names
-        ]
+        queues = [queue for queue in route.subscribe_queues if queue.broker_name in names]
+        return [await self._queue(group, queue) for queue in queues]
+
+    async def _queue(self, group: str, queue: MessageQueue) -> DeadLetterQueue:
+        epoch = await self._offsets.epoch(REPLAY_GROUP, queue)  # first, so that it covers the rest
+        return DeadLetterQueue(
+            group,
+            queue,
+            await self._offsets.minimum(queue),
+            await self._offsets.maximum(queue),
+            await self._offsets.committed(REPLAY_GROUP, queue),
+            epoch,
+        )
 
     async def read(self, queue: DeadLetterQueue, start: int = 0) -> AsyncIterator[DeadLetter]:
         """Yield the dead letters of a queue from `start` up to `queue.offset_max`.
@@ -228,10 +232,13 @@ class DeadLetters:
     async def note_replayed(self, queue: DeadLetterQueue, offset: int) -> None:
         """Record that the dead letters before `offset` have been replayed.
 
+        This has no effect if `queue` was read before a forced switch, which may have lost the
+        replayed messages. The dead letters then wait for the next replay.
+
         Durability:
             On return, a majority has committed the offset.
         """
-        await self._offsets.commit(REPLAY_GROUP, queue.queue, offset)
+        await self._offsets.commit(REPLAY_GROUP, queue.queue, offset, epoch=queue.epoch)
 
     async def requeue(self, letter: DeadLetter) -> None:
         """Copy a dead letter to the end of its queue, so that a replay can pass the original.

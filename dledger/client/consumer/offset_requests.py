@@ -64,11 +64,21 @@ class Offsets:
 
         A member that `claims` the queue as its new owner also learns of earlier owners' crashes.
         """
+        return await self._query(group, queue, claims=claims)
+
+    async def epoch(self, group: str, queue: MessageQueue) -> int | None:
+        """Return the epoch of a group's offset in a dead-letter queue, even if it has none."""
+        found = await self._query(group, queue, or_start=True)
+        return None if found is None else found.epoch
+
+    async def _query(
+        self, group: str, queue: MessageQueue, *, claims: bool = False, or_start: bool = False
+    ) -> CommittedOffset | None:
         header = QueryConsumerOffsetHeader(
             consumer_group=group,
             topic=queue.topic,
             queue_id=queue.queue_id,
-            set_zero_if_not_found=False,
+            set_zero_if_not_found=or_start,
         )
         ext = {**to_ext(header), EXT_CLAIM: "1"} if claims else header
         try:

@@ -471,6 +471,25 @@ def test_all_dead_letters_can_be_read_after_a_forced_switch():
             assert numbers(letters.read(queue)) == [0, 1, 2, 3]
 
 
+@pytest.mark.parametrize("kept", [0, 1])
+def test_a_replay_that_outlasts_a_forced_switch_leaves_its_dead_letters_waiting(kept):
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("%DLQ%g", queue_count=1)
+        send(cluster, range(4), "%DLQ%g")
+        with Admin(nameserver=cluster.nameserver) as admin:
+            letters = admin.dead_letters()
+            if kept:
+                letters.note_replayed(*letters.queues("g"), kept)
+            [earlier] = letters.queues("g")
+            cut_off_west(cluster)
+            lose_east(cluster)
+            letters.note_replayed(earlier, 3)
+            [queue] = letters.queues("g")
+            assert queue.waiting == 4 - kept
+            letters.note_replayed(queue, 3)
+            assert letters.queues("g")[0].waiting == 1
+
+
 @pytest.mark.parametrize(("reset", "first"), [("never", 1), ("before", 4), ("after", 4)])
 def test_only_an_operators_reset_moves_a_consumer_forward(reset, first):
     with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
