@@ -23,7 +23,7 @@ from broker.replicated.offset_resets import Key
 from broker.runtime.client_registry import ClientRegistry
 from broker.service import Service
 from broker.system_topics import is_tool_group, reads_whole
-from dledger.codes import EXT_BORN_HOST, EXT_FORWARDED, LANGUAGE, ResponseCode
+from dledger.codes import EXT_BORN_HOST, LANGUAGE, ResponseCode
 from dledger.errors import RequestError
 from dledger.message import ReceivedMessage
 from dledger.model import ConsumeFrom, TopicConfig
@@ -163,11 +163,11 @@ class Rewinds(Service):
         """Raise unless a consumer's kind is known, and a broadcasting one can be asked.
 
         RocketMQ's clients find a new leader up to 30 s before they send it a heartbeat. dledger's
-        send one within a second, but only to the replicas that they know.
+        send one within a second of finding it.
         """
         online = self._clients.consumer_group(group)
         if command.client_language == LANGUAGE:
-            if online is None and EXT_FORWARDED not in command.ext:
+            if online is None:
                 raise HeartbeatAwaitedError(group)
         elif online is None or (
             (online.consume_type, online.message_model) == _BROADCASTING_PUSH

@@ -112,8 +112,8 @@ def test_the_end_of_a_lost_message_does_not_end_another_at_its_position(cluster,
         assert consumer.ack(new)
 
 
-def test_a_python_consumer_that_knows_only_a_standby_waits_for_no_heartbeat(cluster):
-    """After a planned switch, it learns of the leader only at its next route refresh."""
+def test_a_python_consumer_that_knows_only_a_standby_is_not_moved_by_a_guess(cluster):
+    """It may be a push consumer of version 0.2, which would drop its prefetched messages."""
 
     async def run():
         client = TestClient(cluster.address("broker-a-0"))
@@ -122,7 +122,7 @@ def test_a_python_consumer_that_knows_only_a_standby_waits_for_no_heartbeat(clus
         finally:
             await client.close()
 
-    assert asyncio.run(run()) == ResponseCode.PULL_OFFSET_MOVED
+    assert asyncio.run(run()) == ResponseCode.SYSTEM_BUSY
 
 
 def test_members_behind_one_forwarding_replica_are_each_taken_back(cluster):
