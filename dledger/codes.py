@@ -317,6 +317,8 @@ class Refusal(StrEnum):
 # EXT_KEPT: the offset that remains committed when a conditional commit has no effect.
 # EXT_OFFSET_EPOCH: rises with each reset of a group's offset in a queue. A client reads it with the
 # offset and repeats it in its pulls and commits, which a later reset then fences.
+# EXT_OWN_START: this pull or commit is not that of a push consumer with a group's offset. After a
+# forced switch, the broker therefore needs no heartbeat to find a safe offset for it.
 # EXT_WALL_MS: the broker's wall time, in the response to GET_MAX_OFFSET.
 # EXT_LINGER_MS: how long acknowledgements may wait to share a log entry with others.
 # EXT_EXTEND_IF_BLOCKED: extend this lease while the connection is open but silent.
@@ -348,6 +350,7 @@ EXT_COPY = "dlCopy"
 EXT_KEPT = "dlKept"
 EXT_CLAIM = "dlClaim"  # a push consumer queries an offset because it now owns the queue
 EXT_OFFSET_EPOCH = "dlOffsetEpoch"
+EXT_OWN_START = "dlOwnStart"
 EXT_ORIGIN = "dlOrigin"  # a broker group's origin, in a registration and in its refusal
 EXT_GENERATIONS = "dlGenerations"  # in a nameserver's response: those of the listed broker groups
 EXT_WALL_MS = "dlWallMs"

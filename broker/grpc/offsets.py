@@ -59,6 +59,7 @@ class GrpcOffsetHandlers:
             suspend_timeout_ms=int(wait_s * 1000),
             subscription=request.filter_expression.expression or "*",
             expression_type=filter_language(request.filter_expression),
+            has_own_start=True,
         )
         response = await call.exchange(RequestCode.PULL_MESSAGE, header)
         next_offset = int(response.ext.get("nextBeginOffset", request.offset))
@@ -100,6 +101,7 @@ class GrpcOffsetHandlers:
             topic=queue.topic.name,
             queue_id=queue.id,
             commit_offset=request.offset,
+            has_own_start=True,
         )
         await call.request(RequestCode.UPDATE_CONSUMER_OFFSET, header)
         call.reply(pb.UpdateOffsetResponse(status=pb.Status(code=Code.OK)))

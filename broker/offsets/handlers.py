@@ -165,7 +165,8 @@ class OffsetHandlers:
         offset = header.commit_offset
         if EXT_BY_HAND not in command.ext:
             key = header.consumer_group, topic.topic_id, header.queue_id
-            may_push = command.ext.get(EXT_ONLY) != ONLY_FIRST  # a start precedes the heartbeat
+            is_start = command.ext.get(EXT_ONLY) == ONLY_FIRST  # which precedes the heartbeat
+            may_push = not (is_start or header.has_own_start)
             rewound = self._context.rewinds.target(
                 connection.id, command, key, topic, offset, header.offset_epoch, may_push=may_push
             )

@@ -188,6 +188,7 @@ class Pull(WaitingRequest):
         "bytes_max",
         "codes",
         "count_max",
+        "has_own_start",
         "has_unfinished",
         "offset",
         "offset_epoch",
@@ -208,6 +209,7 @@ class Pull(WaitingRequest):
         self.queue_key = (self.group, topic.topic_id, header.queue_id)
         self.offset = self.scanned_to = header.queue_offset
         self.offset_epoch = header.offset_epoch
+        self.has_own_start = header.has_own_start
         self.count_max = 1
         self.bytes_max = BYTES_DEFAULT
         self.codes: TagCodes = None
@@ -381,7 +383,7 @@ class PullHandlers(Service):
             pull.offset,
             pull.offset_epoch,
             is_pull=True,
-            may_push=pull.deadline_ms > 0,
+            may_push=pull.deadline_ms > 0 and not pull.has_own_start,
         )
 
     def _is_outdated(self, pull: Pull) -> bool:

@@ -163,7 +163,7 @@ class Rewinds(Service):
         """Raise unless a consumer's kind is known, and a broadcasting one can be asked.
 
         RocketMQ's clients find a new leader up to 30 s before they send it a heartbeat. dledger's
-        send one within a second of finding it.
+        send one within a second of finding it, and need none after version 0.2.
         """
         online = self._clients.consumer_group(group)
         if command.client_language == LANGUAGE:

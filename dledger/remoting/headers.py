@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct, field
 
-from dledger.codes import AUTO_CREATE_TOPIC, EXT_COPY, EXT_OFFSET_EPOCH
+from dledger.codes import AUTO_CREATE_TOPIC, EXT_COPY, EXT_OFFSET_EPOCH, EXT_OWN_START
 
 Int32 = Annotated[int, Meta(ge=-(2**31), le=2**31 - 1)]
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -140,6 +140,7 @@ class PullMessageHeader(Struct, kw_only=True):
     expression_type: str = field(name="expressionType", default="TAG")
     bytes_max: Int32 | None = field(name="maxMsgBytes", default=None)
     offset_epoch: Int64 | None = field(name=EXT_OFFSET_EPOCH, default=None)
+    has_own_start: bool | None = field(name=EXT_OWN_START, default=None)
 
 
 class PullMessageResponse(Struct, kw_only=True):
@@ -171,6 +172,7 @@ class UpdateConsumerOffsetHeader(Struct, kw_only=True):
     queue_id: Int32 = field(name="queueId")
     commit_offset: Int64 = field(name="commitOffset")
     offset_epoch: Int64 | None = field(name=EXT_OFFSET_EPOCH, default=None)
+    has_own_start: bool | None = field(name=EXT_OWN_START, default=None)
 
 
 class SearchOffsetHeader(Struct, kw_only=True):

@@ -231,5 +231,6 @@ def _commit_fields(
         queue_id=queue.queue_id,
         commit_offset=offset,
         offset_epoch=epoch,
+        has_own_start=epoch is None or None,
     )
     return dict(to_ext(header))

@@ -104,6 +104,7 @@ class Puller:
             expression_type=subscription.expression_type,
             bytes_max=bytes_max,
             offset_epoch=epoch,
+            has_own_start=epoch is None or None,
         )
         address = await self._address(queue)
         # Send the offset only on the connection that carries commits. On any other, it could arrive

@@ -8,12 +8,16 @@ from msgspec.structs import replace
 from dledger import (
     Admin,
     Message,
+    PullConsumer,
     PushConsumer,
     SimpleConsumer,
     TransactionProducer,
     TransactionState,
 )
+from dledger.client.cluster.heartbeats import Heartbeats
 from dledger.codes import RequestCode, ResponseCode
+from dledger.grpc import definitions_pb2 as pb
+from dledger.grpc.codes import Code
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import (
     bring_back,
@@ -24,6 +28,7 @@ from tests.integration.sites.test_forced_switch import (
     send,
 )
 from tests.support.brokers import TestClient
+from tests.support.grpc_consumer import grpc_consumer
 
 
 @pytest.fixture(scope="module")
@@ -123,6 +128,38 @@ def test_a_python_consumer_that_knows_only_a_standby_is_not_moved_by_a_guess(clu
             await client.close()
 
     assert asyncio.run(run()) == ResponseCode.SYSTEM_BUSY
+
+
+def test_a_current_python_consumer_is_taken_back_before_its_heartbeat(cluster, monkeypatch):
+    """After a planned switch, its heartbeats reach the leader only at its next route refresh."""
+
+    async def send_none(*_arguments, **_options):
+        pass
+
+    monkeypatch.setattr(Heartbeats, "send_to", send_none)
+    with PullConsumer("silent", nameserver=cluster.nameserver) as consumer:
+        [queue] = consumer.queues("t")
+        consumer.seek(queue, 5)
+        assert numbers(consumer.pull(queue, timeout_s=1)) == [10, 11, 12, 13, 14]
+    with PullConsumer("silent", nameserver=cluster.nameserver) as consumer:
+        consumer.commit(queue, 5)
+        assert consumer.committed(queue) == 2
+
+
+async def test_grpc_pulls_and_commits_need_no_heartbeat(cluster):
+    place = {
+        "group": pb.Resource(name="grpc"),
+        "message_queue": pb.MessageQueue(topic=pb.Resource(name="t")),
+    }
+    async with grpc_consumer(cluster._hosts[cluster.leader()].config.grpc_port) as consumer:
+        wait = pb.Duration(seconds=5)
+        request = pb.PullMessageRequest(**place, offset=5, long_polling_timeout=wait)
+        first, *_, last = await consumer.call(request)
+        assert (first.status.code, last.next_offset) == (Code.ILLEGAL_OFFSET, 2)
+        assert (
+            await consumer.one(pb.UpdateOffsetRequest(**place, offset=5))
+        ).status.code == Code.OK
+        assert (await consumer.one(pb.GetOffsetRequest(**place))).offset == 2
 
 
 def test_members_behind_one_forwarding_replica_are_each_taken_back(cluster):
