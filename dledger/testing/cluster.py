@@ -427,8 +427,9 @@ class LocalCluster(Lifetime):
             TimeoutError: A replica has not caught up in time.
         """
         for group, names in self._groups.items():
-            wanted = self._hosts[self.leader(group, timeout_s=timeout_s)].progress or (0, 0)
-            for name in names:
+            leader = self.leader(group, timeout_s=timeout_s)
+            wanted = self._hosts[leader].committed or (0, 0)
+            for name in (each for each in names if each != leader):
                 self._wait(
                     partial(_has_reached, self._hosts[name], wanted),
                     timeout_s,

@@ -146,6 +146,14 @@ class ReplicaHost:
                 return origin.switched_ms if origin else 0, broker.raft.applied_index
         return None
 
+    @property
+    def committed(self) -> tuple[int, int] | None:
+        """Like `progress`, but with the commit index: a leader acknowledges before it applies."""
+        with contextlib.suppress(DLedgerError):
+            if (progress := self.progress) is not None and (broker := self._broker) is not None:
+                return progress[0], broker.raft.commit_index
+        return None
+
     def has_topic(self, name: str) -> bool:
         """Return whether this replica has applied the creation of a topic."""
         broker = self._broker

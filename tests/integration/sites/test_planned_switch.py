@@ -47,6 +47,19 @@ def test_standbys_get_no_route_and_no_send_waits_for_them(cluster):
         assert healthy["is_connected"] and healthy["seconds"] < 30
 
 
+def test_waiting_for_replication_covers_a_send_that_the_leader_has_yet_to_apply():
+    settings = {"raft": {"apply_delay_ms": 3_600_000}}
+    with LocalCluster(replicas=1, sites=["east", "west"], settings=settings) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"0"))
+            cluster.wait_until_replicated()
+            with cluster.partition(cluster.replicas(site="west")):
+                producer.send(Message("t", b"1"))
+                with pytest.raises(TimeoutError, match="broker-a-1 has not caught up"):
+                    cluster.wait_until_replicated(timeout_s=1)
+
+
 def test_standbys_do_not_make_a_majority(cluster, monkeypatch):
     monkeypatch.setattr(sites, "_PATIENCE_S", 0.0)
     for name in cluster.replicas(site="east")[:2]:
