@@ -37,6 +37,7 @@ from dledger.offset_history import EventKind, OffsetEvent
 from store.state.feature_tables import OFFSET_EPOCHS, OFFSET_RESETS, RowChanges, RowReader
 from store.state.keys import (
     CONSUMER_OFFSET,
+    NAME_BYTES_MAX,
     consumer_offset_key,
     group_prefix,
     split_consumer_offset_key,
@@ -225,9 +226,10 @@ def drop_group(rows: RowChanges, group: str) -> None:
 
 
 class PendingResets:
-    """Cache of the offset resets that consumers have yet to follow, checked on every pull.
+    """The offset resets that consumers have yet to follow, checked on every pull.
 
-    Call on the event loop.
+    Only the absence of all resets is cached, because a forced switch leaves one for each stored
+    offset, and each of them ends with a change of its own. Call on the event loop.
     """
 
     def __init__(self, rows: RowReader, follow: Callable[[Key, int], None]) -> None:
@@ -237,23 +239,27 @@ class PendingResets:
         """
         self._rows = rows
         self._follow = follow
-        self._pending: dict[Key, int] | None = None
+        self._is_empty: bool | None = None
         self._followed: dict[Key, int] = {}
         rows.on_replaced(self.changed)
 
     def changed(self) -> None:
         """Invalidate the cache after the table has changed."""
-        self._pending = None
+        self._is_empty = None
 
     def target(self, key: Key) -> int | None:
         """Return the offset to which the consumer group was reset and has yet to move, or None."""
-        pending = self._pending
-        if pending is None:
-            pending = self._pending = self._load()
-        if not pending:
+        if self._is_empty is None:
+            self._is_empty = not self._rows.scan(OFFSET_RESETS, b"", limit=1)
+        if self._is_empty:
             return None
-        offset = pending.get(key)
-        return None if offset is None or self._followed.get(key) == offset else offset
+        group, topic_id, queue_id = key
+        name = group.encode(errors="surrogatepass")
+        if len(name) > NAME_BYTES_MAX or queue_id < 0:
+            return None
+        raw = self._rows.get(OFFSET_RESETS, consumer_offset_key(name, topic_id, queue_id))
+        offset = None if raw is None else int(CONSUMER_OFFSET.unpack(raw)[0])
+        return None if self._followed.get(key) == offset else offset
 
     def record_reached(self, key: Key, offset: int) -> None:
         """Record that a consumer has reached the offset it was reset to. Leader only."""
@@ -264,10 +270,3 @@ class PendingResets:
         """Record that the proposal to mark an offset reset as followed was applied or failed."""
         if self._followed.get(key) == offset:
             del self._followed[key]
-
-    def _load(self) -> dict[Key, int]:
-        found: dict[Key, int] = {}
-        for raw, value in self._rows.scan(OFFSET_RESETS, b""):
-            group, topic_id, queue_id = split_consumer_offset_key(raw)
-            found[group.decode(), topic_id, queue_id] = CONSUMER_OFFSET.unpack(value)[0]
-        return found
