@@ -14,7 +14,7 @@ from cli.diagnosis.causes import Cause, moment
 from cli.diagnosis.outcomes import outcome_of
 from dledger import AsyncAdmin, AsyncProducer, AsyncPushConsumer, AsyncSimpleConsumer, Message, Sql
 from dledger.client.admin.dead_letters import ReplayTarget
-from dledger.client.config import PushConsumerConfig
+from dledger.client.config import AdminConfig, PushConsumerConfig, SessionConfig
 from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterError
 from dledger.testing import AsyncLocalCluster
 
@@ -22,6 +22,8 @@ SEED = int(os.environ.get("SEED", "1"))
 HISTORIES = int(os.environ.get("HISTORIES", "12"))
 CONCURRENT, STEPS = 6, 24
 CONFIG = PushConsumerConfig(commit_interval_s=0.05, drain_timeout_s=0.05, redelivery_min_s=0.2)
+# The servers are threads of this process, which a busy machine can stall for seconds.
+PATIENT = AdminConfig(session=SessionConfig(request_timeout_s=30, operation_timeout_s=60))
 # Each filter with its own implementation.
 FILTERS = {
     "*": lambda _message: True,
@@ -222,7 +224,7 @@ async def run_histories():
     findings = Counter()
     async with (
         AsyncLocalCluster(3) as cluster,
-        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+        AsyncAdmin(nameserver=cluster.nameserver, config=PATIENT) as admin,
         AsyncProducer("p", nameserver=cluster.nameserver) as producer,
     ):
         for first in range(SEED, SEED + HISTORIES, CONCURRENT):
