@@ -45,6 +45,8 @@ from store.state.keys import (
 from store.state.write_batch import ConsumerOffset, WriteBatch
 
 RESETS_MAX: Final = 1_000_000
+# A forced switch leaves a reset for each stored offset, and the end of each empties the cache.
+CACHED_RESETS_MAX: Final = 64
 QUEUES_PER_COMMAND_MAX: Final = 10_000
 _EPOCH: Final = Struct(">Q")
 
@@ -226,10 +228,9 @@ def drop_group(rows: RowChanges, group: str) -> None:
 
 
 class PendingResets:
-    """The offset resets that consumers have yet to follow, checked on every pull.
+    """Cache of the offset resets that consumers have yet to follow, checked on every pull.
 
-    Only the absence of all resets is cached, because a forced switch leaves one for each stored
-    offset, and each of them ends with a change of its own. Call on the event loop.
+    Call on the event loop.
     """
 
     def __init__(self, rows: RowReader, follow: Callable[[Key, int], None]) -> None:
@@ -239,27 +240,23 @@ class PendingResets:
         """
         self._rows = rows
         self._follow = follow
-        self._is_empty: bool | None = None
+        self._pending: dict[Key, int] | None = None
         self._followed: dict[Key, int] = {}
         rows.on_replaced(self.changed)
 
     def changed(self) -> None:
         """Invalidate the cache after the table has changed."""
-        self._is_empty = None
+        self._pending = None
 
     def target(self, key: Key) -> int | None:
         """Return the offset to which the consumer group was reset and has yet to move, or None."""
-        if self._is_empty is None:
-            self._is_empty = not self._rows.scan(OFFSET_RESETS, b"", limit=1)
-        if self._is_empty:
+        pending = self._pending
+        if pending is None:
+            pending = self._pending = self._load()
+        if not pending:
             return None
-        group, topic_id, queue_id = key
-        name = group.encode(errors="surrogatepass")
-        if len(name) > NAME_BYTES_MAX or queue_id < 0:
-            return None
-        raw = self._rows.get(OFFSET_RESETS, consumer_offset_key(name, topic_id, queue_id))
-        offset = None if raw is None else int(CONSUMER_OFFSET.unpack(raw)[0])
-        return None if self._followed.get(key) == offset else offset
+        offset = pending.get(key) if len(pending) <= CACHED_RESETS_MAX else self._read(key)
+        return None if offset is None or self._followed.get(key) == offset else offset
 
     def record_reached(self, key: Key, offset: int) -> None:
         """Record that a consumer has reached the offset it was reset to. Leader only."""
@@ -270,3 +267,19 @@ class PendingResets:
         """Record that the proposal to mark an offset reset as followed was applied or failed."""
         if self._followed.get(key) == offset:
             del self._followed[key]
+
+    def _read(self, key: Key) -> int | None:
+        group, topic_id, queue_id = key
+        name = group.encode(errors="surrogatepass")
+        if len(name) > NAME_BYTES_MAX or queue_id < 0:
+            return None
+        raw = self._rows.get(OFFSET_RESETS, consumer_offset_key(name, topic_id, queue_id))
+        return None if raw is None else int(CONSUMER_OFFSET.unpack(raw)[0])
+
+    def _load(self) -> dict[Key, int]:
+        """Return all pending resets, or just one more than `CACHED_RESETS_MAX`."""
+        found: dict[Key, int] = {}
+        for raw, value in self._rows.scan(OFFSET_RESETS, b"", limit=CACHED_RESETS_MAX + 1):
+            group, topic_id, queue_id = split_consumer_offset_key(raw)
+            found[group.decode(), topic_id, queue_id] = CONSUMER_OFFSET.unpack(value)[0]
+        return found

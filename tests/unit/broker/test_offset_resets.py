@@ -95,7 +95,7 @@ def test_a_followed_reset_is_hidden_while_its_proposal_is_in_flight(machine):
 
 def test_a_lookup_after_a_change_does_not_read_all_pending_resets(machine, monkeypatch):
     """A forced switch leaves one for each stored offset, and they end one by one."""
-    machine.apply(*(ResetOffsets(f"g{number}", "t", [(0, number)]) for number in range(100)))
+    machine.apply(*(ResetOffsets(f"g{number}", "t", [(0, number)]) for number in range(300)))
     rows, found, counts = machine.store.rows, pending(machine), []
     scan = rows.scan
 
@@ -106,13 +106,13 @@ def test_a_lookup_after_a_change_does_not_read_all_pending_resets(machine, monke
     machine.apply(ResetsFollowed("g7", 1, [(0, 7)]))
     monkeypatch.setattr(rows, "scan", counting_scan)
     found.changed()
-    assert [found.target((group, 1, 0)) for group in ("g7", "g8")] == [None, 8]
-    assert sum(counts) <= 1
+    assert [found.target((group, 1, 0)) for group in ("g7", "g8", "g299")] == [None, 8, 299]
+    assert sum(counts) < 100
 
 
 @pytest.mark.parametrize("key", [("g" * 300, 1, 0), ("\ud800", 1, 0), ("", 1, 0), ("g", 1, -1)])
 def test_an_invalid_key_has_no_pending_reset(machine, key):
-    machine.apply(ResetOffsets("g", "t", [(0, 5)]))
+    machine.apply(*(ResetOffsets(f"g{number}", "t", [(0, 5)]) for number in range(300)))
     assert pending(machine).target(key) is None
 
 

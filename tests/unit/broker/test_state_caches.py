@@ -119,7 +119,7 @@ KEPT = {
     "replicated/group_clock.py:GroupClock": (SELF_INVALIDATING, "_read _serves"),
     "replicated/pop_table.py:DoneCheck": ("one command", None),
     "replicated/queue_locks.py:LockClock": (LEADER_ONLY, None),
-    "replicated/offset_resets.py:PendingResets": (SELF_INVALIDATING, "_followed _is_empty"),
+    "replicated/offset_resets.py:PendingResets": (SELF_INVALIDATING, "_followed _pending"),
     "replicated/live_settings.py:LiveSettings": ("of this replica alone", "_local"),
     "replicated/state_machine.py:BrokerStateMachine": (SELF_INVALIDATING, "_clock_ms"),
     "append/appender.py:Appender": (LEADER_ONLY, None),
