@@ -33,16 +33,18 @@ def test_delivered_messages_and_open_transactions_outlive_their_deleted_original
     with LocalCluster(replicas=1, sites=["east", "west"], settings=SETTINGS) as cluster:
         cluster.create_topic("t", queue_count=1)
         with Admin(nameserver=cluster.nameserver) as admin:
-            admin.create_topic("brief", queue_count=1, retention_s=60)
+            admin.create_topic("brief", queue_count=1, retention_s=600)
         cut_off_west(cluster)
         with TransactionProducer("tx", checker=unknown, nameserver=cluster.nameserver) as producer:
             producer.send(Message("t", b"open"), unknown)
         with Producer("p", nameserver=cluster.nameserver) as producer:
-            producer.send(Message("t", b"delivered"), delay=65)
+            producer.send(Message("t", b"delivered"), delay=300)
             producer.send(Message("t", b"waiting"), delay=3000)
             for _ in range(24):
                 producer.send(Message("brief", os.urandom(100_000)))
-        cluster.advance(seconds=70)
+        cluster.advance(seconds=310)
+        wait_until(lambda: read(cluster))  # compacted before its delivery, it is exported twice
+        cluster.advance(seconds=310)
         oldest = cluster._home.path / "broker-a-0" / "log" / f"{0:020d}"
         wait_until(lambda: not oldest.exists())
         lose_east(cluster)
