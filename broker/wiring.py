@@ -385,6 +385,7 @@ def make_services(
         lock_clock,
         ids,
         admission,
+        reader,
         check_creation=creations.check_for_send,
         store_host=store_host,
         redirect=redirect,

@@ -7,6 +7,7 @@ possibly before this replica applies it.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable, Sequence, Set
 from functools import partial
@@ -30,6 +31,7 @@ from broker.messages.lite_rules import not_a_parent
 from broker.messages.priorities import PRIORITY_ATTRIBUTES, queue_of_priority
 from broker.replicated.messages_command import SendIdentity
 from broker.replicated.queue_locks import LockClock
+from broker.runtime.message_reader import MessageReader
 from broker.runtime.topic_orders import TopicOrders
 from broker.send.admission import Charge, SendAdmission, topic_refusal
 from broker.send.deduplicated import DeduplicatedSends, Send, take_ids
@@ -61,10 +63,12 @@ from dledger.errors import (
     GroupNotFoundError,
     InvalidParameterError,
     InvariantError,
+    StoreError,
     TopicNotFoundError,
 )
 from dledger.message import (
     Property,
+    decode_stored,
     get_property,
     iter_batch,
     java_hash,
@@ -162,6 +166,7 @@ class SendHandlers:
         lock_clock: LockClock,
         ids: IdTable,
         id_admission: Admission,
+        reader: MessageReader,
         *,
         check_creation: Callable[[str, Callable[[Set[str], DLedgerError | None], None]], None],
         store_host: bytes,
@@ -179,6 +184,7 @@ class SendHandlers:
         self._delays = delays
         self._transactions = transactions
         self._lock_clock = lock_clock
+        self._reader = reader
         self._store_host = store_host
         self._redirect = redirect
         self._encoder = SendEncoder(encoder, delays)
@@ -331,10 +337,12 @@ class SendHandlers:
                 return
             if is_duplicate:
                 context.counters.deduplicated += send.count
+                message_ids = ",".join(map(self._stored_id, physical_offsets))
             else:
                 took_s = context.clock.monotonic() - began_s
                 context.statistics.stored(topic.name, send.count, len(send.body), took_s)
-            ext = _receipt(offset_message_ids(self._store_host, physical_offsets), queue_id, first)
+                message_ids = offset_message_ids(self._store_host, physical_offsets)
+            ext = _receipt(message_ids, queue_id, first)
             if identity is not None or message_id is not None:
                 ext[EXT_DEDUPLICATED] = "1" if is_duplicate else "0"
             ext |= _due_times(send.due_ms) if send.header.batch else self._handles(command, send)
@@ -357,6 +365,13 @@ class SendHandlers:
             )
         if not is_duplicate:
             charge.begin()
+
+    def _stored_id(self, physical_offset: int) -> str:
+        """Return a message's offset message ID. For a retry, it may name a former leader."""
+        with contextlib.suppress(StoreError):  # the send has succeeded nevertheless
+            if (stored := self._reader.view(physical_offset)) is not None:
+                return decode_stored(stored, decompress=False).offset_message_id
+        return offset_message_id(self._store_host, physical_offset)
 
     def _admit(self, send: EncodedSend, message_id: MessageId | None) -> Charge:
         """Admit a send. No limit refuses the retry of a stored one, which stores nothing."""
@@ -472,7 +487,7 @@ class SendHandlers:
             if error is not None:
                 self._fail(connection, command, error)
                 return
-            ext = _receipt(offset_message_id(self._store_host, offsets[0]), queue_id, half_offset)
+            ext = _receipt(self._stored_id(offsets[0]), queue_id, half_offset)
             connection.reply(command, 0, {**ext, "transactionId": half.encoded.unique_key})
 
         send = EncodedSend(topic, Origin.PRODUCER, header, command.body, half.encoded, _HALVES, 0)

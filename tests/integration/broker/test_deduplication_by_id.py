@@ -38,7 +38,7 @@ async def send(client, unique_key, body=b"x", *, topic="t", **properties):
 
 
 def place(answer):
-    return answer.ext["queueOffset"], answer.ext["msgId"][16:]
+    return answer.ext["queueOffset"], answer.ext["msgId"]
 
 
 async def stored(client, topic="t"):

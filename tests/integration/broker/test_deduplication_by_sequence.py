@@ -39,9 +39,7 @@ def numbered(sequence, producer="00000000000000ff"):
 
 def place(answer):
     assert answer.code == 0, answer.remark
-    # The id contains the current leader's address; only the physical offset is stable.
-    physical = [each[16:] for each in answer.ext["msgId"].split(",")]
-    return answer.ext["queueId"], answer.ext["queueOffset"], physical
+    return answer.ext["queueId"], answer.ext["queueOffset"], answer.ext["msgId"].split(",")
 
 
 async def stored(client, topic="t", **more):

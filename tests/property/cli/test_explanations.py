@@ -15,7 +15,7 @@ from cli.diagnosis.outcomes import outcome_of
 from dledger import AsyncAdmin, AsyncProducer, AsyncPushConsumer, AsyncSimpleConsumer, Message, Sql
 from dledger.client.admin.dead_letters import ReplayTarget
 from dledger.client.config import AdminConfig, PushConsumerConfig, SessionConfig
-from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterError, NotFoundError
+from dledger.errors import BrokerResponseError, DLedgerError, InvalidParameterError
 from dledger.testing import AsyncLocalCluster
 
 SEED = int(os.environ.get("SEED", "1"))
@@ -78,11 +78,7 @@ class History:
             if self.random.random() < 0.05:
                 message = message.with_ttl(0.001)
             sent = await self.producer.send(message)
-            try:
-                stored = await self.admin.message(sent.offset_message_id)
-            except NotFoundError:  # a retry after an election gets an id with the new leader's host
-                stored = await self.admin.message(sent.message_id, self.name)
-            self.messages.append(stored)
+            self.messages.append(await self.admin.message(sent.offset_message_id))
             self.facts[body] += [] if self.filters else ["sent before the start"]
 
     async def start(self):
