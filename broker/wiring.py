@@ -391,7 +391,7 @@ def make_services(
         redirect=redirect,
     )
     exchanges: ExchangeRouter = ExchangeRouter(
-        context, sends.admission.backlogs, store_host=store_host
+        context, sends.admission.backlogs, resets.pending, store_host=store_host
     )
     pulls = PullHandlers(context, catalog, offsets.commit_from_pull, resets.pending, subscribers)
     outputs = OutputWriter(context, sends)

@@ -15,7 +15,7 @@ import msgspec
 
 from broker.access.permissions import PUB, SUB, checks, of_topic, on_group, on_topic
 from broker.context import BrokerContext
-from broker.exchanges.router import ExchangeRouter, Routed
+from broker.exchanges.router import ExchangeRouter, RoutedRange
 from broker.handler_registry import HandledBy, handles
 from broker.pull.admission import readable_topic
 from broker.replicated import bindings
@@ -269,7 +269,7 @@ class BindingHandlers:
         store, clock = self._context.store, self._context.clock
         rules_now = partial(bindings.rules_of, store.rows, source.topic_id, queue)
         rules = rules_now() if are_offsets_doubted(store.rows) else None
-        routed = Routed(rules, self._physical_end(source)) if rules else None
+        routed = RoutedRange(rules, self._physical_end(source)) if rules else None
         deadline_s = clock.monotonic() + CATCH_UP_S
         for queue_id, (low, high) in enumerate(self._bounds(source)):
             while max(low, store.consumer_offset(queue, source.name, queue_id) or 0) < high:
@@ -277,7 +277,7 @@ class BindingHandlers:
                     return False
                 await asyncio.sleep(_POLL_S)
         if routed is not None and routed.rules == rules_now():
-            self._router.exclude(source.topic_id, queue, routed)
+            self._router.record_routed(source.topic_id, queue, routed)
         return True
 
 

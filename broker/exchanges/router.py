@@ -29,6 +29,7 @@ from broker.replicated import bindings
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
 from broker.replicated.messages_command import EncodedMessage
+from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Ack, PopMessages, Popped, attached_ack
 from broker.replicated.pop_table import RunKey, pack_bits
 from broker.runtime.fence import RetiredError
@@ -51,7 +52,7 @@ _SKIP_INTERVAL_S: Final = 0.05  # between log entries that only skip messages
 _ROUTINGS_CACHED: Final = 4096
 
 
-class Routed(NamedTuple):
+class RoutedRange(NamedTuple):
     """Before the physical offset `end`, the messages that match `rules` have been routed."""
 
     rules: list[BindingRule]
@@ -61,15 +62,23 @@ class Routed(NamedTuple):
 class ExchangeRouter(Service):
     """The router of all exchanges. Call on the event loop."""
 
-    def __init__(self, context: BrokerContext, limits: BacklogLimits, *, store_host: bytes) -> None:
+    def __init__(
+        self,
+        context: BrokerContext,
+        limits: BacklogLimits,
+        resets: PendingResets,
+        *,
+        store_host: bytes,
+    ) -> None:
         """`store_host` is the packed broker address used in message IDs."""
         self._context = context
         self._limits = limits
+        self._resets = resets
         self._store_host = store_host
         self._queues: dict[int, list[str]] = {}  # bound queues by the exchange's topic ID
         self._running: dict[tuple[int, str], tuple[asyncio.Task[None], asyncio.Event]] = {}
         self._paused_s: dict[tuple[int, str], float] = {}  # until when, in monotonic time
-        self._routed: dict[tuple[int, str], Routed] = {}
+        self._routed: dict[tuple[int, str], RoutedRange] = {}
         self._rewriting = asyncio.Lock()  # one slow step per loop iteration, for all queues
         # Every queue of an exchange examines the same messages.
         self._routing = functools.lru_cache(_ROUTINGS_CACHED)(self._read_routing)
@@ -79,9 +88,9 @@ class ExchangeRouter(Service):
         return topic_id in self._queues
 
     def on_applied(self, effects: AppliedEffects) -> None:
-        """Route the new messages."""
+        """Route the new messages, and those to which an offset was reset."""
         if self._queues:
-            for topic_id, _ in effects.queues:
+            for topic_id, _ in (*effects.queues, *effects.resets):
                 for queue in self._queues.get(topic_id, ()):
                     self._wake(topic_id, queue)
 
@@ -93,7 +102,7 @@ class ExchangeRouter(Service):
                 queues.append(queue)
             self._wake(topic_id, queue)
 
-    def exclude(self, topic_id: int, queue: str, routed: Routed) -> None:
+    def record_routed(self, topic_id: int, queue: str, routed: RoutedRange) -> None:
         """Copy no routed message again when a new rule rewinds a queue. The next leader may."""
         self._routed[topic_id, queue] = routed
 
@@ -186,6 +195,7 @@ class ExchangeRouter(Service):
             if not self._queues[topic_id]:
                 del self._queues[topic_id]
             return None
+        self._follow_resets(source, queue)
         if self.is_paused(topic_id, queue):
             return _FULL_S
         target, backlog = self._target(source, queue)
@@ -218,6 +228,13 @@ class ExchangeRouter(Service):
         if not any(choice.messages or choice.rest for choice in choices):
             await asyncio.sleep(_SKIP_INTERVAL_S)
         return 0.0
+
+    def _follow_resets(self, source: TopicConfig, queue: str) -> None:
+        """Mark a queue's offset resets as completed, since pops use the new offset immediately."""
+        for queue_id in range(source.read_queue_count):
+            key = queue, source.topic_id, queue_id
+            if (target := self._resets.target(key)) is not None:
+                self._resets.record_reached(key, target)
 
     def _target(self, source: TopicConfig, queue: str) -> tuple[TopicConfig, Backlog]:
         """Return a queue's topic, and its backlog if that is limited."""
@@ -289,7 +306,11 @@ class ExchangeRouter(Service):
         return routing_of(bytes(self._context.log.read(physical_offset, size_bytes)))
 
     def _matches(
-        self, rules: list[BindingRule], routed: Routed | None, physical_offset: int, size_bytes: int
+        self,
+        rules: list[BindingRule],
+        routed: RoutedRange | None,
+        physical_offset: int,
+        size_bytes: int,
     ) -> bool:
         routing = self._routing(physical_offset, size_bytes)
         if routed and physical_offset < routed.end and is_selected(routing, routed.rules):

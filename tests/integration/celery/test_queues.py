@@ -102,6 +102,20 @@ def test_unbinding_affects_all_consumers_and_only_later_messages(site, name):
         assert drain(reading) == ["before", "b"]
 
 
+def test_a_reset_in_an_exchange_routes_its_messages_again_and_ends(replicated, name):
+    queue, exchange = bound(name, "a")
+    with replicated.connection() as connection, Admin(**replicated.operator) as admin:
+        reading = declare(connection, queue)
+        for payload in ("first", "second"):
+            connection.Producer().publish(payload, exchange=exchange, routing_key="a")
+        assert drain(reading) == ["first", "second"]
+        bounds = admin.bounds(f"{exchange.name}%exchange")
+        source, end = next((each.queue, each.offset_max) for each in bounds if each.offset_max)
+        admin.move_offset(name, source, end - 1)
+        wait_until(lambda: admin.committed(name, source) == end)
+        assert len(drain(reading)) == 1
+
+
 def test_length_priorities_and_purging_work_behind_an_exchange(site, name):
     queue, exchange = bound(name, "job.#", max_priority=9)
     with site.connection() as connection:
