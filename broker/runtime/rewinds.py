@@ -40,7 +40,7 @@ class HeartbeatNeededError(RequestError):
     """A safe offset depends on the kind of the consumer, which this replica does not know yet."""
 
     retryable = True
-    response_code = ResponseCode.SUBSCRIPTION_NOT_EXIST
+    response_code = ResponseCode.SYSTEM_BUSY  # dledger's clients try again by themselves
 
     def __init__(self, group: str) -> None:
         super().__init__(
@@ -49,10 +49,10 @@ class HeartbeatNeededError(RequestError):
         )
 
 
-class HeartbeatAwaitedError(HeartbeatNeededError):
-    """The same refusal, with a code after which dledger's clients try again by themselves."""
+class RocketMqHeartbeatNeededError(HeartbeatNeededError):
+    """The same refusal, with the code that RocketMQ's clients expect before a heartbeat."""
 
-    response_code = ResponseCode.SYSTEM_BUSY
+    response_code = ResponseCode.SUBSCRIPTION_NOT_EXIST
 
 
 class Rewinds(Service):
@@ -93,6 +93,7 @@ class Rewinds(Service):
             HeartbeatNeededError: The consumer must try again.
         """
         store, (group, topic_id, queue_id) = self._store, key
+        self._forget_earlier_doubt()
         if not self._is_doubted() or (epoch or 0) >= self._epoch or is_tool_group(group):
             return None
         reader = _reader(command, key)
@@ -119,6 +120,7 @@ class Rewinds(Service):
 
     def record_start(self, connection_id: int, command: Command, key: Key) -> None:
         """Record that a consumer has asked for its start, and that its group has no offset."""
+        self._forget_earlier_doubt()
         if self._is_doubted():
             self._started.setdefault(connection_id, set()).add(_reader(command, key))
 
@@ -149,15 +151,15 @@ class Rewinds(Service):
         return bool(named) and named.isdisjoint(own) and self._is_doubted()
 
     def _is_doubted(self) -> bool:
-        """Return whether offsets are doubted, and forget the readers of an earlier doubt."""
-        rows = self._store.rows
-        epoch = forced_switch.epoch_of_switch(rows)
-        is_doubted = epoch > 0 and forced_switch.are_offsets_doubted(rows)
-        if epoch != self._epoch or not is_doubted:
+        return forced_switch.are_offsets_doubted(self._store.rows)
+
+    def _forget_earlier_doubt(self) -> None:
+        """Forget the readers after another switch, or once offsets are trusted."""
+        epoch = forced_switch.epoch_of_switch(self._store.rows)
+        if epoch != self._epoch or not self._is_doubted():
             self._epoch = epoch
             self._trusted.clear()
             self._started.clear()
-        return is_doubted
 
     def _check_heartbeat(self, connection_id: int, command: Command, group: str) -> None:
         """Raise unless a consumer's kind is known, and a broadcasting one can be asked.
@@ -168,12 +170,12 @@ class Rewinds(Service):
         online = self._clients.consumer_group(group)
         if command.client_language == LANGUAGE:
             if online is None:
-                raise HeartbeatAwaitedError(group)
+                raise HeartbeatNeededError(group)
         elif online is None or (
             (online.consume_type, online.message_model) == _BROADCASTING_PUSH
             and connection_id not in online.members
         ):
-            raise HeartbeatNeededError(group)
+            raise RocketMqHeartbeatNeededError(group)
 
     def _restart_offset(
         self, connection_id: int, command: Command, key: Key, topic: TopicConfig, epoch: int | None
