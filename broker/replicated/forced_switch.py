@@ -94,11 +94,10 @@ def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, int]]:
             # Tools read at any offset, and would never follow a reset.
             if topic is None or topic.is_lite or is_tool_group(group):
                 continue
-            for queue_id in range(topic.queue_count):
+            for queue_id, offset in batch.consumer_offsets(group, topic).items():
                 key = group, topic.topic_id, queue_id
-                offset = batch.consumer_offset(*key)
                 row = queue_row(batch.rows, queue_key(*key))  # outdated if the group pulls by now
-                if offset is not None and valid_cursor(row, offset) < 0:
+                if valid_cursor(row, offset) < 0:
                     yield key, offset
 
 

@@ -233,6 +233,18 @@ class WriteBatch:
             value = self._reader.get(CONSUMER_OFFSETS, key)
         return None if value is None else int(keys.CONSUMER_OFFSET.unpack(value)[0])
 
+    def consumer_offsets(self, group: str, topic: TopicConfig) -> dict[int, int]:
+        """Return a consumer group's offsets in a topic, by queue ID. Cost: one scan."""
+        name, stored, offsets = group.encode(), {}, {}
+        if name not in self._dead_offset_groups:
+            prefix = keys.group_prefix(name) + keys.TOPIC_ID.pack(topic.topic_id)
+            stored = dict(self._reader.scan(CONSUMER_OFFSETS, prefix))
+        for queue_id in range(topic.queue_count):
+            key = keys.consumer_offset_key(name, topic.topic_id, queue_id)
+            if value := self._offsets.get(key) or stored.get(key):
+                offsets[queue_id] = keys.CONSUMER_OFFSET.unpack(value)[0]
+        return offsets
+
     def groups_in(self, topic_id: int) -> list[str]:
         """Return the sorted names of the consumer groups with offsets in a topic.
 

@@ -218,6 +218,21 @@ def test_consumer_offsets(store: StateStore) -> None:
     assert store.groups_with_offsets() == ["g", "gg"]
 
 
+def test_a_batch_lists_a_groups_offsets_with_its_own_changes(store: StateStore) -> None:
+    with store.write() as batch:
+        for name in ("a", "b"):
+            batch.put_topic(TopicConfig(name=name))
+        for group, name, queue_id in (("g", "a", 0), ("g", "a", 1), ("g", "b", 2), ("gg", "a", 3)):
+            batch.put_consumer_offsets([ConsumerOffset(group, name, queue_id, 0)])
+    with store.write() as batch:
+        topic = batch.topic("a")
+        batch.put_consumer_offsets([ConsumerOffset("g", "a", 1, 7)])
+        assert batch.consumer_offsets("g", topic) == {0: 0, 1: 7}
+        batch.delete_group("g", delete_offsets=True)
+        batch.put_consumer_offsets([ConsumerOffset("g", "a", 2, 4)])
+        assert batch.consumer_offsets("g", topic) == {2: 4}
+
+
 def test_deleting_a_topic_deletes_its_offsets(store: StateStore) -> None:
     names = ["a", "b"]
     with store.write() as batch:
