@@ -30,7 +30,7 @@ from broker.runtime.message_reader import MessageReader
 from broker.topics.catalog import Catalog
 from broker.topics.consumption import Consumption, awaited_groups, implicit_groups
 from broker.topics.history_recorder import HistoryRecorder, is_skip
-from dledger.access.audit import EXT_OPERATION, Operation
+from dledger.access.audit import EXT_OPERATION, EXT_OPERATION_MESSAGE, Operation
 from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -38,7 +38,7 @@ from dledger.errors import (
     FlowControlError,
     InvalidParameterError,
 )
-from dledger.message import validate_group
+from dledger.message import decode_stored, validate_group
 from dledger.model import MessageQueue, TopicConfig
 from dledger.offset_history import EventKind, OffsetEvent
 from dledger.remoting.admin_headers import CloneGroupOffsetHeader, ResetOffsetHeader
@@ -204,6 +204,7 @@ class ResetHandlers:
         """Pass one message, unless the consumer group is past it already."""
         context, store = self._context, self._context.store
         await context.raft.read_barrier()
+        self._check_same_message(command, topic, queue_id, offset)
         key = queue_key(group, topic.topic_id, queue_id)
         stored = self._commits.latest(store, group, topic.name, queue_id)
         cursor = valid_cursor(queue_row(store.rows, key), -1 if stored is None else stored)
@@ -239,6 +240,18 @@ class ResetHandlers:
             )
             await self._propose(
                 command, group, topic.name, [(queue_id, offset + 1)], None if is_reset else event
+            )
+
+    def _check_same_message(
+        self, command: Command, topic: TopicConfig, queue_id: int, offset: int
+    ) -> None:
+        """Raise if the offset of the message that a request names has been assigned again."""
+        named = command.ext.get(EXT_OPERATION_MESSAGE)
+        stored = self._reader.stored(topic.topic_id, queue_id, offset) if named else None
+        if stored and decode_stored(stored, decompress=False).offset_message_id != named:
+            raise InvalidParameterError(
+                f"offset {offset} of {topic.name} queue {queue_id} now has another message, as "
+                "after a forced switch: look the message up again"
             )
 
     async def _acknowledge(self, ack: Ack, event: OffsetEvent) -> None:

@@ -583,6 +583,29 @@ def test_a_consumer_that_goes_further_back_has_followed_a_forced_switch():
         assert pulls.pull(queue, timeout_s=0) == []
 
 
+def test_skipping_a_lost_message_does_not_skip_the_new_one_at_its_offset():
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
+    ):
+        cluster.create_topic("t", queue_count=1)
+        [queue] = consumer.queues("t")
+        consumer.commit(queue, 0)
+        cut_off_west(cluster)
+        send(cluster, [0])
+        [lost] = read(cluster)
+        lose_east(cluster)
+        send(cluster, [1])
+
+        async def skip():
+            async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+                await admin.interventions().skip("g", lost)
+
+        with pytest.raises(DLedgerError, match="another message"):
+            asyncio.run(skip())
+        assert consumer.committed(queue) == 0
+
+
 @pytest.mark.parametrize(("moment", "first"), [("followed", 0), ("before", 3), ("after", 3)])
 def test_only_a_pending_skip_moves_a_consumer_forward(moment, first):
     with (
