@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 from dataclasses import replace
 
 from starlette.requests import Request
@@ -34,7 +35,9 @@ async def do(console: Console, request: Request, session: Session) -> Response:
             raise InvalidParameterError(f"fill in: {', '.join(each.label for each in empty)}")
         if is_post or not action.inputs:
             skipped = "" if action.concerns_one_message else await _unavailable_groups(admin)
+            generations = await admin.sites().generations()  # first, so that they cover the rest
             preview = _with_warning(await action.preview(admin, values), skipped)
+            preview = _with_generations(preview, generations)
         if preview is not None and is_post and "preview" not in fields:
             previewed = session.previews.pop(fields.get("form", ""), None)
             pinned = _check(previewed, _hash(name, values), preview, fields.get("confirm", ""))
@@ -72,6 +75,12 @@ def _with_warning(preview: Preview, skipped: str) -> Preview:
         return preview
     warning = f"Unavailable, and neither counted here nor changed: broker group {skipped}."
     return replace(preview, effects=[warning, *preview.effects], basis=[warning, *preview.facts])
+
+
+def _with_generations(preview: Preview, generations: Mapping[str, tuple[int, int]]) -> Preview:
+    """Make a preview expire at a forced switch or a restore, which assign offsets again."""
+    facts = [f"{name} {times}" for name, times in sorted(generations.items()) if any(times)]
+    return replace(preview, basis=[*preview.facts, *facts])
 
 
 def _check(previewed: Previewed | None, request: bytes, now: Preview, confirm: str) -> Values:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dledger.client.cluster.session import ClientSession
-from dledger.codes import EXT_NO_FORWARD, RequestCode, ResponseCode
+from dledger.codes import EXT_GENERATIONS, EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import (
     BrokerResponseError,
     ChangeRefusedError,
@@ -20,6 +20,7 @@ from dledger.errors import (
     NotAdmittedError,
     RequestTimeoutError,
 )
+from dledger.group_origin import decode_generations
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.sites import (
     LEADERLESS_MIN_S,
@@ -83,6 +84,14 @@ class Sites:
 
     def __init__(self, session: ClientSession) -> None:
         self._session = session
+
+    async def generations(self) -> dict[str, tuple[int, int]]:
+        """Return when each broker group was last restored and last switched by force.
+
+        The times are in ms since the epoch, or 0. Offsets from before them may name other messages.
+        """
+        response = await self._session.request_nameserver(RequestCode.GET_BROKER_CLUSTER_INFO)
+        return decode_generations(response.ext.get(EXT_GENERATIONS))
 
     async def states(
         self, broker_name: str, addresses: Mapping[str, str]

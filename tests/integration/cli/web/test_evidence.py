@@ -88,6 +88,30 @@ def test_a_reset_does_only_what_was_previewed(cluster, admin, visitor):
     assert "already submitted" in visitor.open("/do/reset", confirmed)
 
 
+def test_a_preview_from_before_a_forced_switch_skips_no_new_message():
+    with (
+        LocalCluster(1, sites=["east", "west"]) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        served(cluster.nameserver) as address,
+    ):
+        send(cluster, "t", [b"kept"])
+        admin.reset_offsets("g", "t", "earliest")
+        cluster.wait_until_replicated()
+        cluster.partition(cluster.replicas(site="west"))
+        send(cluster, "t", [b"lost"] * 2)
+        visitor = Visitor(address)
+        visitor.open("/do/reset?group=g&topic=t")
+        assert "skips 3 unconsumed" in visitor.open("/do/reset", {"to": "latest", "preview": 1})
+        cluster.kill_site("east")
+        cluster.heal()
+        cluster.switch_site("west", force=True)
+        send(cluster, "t", [b"new"] * 3)
+        text = visitor.open("/do/reset", {"to": "latest"})
+        assert "changed since the preview" in text and "skips 4 unconsumed" in text
+        assert admin.committed("g", *admin.queues("t")) == 0
+        assert "were reset in 1 queue" in visitor.open("/do/reset", {"to": "latest"})
+
+
 def test_skipping_a_leased_message_repeats_no_other(cluster, visitor):
     ids = send(cluster, "leases", [b"%d" % number for number in range(30)])
     options = {"subscriptions": {"leases": "*"}, "nameserver": cluster.nameserver}
