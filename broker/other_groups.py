@@ -16,6 +16,7 @@ from dledger.remoting.broker_groups import key_values, remembered_groups, tombst
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
+from dledger.remoting.staggered_requests import ask_in_turn
 
 NAMESERVER_TIMEOUT_S: Final = 1.0
 LEADER_TIMEOUT_S: Final = 5.0
@@ -148,12 +149,14 @@ class OtherGroups:
         return response
 
     async def _leader(self, name: str) -> str:
-        for nameserver in self._context.config.nameservers:
-            with suppress(DLedgerError):
-                response = await self._request_nameserver(
-                    nameserver, RequestCode.GET_BROKER_CLUSTER_INFO
-                )
-                group = decode_cluster_info(response.body).brokers.get(name)
-                if group is not None and _LEADER_ID in group.addresses:
-                    return group.addresses[_LEADER_ID]
+        nameservers = self._context.config.nameservers
+        request = partial(self._request_nameserver, code=RequestCode.GET_BROKER_CLUSTER_INFO)
+        async with ask_in_turn(nameservers, request) as outcomes:
+            async for _, response in outcomes:
+                if isinstance(response, DLedgerError):
+                    continue
+                with suppress(DLedgerError):
+                    group = decode_cluster_info(response.body).brokers.get(name)
+                    if group is not None and _LEADER_ID in group.addresses:
+                        return group.addresses[_LEADER_ID]
         raise TargetUnavailableError(f"no nameserver knows a leader of broker group {name[:80]}")

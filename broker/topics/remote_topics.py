@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from dledger.codes import RequestCode, ResponseCode
@@ -14,6 +15,7 @@ from dledger.remoting.bodies.routes import BrokerData, TopicRouteData, decode_to
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.headers import QueryTopicConsumersHeader, to_ext
 from dledger.remoting.nameserver_headers import GetRouteHeader
+from dledger.remoting.staggered_requests import ask_in_turn
 
 logger = logging.getLogger(__name__)
 
@@ -30,24 +32,25 @@ async def topic_route(
     ext = to_ext(
         GetRouteHeader(topic=topic, accept_standard_json_only=True, own_addresses=own_addresses)
     )
-    for address in nameservers:
-        try:
-            response = await client.request(
-                address, RequestCode.GET_ROUTEINFO_BY_TOPIC, ext, timeout_s=RESPONSE_TIMEOUT_S
-            )
-            if response.code == ResponseCode.SUCCESS:
-                return decode_topic_route(response.body)
-            if response.code == ResponseCode.TOPIC_NOT_EXIST:
-                return None
-        except asyncio.CancelledError:
-            raise
-        except DLedgerError as error:
-            logger.debug(
-                ("cannot get a topic's route from a nameserver: nameserver=%s topic=%s reason=%s"),
-                address,
-                topic,
-                error,
-            )
+    code = RequestCode.GET_ROUTEINFO_BY_TOPIC
+    request = partial(client.request, code=code, ext=ext, timeout_s=RESPONSE_TIMEOUT_S)
+    async with ask_in_turn(nameservers, request) as outcomes:
+        async for address, response in outcomes:
+            try:
+                if isinstance(response, DLedgerError):
+                    raise response
+                if response.code == ResponseCode.SUCCESS:
+                    return decode_topic_route(response.body)
+                if response.code == ResponseCode.TOPIC_NOT_EXIST:
+                    return None
+            except DLedgerError as error:
+                logger.debug(
+                    "cannot get a topic's route from a nameserver: nameserver=%s topic=%s "
+                    "reason=%s",
+                    address,
+                    topic,
+                    error,
+                )
     return None
 
 

@@ -23,10 +23,13 @@ from dledger.net.dns import dns_timeout_reason
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
+from dledger.remoting.staggered_requests import ask_in_turn
 
 logger = logging.getLogger(__name__)
 
 _ROUNDS_MAX = 5
+_SILENCE_S = 0.5  # before the next one is asked too; enough to log in at a distant site
+_UNREACHABLE = (ConnectFailedError, ConnectionLostError, RequestTimeoutError)
 
 
 class Nameservers:
@@ -64,34 +67,31 @@ class Nameservers:
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
         refusal: DLedgerError | None = None
-        first = self._at  # concurrent requests change it
-        for attempt in range(_ROUNDS_MAX * len(self.addresses)):
+        order = self.addresses[self._at :] + self.addresses[: self._at]
+
+        async def request(address: str) -> Command:
+            return await self._remoting.request(address, code, ext, body)
+
+        for _ in range(_ROUNDS_MAX):
+            async with ask_in_turn(order, request, _SILENCE_S) as outcomes:
+                async for address, response in outcomes:
+                    if isinstance(response, _UNREACHABLE):
+                        failure = response
+                        continue
+                    if isinstance(response, DLedgerError):
+                        raise response
+                    self._record_reachable()
+                    if (reason := self._refusal(address, response)) is not None:
+                        refusal = reason
+                        continue
+                    self._at = self.addresses.index(address)
+                    if response.code != ResponseCode.SUCCESS:
+                        raise response_error(response, address)
+                    return response
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
             # always fail with a slow resolver.
-            if attempt >= len(self.addresses) and not any(map(dns_timeout_reason, self.addresses)):
+            if not any(map(dns_timeout_reason, self.addresses)):
                 break
-            address = self.addresses[(first + attempt) % len(self.addresses)]
-            try:
-                response = await self._remoting.request(address, code, ext, body)
-            except (ConnectFailedError, ConnectionLostError, RequestTimeoutError) as error:
-                failure = error
-                self._at = first + attempt + 1
-                continue
-            self._record_reachable()
-            if response.code == ResponseCode.SYSTEM_BUSY:
-                refusal = response_error(response, address)
-                self._at = first + attempt + 1
-                continue
-            if response.code != ResponseCode.SUCCESS:
-                raise response_error(response, address)
-            if outdated := self._outdated_groups(address, response):
-                refusal = ConnectFailedError(
-                    f"nameserver {address} has missed a forced switch or a restore of "
-                    f"{', '.join(outdated)}: start a nameserver that the current replicas reach"
-                )
-                self._at = first + attempt + 1
-                continue
-            return response
         if refusal is not None:
             raise refusal
         self._record_unreachable(failure)
@@ -120,6 +120,19 @@ class Nameservers:
             except ConnectFailedError as error:
                 failure = error
         self._record_unreachable(failure)
+
+    def _refusal(self, address: str, response: Command) -> DLedgerError | None:
+        """Return why another nameserver must be asked after this response, or None."""
+        if response.code == ResponseCode.SYSTEM_BUSY:
+            return response_error(response, address)
+        if response.code == ResponseCode.SUCCESS and (
+            outdated := self._outdated_groups(address, response)
+        ):
+            return ConnectFailedError(
+                f"nameserver {address} has missed a forced switch or a restore of "
+                f"{', '.join(outdated)}: start a nameserver that the current replicas reach"
+            )
+        return None
 
     def _outdated_groups(self, address: str, response: Command) -> list[str]:
         """Record a response's generations, and return the broker groups with a former one.

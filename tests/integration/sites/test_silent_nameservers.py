@@ -1,0 +1,58 @@
+"""The nameservers of a lost site, which come first in every list and refuse no connection."""
+
+import asyncio
+import socket
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+from kombu import Connection
+
+from broker.other_groups import OtherGroups
+from broker.topics.remote_topics import topic_route
+from dledger import Message, Producer
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
+from dledger.codes import RequestCode
+from dledger.remoting.client import RemotingClient
+from dledger.testing import LocalCluster
+
+SILENT_COUNT = 4
+
+
+@pytest.fixture(scope="module")
+def nameservers():
+    with LocalCluster(replicas=1) as cluster, ExitStack() as stack:
+        cluster.create_topic("t", queue_count=1)
+        silent = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(SILENT_COUNT)
+        ]
+        yield [*(f"127.0.0.1:{each.getsockname()[1]}" for each in silent), cluster.nameserver]
+
+
+def test_a_new_producer_sends(nameservers):
+    with Producer("p", nameserver=nameservers) as producer:
+        producer.send(Message("t", b"1"))
+
+
+def test_celery_connects(nameservers):
+    url = ";".join(f"dledger://{address}" for address in nameservers)
+    try:
+        with Connection(url, connect_timeout=4) as connection:  # Celery's default
+            connection.ensure_connection(max_retries=0)
+    finally:
+        CLUSTER_CLIENTS.close()
+
+
+@pytest.mark.parametrize("wanted", ["route", "leader"])
+async def test_a_broker_looks_up_another_before_its_own_client_gives_up(nameservers, wanted):
+    client = RemotingClient()
+    config = SimpleNamespace(nameservers=nameservers, broker_name="broker-b")
+    others = OtherGroups(SimpleNamespace(config=config), client)
+    try:
+        async with asyncio.timeout(3):
+            if wanted == "route":
+                assert await topic_route(client, nameservers, "t")
+            else:
+                assert await others.call("broker-a", RequestCode.GET_METADATA, None)
+    finally:
+        await client.close()
