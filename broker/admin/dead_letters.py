@@ -9,6 +9,7 @@ from broker.access.permissions import DELETE, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated import commands
+from broker.replicated.forced_switch import epoch_of_switch
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
@@ -37,6 +38,12 @@ class DeadLetterHandlers:
         if not 0 <= header.queue_id < topic.read_queue_count:
             raise InvalidParameterError(
                 f"invalid queueId {header.queue_id}: expected 0 to {topic.read_queue_count - 1}"
+            )
+        epoch = header.offset_epoch
+        if epoch is not None and epoch < epoch_of_switch(context.store.rows):
+            raise InvalidParameterError(
+                f"offset {header.offset} of {name} predates a forced switch, so it may cover newer "
+                "dead letters: list them again"
             )
         low, high = context.store.queue_bounds(topic.topic_id, header.queue_id)
         if not 0 <= header.offset <= high:

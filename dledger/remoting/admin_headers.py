@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
+from dledger.codes import EXT_OFFSET_EPOCH
 from dledger.model import TopicConfig
 from dledger.remoting.headers import CreateTopicHeader, Int32, Int64
 
@@ -106,6 +107,7 @@ class DeleteDeadLettersHeader(Struct, kw_only=True, rename="camel"):
     group: str
     queue_id: int
     offset: int
+    offset_epoch: Int64 | None = field(name=EXT_OFFSET_EPOCH, default=None)
 
 
 class ListTimersHeader(Struct, kw_only=True):

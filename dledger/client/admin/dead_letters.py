@@ -258,11 +258,16 @@ class DeadLetters:
     async def delete(self, queue: DeadLetterQueue, offset: int) -> None:
         """Delete the dead letters before `offset`, whether or not they were replayed.
 
+        Raises:
+            BrokerResponseError: `queue` was read before a forced switch. Nothing was deleted.
+
         Durability:
             On return, a majority has committed the deletion.
         """
         _, broker_name, queue_id = queue.queue
-        header = DeleteDeadLettersHeader(group=queue.group, queue_id=queue_id, offset=offset)
+        header = DeleteDeadLettersHeader(
+            group=queue.group, queue_id=queue_id, offset=offset, offset_epoch=queue.epoch
+        )
         await self._session.call_leader(broker_name, RequestCode.DELETE_DEAD_LETTERS, header)
 
     async def _broker_group_for(self, topic: str, preferred: str) -> str:

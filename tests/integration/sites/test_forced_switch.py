@@ -490,6 +490,22 @@ def test_a_replay_that_outlasts_a_forced_switch_leaves_its_dead_letters_waiting(
             assert letters.queues("g")[0].waiting == 1
 
 
+def test_a_deletion_that_was_prepared_before_a_forced_switch_deletes_no_new_dead_letter():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("%DLQ%g", queue_count=1)
+        cut_off_west(cluster)
+        send(cluster, range(2), "%DLQ%g")
+        with Admin(nameserver=cluster.nameserver) as admin:
+            letters = admin.dead_letters()
+            [earlier] = letters.queues("g")
+            lose_east(cluster)
+            send(cluster, range(2, 5), "%DLQ%g")
+            with pytest.raises(DLedgerError, match="predates a forced switch"):
+                letters.delete(earlier, earlier.offset_max)
+            letters.delete(*letters.queues("g"), 1)
+            assert letters.queues("g")[0].count == 2
+
+
 @pytest.mark.parametrize(("reset", "first"), [("never", 1), ("before", 4), ("after", 4)])
 def test_only_an_operators_reset_moves_a_consumer_forward(reset, first):
     with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
