@@ -12,6 +12,7 @@ one after another. The log has only a digest of an id that the producer gave.
 from __future__ import annotations
 
 import asyncio
+import base64
 import hashlib
 import json
 import logging
@@ -23,7 +24,9 @@ from typing import Final
 
 from broker.sites.lost_messages import LostMessage, LostMessages
 from dledger.codes import GROUP_TOPIC_PREFIXES
+from dledger.errors import RemoteProtocolError
 from dledger.message import ReceivedMessage
+from dledger.message.compression import BodyTooLargeError, decompress_body
 from dledger.message.json_format import message_to_json
 from dledger.runtime.private_files import make_folder, open_private
 from store.durable_io import sync_directory, sync_file
@@ -106,11 +109,24 @@ def _line(lost: LostMessage, now_ms: int) -> str:
     message = lost.message
     fields = message_to_json(message)
     fields["dedup_id"] = lost.dedup_id or _dedup_id(message)
+    if _is_too_large(message):  # `dledger produce` must not send these bytes as the body
+        fields.pop("body", None)
+        fields.pop("body_base64", None)
+        fields["compressed_body_base64"] = base64.b64encode(message.body).decode()
     if message.flag:
         fields["flag"] = message.flag
     if lost.due_ms > now_ms:
         fields["delay"] = (lost.due_ms - now_ms) / 1000
     return json.dumps(fields) + "\n"
+
+
+def _is_too_large(message: ReceivedMessage) -> bool:
+    """Return whether a body was left compressed because of its size, and not as a corrupt one."""
+    try:
+        decompress_body(message.body, message.sys_flag)
+    except RemoteProtocolError as error:
+        return isinstance(error, BodyTooLargeError)
+    return False
 
 
 def _dedup_id(message: ReceivedMessage) -> str:

@@ -22,6 +22,13 @@ _LZ4 = int(MessageFlag.COMPRESSION_LZ4)
 _ZSTD = int(MessageFlag.COMPRESSION_ZSTD)
 
 
+class BodyTooLargeError(RemoteProtocolError):
+    """A compressed body exceeds the limit. A client without that limit can read it."""
+
+    def __init__(self, bytes_max: int) -> None:
+        super().__init__(f"compressed message body exceeds {bytes_max} bytes when decompressed")
+
+
 def compress_body(body: bytes) -> tuple[bytes, int]:
     """Compress a body with zlib, the only codec that every client supports.
 
@@ -56,9 +63,7 @@ def decompress_body(
     except (zlib.error, RuntimeError, zstandard.ZstdError, EOFError) as exc:
         raise RemoteProtocolError(f"compressed message body is damaged: {exc}") from exc
     if len(result) > bytes_max:
-        raise RemoteProtocolError(
-            f"compressed message body exceeds {bytes_max} bytes when decompressed"
-        )
+        raise BodyTooLargeError(bytes_max)
     return result
 
 
@@ -81,9 +86,7 @@ def _from_lz4(body: bytes | memoryview, bytes_max: int) -> bytes:
 def _from_zstd(body: bytes | memoryview, bytes_max: int) -> bytes:
     size = zstandard.frame_content_size(body)
     if size > bytes_max:
-        raise RemoteProtocolError(
-            f"compressed message body exceeds {bytes_max} bytes when decompressed"
-        )
+        raise BodyTooLargeError(bytes_max)
     inflater = zstandard.ZstdDecompressor()
     if size >= 0:
         return inflater.decompress(body)
@@ -95,9 +98,7 @@ def _from_zstd(body: bytes | memoryview, bytes_max: int) -> bytes:
         while size <= bytes_max and (piece := reader.read(1 << 18)):
             size += len(piece)
     if size > bytes_max:
-        raise RemoteProtocolError(
-            f"compressed message body exceeds {bytes_max} bytes when decompressed"
-        )
+        raise BodyTooLargeError(bytes_max)
     whole = inflater.decompressobj()
     result = whole.decompress(body)
     if not whole.eof:

@@ -1,9 +1,11 @@
 """Forced switches: what is kept, what consumers do, and the return of the old site."""
 
 import asyncio
+import base64
 import json
 import subprocess
 import sys
+import zlib
 
 import pytest
 from kombu import Connection, Exchange, Queue
@@ -25,8 +27,9 @@ from dledger import (
     TransactionState,
 )
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import MessageFlag, RequestCode, ResponseCode
 from dledger.errors import ChangeRefusedError, DLedgerError
+from dledger.message.compression import DECOMPRESSED_BYTES_MAX
 from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger.remoting.bodies.dedup import AckAndSend, Output
 from dledger.remoting.bodies.migration import encode_body
@@ -362,6 +365,33 @@ def test_an_exported_message_that_fits_only_when_compressed_can_be_sent_again():
         command = ["produce", "t", path, "--format", "json", "--nameserver", cluster.nameserver]
         subprocess.run([sys.executable, "-m", "cli", *command], check=True)
         assert [message.body == body for message in read(cluster)] == [True]
+
+
+def test_a_body_that_is_too_large_to_decompress_is_not_sent_again_as_its_compressed_bytes():
+    packed = zlib.compress(bytes(DECOMPRESSED_BYTES_MAX + 1))
+
+    async def store(address):
+        client = TestClient(address)
+        try:
+            for body in (packed, b"7"):
+                await client.send("t", body, sys_flag=int(MessageFlag.COMPRESSED))
+        finally:
+            await client.close()
+
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        cut_off_west(cluster)
+        asyncio.run(store(cluster.address(cluster.leader())))
+        lose_east(cluster)
+        bring_back(cluster)
+        [path] = cluster.exported_files("t")
+        command = [sys.executable, "-m", "cli", "produce", "t", "--format", "json", "--keep-going"]
+        sent = subprocess.run(
+            [*command, "--nameserver", cluster.nameserver], input=path.read_bytes(), check=False
+        )
+        assert sent.returncode
+        assert [message.body for message in read(cluster)] == [b"7"]
+        assert base64.b64decode(exported(cluster)[0]["compressed_body_base64"]) == packed
 
 
 def test_a_routed_task_is_exported_only_from_its_exchange():
