@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -396,12 +397,22 @@ def _restore_all(
 
 def _running(settings: BrokerConfig) -> dict[str, dict[str, str]]:
     """Return the runtime information of the broker group's responding replicas, by ID."""
-    tables = {entry.id: probe.broker_runtime(entry.address) for entry in settings.replicas}
-    for table in list(tables.values()):  # the settings do not list replicas that were added later
-        for name, address in probe.member_addresses(table or {}).items():
-            if tables.get(name) is None:
-                tables[name] = probe.broker_runtime(address)
-    return {name: table for name, table in tables.items() if table is not None}
+    listed = {entry.id: entry.address for entry in settings.replicas}
+    running = _responding(listed)
+    unlisted = {  # added or moved since the settings were written
+        name: address
+        for table in running.values()
+        for name, address in probe.member_addresses(table).items()
+        if name not in running and address != listed.get(name)
+    }
+    return running | _responding(unlisted)
+
+
+def _responding(addresses: dict[str, str]) -> dict[str, dict[str, str]]:
+    """Ask replicas concurrently, since those of a lost site each take a timeout."""
+    with ThreadPoolExecutor() as pool:
+        tables = zip(addresses, pool.map(probe.broker_runtime, addresses.values()), strict=True)
+        return {name: table for name, table in tables if table is not None}
 
 
 def _leaders(running: dict[str, dict[str, str]]) -> list[dict[str, str]]:

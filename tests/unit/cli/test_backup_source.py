@@ -57,6 +57,20 @@ def test_an_earlier_backup_is_continued_from_the_same_replica(running):
     assert source("b") == "a"  # the backup then reports that it cannot continue
 
 
+def test_a_silent_replica_is_asked_once(running, monkeypatch):
+    del running["c"]
+    for table in running.values():
+        table["raftMembers"] = "a=a;b=b;c=c;added=d"
+    asked = []
+    monkeypatch.setattr(
+        backup.probe,
+        "broker_runtime",
+        lambda address: asked.append(address) or running.get(address),
+    )
+    assert source("") == "a"
+    assert sorted(asked) == ["a", "b", "c", "d"]
+
+
 def test_a_backup_requires_a_leader(running):
     del running["a"]
     with pytest.raises(CommandError, match="no leader"):
