@@ -14,6 +14,7 @@ import logging
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker.cluster.plan import ClusterPlan
@@ -33,6 +34,7 @@ from dledger.errors import (
 from dledger.remoting.bodies.routes import decode_cluster_info
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.error_responses import response_error
+from dledger.remoting.staggered_requests import ask_in_turn
 from dledger.runtime.lifecycle import start_task
 from dledger.tls.config import client_tls
 
@@ -52,6 +54,7 @@ SAMPLE_EVERY_S: Final = 30.0
 FRESH_S: Final = 10.0
 FIRST_POLL_TIMEOUT_S: Final = 8.0
 REQUEST_TIMEOUT_S: Final = 3.0
+_NAMESERVER_SILENCE_S: Final = 0.5  # before the next one is asked too
 RECHECK_S: Final = 4.0
 
 
@@ -145,7 +148,8 @@ class ClusterPoller:
             NotAdmittedError: The user is unknown or disabled, or the secret is wrong.
             DLedgerError: No broker was reachable.
         """
-        response = await self._request_any(self._cluster.nameservers, Code.GET_BROKER_CLUSTER_INFO)
+        nameservers, code = self._cluster.nameservers, Code.GET_BROKER_CLUSTER_INFO
+        response = await self._request_any(nameservers, code, _NAMESERVER_SILENCE_S)
         groups = decode_cluster_info(response.body).brokers.values()
         # Try leaders (id 0) first: a follower may not have applied the latest user change.
         replicas = sorted(pair for group in groups for pair in group.addresses.items())
@@ -174,8 +178,12 @@ class ClusterPoller:
                 self._recheck_at_s = loop.time() + RECHECK_S
         return self._is_revoked
 
-    async def _request_any(self, addresses: Sequence[str], code: Code) -> Command:
+    async def _request_any(
+        self, addresses: Sequence[str], code: Code, silence_s: float = TIMEOUT_S
+    ) -> Command:
         """Send a request that needs no permission to each address; return the first success.
+
+        The next address is asked after a failure, or after `silence_s` without a response.
 
         Raises:
             NotAdmittedError: A server refused the user before any succeeded.
@@ -184,19 +192,19 @@ class ClusterPoller:
         failure: DLedgerError = ConnectFailedError(
             "cannot verify the login: no broker is registered"
         )
-        for address in addresses:
-            try:
-                response = await self._remoting.request(address, code, timeout_s=TIMEOUT_S)
-            except NotAdmittedError:
-                raise
-            except DLedgerError as error:
-                failure = error
-                continue
-            if response.code == ResponseCode.SUCCESS:
-                return response
-            failure = response_error(response, address)
-            if isinstance(failure, NotPermittedError):
-                raise NotAdmittedError(failure.remark)
+        request = partial(self._remoting.request, code=code, timeout_s=TIMEOUT_S)
+        async with ask_in_turn(addresses, request, silence_s) as outcomes:
+            async for address, response in outcomes:
+                if isinstance(response, NotAdmittedError):
+                    raise response
+                if isinstance(response, DLedgerError):
+                    failure = response
+                    continue
+                if response.code == ResponseCode.SUCCESS:
+                    return response
+                failure = response_error(response, address)
+                if isinstance(failure, NotPermittedError):
+                    raise NotAdmittedError(failure.remark)
         raise failure
 
     async def overview(self) -> Overview:

@@ -10,6 +10,7 @@ from kombu import Connection
 
 from broker.other_groups import OtherGroups
 from broker.topics.remote_topics import topic_route
+from cli.web.cluster_poller import RECHECK_S, Cluster, ClusterPoller
 from dledger import Message, Producer
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import RequestCode
@@ -41,6 +42,15 @@ def test_celery_connects(nameservers):
             connection.ensure_connection(max_retries=0)
     finally:
         CLUSTER_CLIENTS.close()
+
+
+async def test_the_console_checks_a_login_before_the_next_check_is_due(nameservers):
+    poller = ClusterPoller(Cluster(nameservers=nameservers))
+    try:
+        async with asyncio.timeout(RECHECK_S):
+            await poller.authenticate()
+    finally:
+        await poller.close()
 
 
 @pytest.mark.parametrize("wanted", ["route", "leader"])
