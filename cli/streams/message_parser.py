@@ -30,8 +30,17 @@ _IGNORED_FIELDS: Final = frozenset(
         "reconsume_times",
     }
 )
-# A copy keeps its shard key and priority.
-_DROPPED_PROPERTIES: Final = RESERVED_PROPERTIES - {Property.SHARDING_KEY, Property.PRIORITY}
+# A copy keeps the system properties that its producer chose, apart from its id and its delay.
+_DROPPED_PROPERTIES: Final = RESERVED_PROPERTIES - {
+    Property.SHARDING_KEY,
+    Property.PRIORITY,
+    Property.CORRELATION_ID,
+    Property.REPLY_TO_CLIENT,
+    Property.TTL,
+    Property.INSTANCE_ID,
+    Property.TRACE_CONTEXT,
+    Property.BUYER_ID,
+}
 _CONTENT: Final = frozenset(
     {
         "body",

@@ -62,6 +62,7 @@ class Property:
     TTL = "TTL"
     CRC32 = "__CRC32#"
     TRACE_CONTEXT = "TRACE_CONTEXT"
+    BUYER_ID = "BUYER_ID"
     # dledger extension: the user who opened a transaction. Set only on the half message.
     OPENER = "dlOpener"
     # dledger extension: when the requester stops waiting, by the broker's clock. Set on a reply.
@@ -77,7 +78,6 @@ RESERVED_PROPERTIES = frozenset(
     value for name, value in vars(Property).items() if not name.startswith("_")
 ) | {
     "EXTEND_UNIQ_INFO",
-    "BUYER_ID",
     "TRANSFER_FLAG",
     "CORRECTION_FLAG",
     "MQ2_FLAG",

@@ -51,6 +51,7 @@ _SETTABLE = frozenset(
         Property.TTL,
         Property.INSTANCE_ID,
         Property.TRACE_CONTEXT,
+        Property.BUYER_ID,
     }
 )
 _FORBIDDEN = RESERVED_PROPERTIES - _SETTABLE

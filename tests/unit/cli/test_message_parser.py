@@ -33,6 +33,12 @@ def test_json_output_of_consume_round_trips():
     assert JSON.read(json_line(came)).message.body == came.body
 
 
+@pytest.mark.parametrize("name", ["CORRELATION_ID", "TRACE_CONTEXT", "BUYER_ID"])
+def test_a_copy_keeps_the_system_properties_that_its_producer_chose(name):
+    came = ReceivedMessage(topic="old", body=b"", properties={name: "7", "MIN_OFFSET": "0"})
+    assert JSON.read(json_line(came)).message.properties == {name: "7"}
+
+
 def test_json_fields_are_merged_with_command_options():
     line = json.dumps(
         {"body": "x", "shard_key": "s", "delay": 1.5, "keys": ["a"], "properties": {"p": "1"}}
