@@ -41,6 +41,7 @@ from broker.send.encoding import Origin
 from broker.task_health import FATAL_ERRORS
 from broker.tasks import await_callback
 from broker.topics.consumption import admit_oldest_output
+from dledger.access.audit import EXT_OPERATION_MESSAGE
 from dledger.codes import RETRY_PREFIX, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.dedup import check_dedup_id
@@ -192,9 +193,13 @@ class AckAndSendHandlers:
 
         Durability: committed on a majority before the response.
         """
-        number = decode_body(command.body, int)
+        number, named = decode_body(command.body, int), command.ext.get(EXT_OPERATION_MESSAGE)
         await self._context.raft.read_barrier()
-        if is_dropped := await self._forwarder.drop(number):
+        is_same = not named or any(  # a forced switch assigns numbers again
+            each.number == number and named in each.unique_keys
+            for each in self._forwarder.blocked()
+        )
+        if is_dropped := is_same and await self._forwarder.drop(number):
             self._context.audit(command, f"dropped the blocked outputs with number {number}")
         connection.reply(command, body=encode_body(is_dropped))
 

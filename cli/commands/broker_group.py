@@ -325,7 +325,9 @@ def drop_outputs(
         raise typer.Abort
     is_dropped = run_admin(
         nameserver,
-        lambda admin: admin.migration().drop_blocked_outputs(group, number),
+        lambda admin: admin.migration().drop_blocked_outputs(
+            group, number, blocked.unique_keys[-1]
+        ),
         changes=True,
         needs=(),
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeVar
 
+from dledger.access.audit import EXT_OPERATION_MESSAGE
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
@@ -31,6 +32,7 @@ from dledger.remoting.bodies.migration import (
 )
 from dledger.remoting.bodies.pop import BindingChange, RequestMode, encode_request_mode
 from dledger.remoting.broker_groups import key_values, remembered_groups
+from dledger.remoting.commands import Ext
 from dledger.remoting.headers import HoldCommitsHeader, to_ext
 from dledger.remoting.nameserver_headers import DeleteKvConfigHeader, WritePermissionHeader
 from dledger.teams import Team, TeamChange
@@ -130,9 +132,15 @@ class Migration:
         """Return the outputs of ack-and-send that a broker group fails to forward to others."""
         return await self._call(broker_name, Code.GET_BLOCKED_OUTPUTS, None, list[BlockedOutputs])
 
-    async def drop_blocked_outputs(self, broker_name: str, number: int) -> bool:
-        """Delete one entry of `blocked_outputs` for good; return False if it is no longer one."""
-        return await self._call(broker_name, Code.DROP_BLOCKED_OUTPUTS, number, bool)
+    async def drop_blocked_outputs(
+        self, broker_name: str, number: int, unique_key: str = ""
+    ) -> bool:
+        """Delete one entry of `blocked_outputs` for good; return False if it is no longer one.
+
+        Pass the last of its `unique_keys`, because a forced switch assigns its number again.
+        """
+        ext = {EXT_OPERATION_MESSAGE: unique_key} if unique_key else None
+        return await self._call(broker_name, Code.DROP_BLOCKED_OUTPUTS, number, bool, ext)
 
     async def set_routed(self, broker_name: str, is_routed: bool) -> None:
         """Make all nameservers include a broker group in producers' routes, or leave it out."""
@@ -203,9 +211,11 @@ class Migration:
         found = await self._key_values(ORDER_TOPIC_NAMESPACE)
         return {topic: parse_order(text) for topic, text in found.items()}
 
-    async def _call(self, broker_name: str, code: Code, body: object, result: type[T]) -> T:
+    async def _call(
+        self, broker_name: str, code: Code, body: object, result: type[T], ext: Ext = None
+    ) -> T:
         response = await self._session.call_leader(
-            broker_name, code, None, encode_body(body), timeout_s=TIMEOUT_S
+            broker_name, code, ext, encode_body(body), timeout_s=TIMEOUT_S
         )
         return decode_body(response.body, result)
 
