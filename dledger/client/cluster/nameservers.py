@@ -18,7 +18,7 @@ from dledger.errors import (
     DLedgerError,
     RequestTimeoutError,
 )
-from dledger.group_origin import decode_generations
+from dledger.group_origin import decode_generations, encode_generations
 from dledger.net.dns import dns_timeout_reason
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
@@ -29,6 +29,8 @@ logger = logging.getLogger(__name__)
 
 _ROUNDS_MAX = 5
 _SILENCE_S = 0.5  # before the next one is asked too; enough to log in at a distant site
+_LISTS_GROUPS = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
+_NO_GROUPS = encode_generations({})
 _UNREACHABLE = (ConnectFailedError, ConnectionLostError, RequestTimeoutError)
 
 
@@ -84,9 +86,11 @@ class Nameservers:
                     if (reason := self._refusal(address, response)) is not None:
                         refusal = reason
                         continue
-                    self._at = self.addresses.index(address)
                     if response.code != ResponseCode.SUCCESS:
                         raise response_error(response, address)
+                    # One without registrations must not replace one that was only slow.
+                    if code in _LISTS_GROUPS and response.ext.get(EXT_GENERATIONS) != _NO_GROUPS:
+                        self._at = self.addresses.index(address)
                     return response
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
             # always fail with a slow resolver.

@@ -2,8 +2,9 @@
 
 import asyncio
 import socket
-from contextlib import ExitStack
+from contextlib import ExitStack, asynccontextmanager, suppress
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from kombu import Connection
@@ -11,11 +12,13 @@ from kombu import Connection
 from broker.other_groups import OtherGroups
 from broker.topics.remote_topics import topic_route
 from cli.web.cluster_poller import RECHECK_S, Cluster, ClusterPoller
-from dledger import Message, Producer
+from dledger import AsyncAdmin, Message, Producer
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import RequestCode
+from dledger.errors import RouteNotFoundError
 from dledger.remoting.client import RemotingClient
 from dledger.testing import LocalCluster
+from nameserver.server import NameserverConfig, NameserverServer
 
 SILENT_COUNT = 4
 
@@ -28,6 +31,16 @@ def nameservers():
             stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(SILENT_COUNT)
         ]
         yield [*(f"127.0.0.1:{each.getsockname()[1]}" for each in silent), cluster.nameserver]
+
+
+@asynccontextmanager
+async def empty_nameserver():
+    server = NameserverServer(NameserverConfig(port=0))
+    await server.start()
+    try:
+        yield f"127.0.0.1:{server.port}"
+    finally:
+        await server.stop()
 
 
 def test_a_new_producer_sends(nameservers):
@@ -66,3 +79,22 @@ async def test_a_broker_looks_up_another_before_its_own_client_gives_up(nameserv
                 assert await others.call("broker-a", RequestCode.GET_METADATA, None)
     finally:
         await client.close()
+
+
+@pytest.mark.parametrize("wanted", ["route", "cluster", "topics"])
+async def test_a_client_returns_from_a_nameserver_without_registrations(nameservers, wanted):
+    """The nameservers of a site that is being added have none until the replicas restart."""
+    async with (
+        empty_nameserver() as empty,
+        AsyncAdmin(nameserver=[nameservers[-1], empty]) as admin,
+    ):
+        request = RemotingClient.request
+
+        async def paused(client, address, *arguments, **options):
+            if address != empty:
+                await asyncio.Event().wait()
+            return await request(client, address, *arguments, **options)
+
+        with mock.patch.object(RemotingClient, "request", paused), suppress(RouteNotFoundError):
+            await (admin.queues("t") if wanted == "route" else getattr(admin, wanted)())
+        assert await admin.queues("t")
