@@ -24,6 +24,7 @@ from cli.runner import run_admin
 from dledger.errors import DLedgerError
 
 if TYPE_CHECKING:
+    from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.sites import SwitchResult
 
 app = typer.Typer(
@@ -170,9 +171,20 @@ def trust_offsets(
     returns later with its former offsets can skip messages.
     """
     question = "Are all consumers back? One that returns later can skip messages."
+    generations = run_admin(nameserver, lambda admin: admin.sites().generations(), needs=())
     if not yes and not confirm(question, needs_answer=True):
         raise typer.Abort
-    changed = run_admin(nameserver, lambda admin: admin.sites().trust_offsets(), changes=True)
+
+    async def trust(admin: AsyncAdmin) -> list[str]:
+        now = await admin.sites().generations()
+        if any(now.get(name, times) != times for name, times in generations.items()):
+            raise CommandError(
+                "nothing was done: a forced switch or a restore has happened since the question; "
+                "wait for the consumers, and run the command again"
+            )
+        return await admin.sites().trust_offsets()
+
+    changed = run_admin(nameserver, trust, changes=True)
     if json_output:
         print_json({"groups": changed})
     elif changed:

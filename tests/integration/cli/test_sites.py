@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from cli.main import run
 from dledger import Message, Producer
 from dledger.config import render_toml
 from dledger.testing import LocalCluster
@@ -86,6 +87,23 @@ def test_planned_and_forced_switch_need_no_nameserver(
     trusted = as_json("site", "trust-offsets", "--yes", nameserver=pairs.nameserver)
     assert trusted == {"groups": ["broker-a"]}
     assert doubts() == []
+
+
+def test_a_confirmation_from_before_a_forced_switch_trusts_no_offsets(monkeypatch, capsys) -> None:
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+
+        def confirm_after_a_switch(*_arguments, **_options) -> bool:
+            cluster.wait_until_replicated()
+            cluster.kill_site("east")
+            cluster.switch_site("west", force=True)
+            return True
+
+        monkeypatch.setattr("cli.commands.site.confirm", confirm_after_a_switch)
+        command = ["site", "trust-offsets", "--nameserver", cluster.nameserver]
+        assert run(command) != 0
+        assert "since the question" in capsys.readouterr().err
+        assert run([*command, "--yes"]) == 0
+        assert "trusted again in broker-a" in capsys.readouterr().out
 
 
 def test_status_and_doctor_follow_the_standbys(
