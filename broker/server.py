@@ -46,7 +46,12 @@ from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.teams import read_teams
 from broker.runtime.statistics import Counters
 from broker.sites.export import stamp_of
-from broker.sites.rejoin import export_lost, readmission, warn_of_missing_export
+from broker.sites.rejoin import (
+    export_further_loss,
+    export_lost,
+    readmission,
+    warn_of_missing_export,
+)
 from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.time_skipping import TimeSkipper
@@ -424,6 +429,9 @@ class Broker:
                 stack.callback(stores.close, clean=False)
                 await export_lost(config, stores, superseded, self._clock.wall_ms())
                 joining = await readmission(config, superseded, client)
+                await export_further_loss(
+                    config, stores, superseded, joining, self._clock.wall_ms()
+                )
                 begin_rejoining(config.data_directory, joining)
         finally:
             await client.close()

@@ -16,7 +16,7 @@ from broker.config import BrokerConfig
 from broker.disk.join_marker import Joining
 from broker.disk.stores import Stores
 from broker.sites.export import export, export_directory
-from broker.sites.lost_messages import LostMessages
+from broker.sites.lost_messages import LostMessages, first_lost_index
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import CorruptRecordError, DLedgerError, ReplicaRemovedError
 from dledger.raft.membership import HOW_TO_REBUILD, Superseded
@@ -72,6 +72,20 @@ async def export_lost(
             lost.first_index,
             log.first_index - 1,
         )
+
+
+async def export_further_loss(
+    config: BrokerConfig, stores: Stores, superseded: Superseded, joining: Joining, now_ms: int
+) -> None:
+    """Export again if a later forced switch has kept less than the one that this replica knows.
+
+    Raises:
+        StoreError: As for `export_lost`.
+    """
+    latest = superseded._replace(successor=joining.configuration.origin or superseded.successor)
+    log = stores.log
+    if first_lost_index(log, latest.switches) < first_lost_index(log, superseded.switches):
+        await export_lost(config, stores, latest, now_ms)
 
 
 def warn_of_missing_export() -> None:

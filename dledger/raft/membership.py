@@ -623,14 +623,24 @@ class Superseded(NamedTuple):
     Attributes:
         incarnation: The replica's incarnation.
         configuration: Its latest configuration.
-        switched_ms: The time of the latest forced switch that it has learned of.
-        switches: The switches at which its log parts from that of the new generation.
+        origin: The origin of its log.
+        successor: The origin of the generation that has superseded it.
     """
 
     incarnation: int
     configuration: Configuration
-    switched_ms: int
-    switches: list[ForcedSwitch]
+    origin: GroupOrigin
+    successor: GroupOrigin
+
+    @property
+    def switched_ms(self) -> int:
+        """The time of the latest forced switch that it has learned of."""
+        return self.successor.switched_ms
+
+    @property
+    def switches(self) -> list[ForcedSwitch]:
+        """The switches at which its log parts from that of the new generation."""
+        return self.successor.switches_apart(self.origin)
 
 
 def stored_supersession(data: bytes) -> Superseded | None:
@@ -638,9 +648,8 @@ def stored_supersession(data: bytes) -> Superseded | None:
     stored = _decode(data)
     if stored.successor is None:
         return None
-    switches = stored.successor.switches_apart(stored.origin or GroupOrigin())
-    configuration = stored_configuration(data)
-    return Superseded(stored.incarnation, configuration, stored.successor.switched_ms, switches)
+    origin = stored.origin or GroupOrigin()
+    return Superseded(stored.incarnation, stored_configuration(data), origin, stored.successor)
 
 
 def pending_indexes(data: bytes) -> list[int]:

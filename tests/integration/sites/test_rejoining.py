@@ -1,4 +1,4 @@
-"""The return of a former voter whose requests are delayed, or whose log is damaged."""
+"""The return of a former voter whose requests are delayed, whose log is damaged, or that waits."""
 
 import asyncio
 
@@ -10,8 +10,9 @@ from dledger.errors import DLedgerError
 from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.bodies.sites import RejoinReplica
 from dledger.testing import LocalCluster
-from tests.integration.sites.test_forced_switch import cut_off_west, lose_east
+from tests.integration.sites.test_forced_switch import cut_off_west, exported, lose_east, send
 from tests.support.brokers import TestClient
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture
@@ -60,3 +61,29 @@ def test_a_damaged_replica_that_missed_the_switch_stops_instead_of_waiting(clust
         cluster.restart("broker-a-0")
     assert "this replica exports nothing" in caplog.text
     assert not cluster.exported_files("t")
+
+
+def test_a_waiting_replica_exports_what_a_second_switch_has_lost():
+    with LocalCluster(replicas=1, sites=["east", "west", "south"]) as cluster:
+
+        def last_index(name):
+            with Admin(nameserver=cluster.nameserver) as admin:
+                return admin.broker_runtime_info(cluster.address(name))["durableIndex"]
+
+        cluster.create_topic("t", queue_count=1)
+        cluster.wait_until_replicated()
+        cluster.kill_site("south")
+        send(cluster, [0])
+        wait_until(lambda: last_index("broker-a-1") == last_index("broker-a-0"))
+        cluster.partition(["broker-a-1"])
+        send(cluster, [1])
+        lose_east(cluster)
+        cluster.kill_site("west")
+        cluster.restart("broker-a-0")
+        wait_until(lambda: exported(cluster))
+        assert [line["body"] for line in exported(cluster)] == ["1"]
+
+        cluster.restart("broker-a-2")
+        cluster.switch_site("south", force=True)
+        wait_until(lambda: list(cluster._home.path.glob("broker-a-0/old-*")))
+        assert [line["body"] for line in exported(cluster)] == ["0", "1"]
