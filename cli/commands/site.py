@@ -177,10 +177,11 @@ def trust_offsets(
 
     async def trust(admin: AsyncAdmin) -> list[str]:
         now = await admin.sites().generations()
-        if any(now.get(name, times) != times for name, times in generations.items()):
+        # A broker group whose voters were lost at the time of the question was not listed.
+        if any(generations.get(name, (0, 0)) != times for name, times in now.items()):
             raise CommandError(
-                "nothing was done: a forced switch or a restore has happened since the question; "
-                "wait for the consumers, and run the command again"
+                "nothing was done: a broker group has been switched by force, restored or started "
+                "since the question; wait for the consumers, and run the command again"
             )
         return await admin.sites().trust_offsets()
 

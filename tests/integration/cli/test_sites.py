@@ -89,11 +89,16 @@ def test_planned_and_forced_switch_need_no_nameserver(
     assert doubts() == []
 
 
-def test_a_confirmation_from_before_a_forced_switch_trusts_no_offsets(monkeypatch, capsys) -> None:
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_confirmation_from_before_a_forced_switch_trusts_no_offsets(
+    is_lost, monkeypatch, capsys
+) -> None:
     with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.wait_until_replicated()
+        if is_lost:
+            cluster.kill_site("east")
 
         def confirm_after_a_switch(*_arguments, **_options) -> bool:
-            cluster.wait_until_replicated()
             cluster.kill_site("east")
             cluster.switch_site("west", force=True)
             return True
