@@ -118,6 +118,14 @@ def describe_force(
     is_followed = any(state.leader_address for state in current)
     if is_followed and any(state.origin.switched_ms == newest for state in leaders):
         yield f"{name} has a leader: force is used only if it loses that leader during the switch"
+        absent = [each.id for each in leaders[0].configuration.members if each.id not in active]
+        if absent and states.keys().isdisjoint(absent):
+            yield (
+                f"warning: none of {', '.join(absent)} responds. If an earlier switch was forced "
+                "to them without that leader, they take over again when they return, and this "
+                "command does not prevent it: see "
+                "docs/operations/sites.md#if-the-new-site-is-lost-too"
+            )
         return
     survivors = choose_survivors(own)
     if not survivors:

@@ -191,6 +191,24 @@ def test_a_joining_replica_takes_the_current_role_of_its_site() -> None:
     assert roles == {"e1": True, "e2": True, "w1": False, "w2": False, "x1": True}
 
 
+def test_force_warns_that_it_does_not_fence_a_silent_site_if_there_is_a_leader() -> None:
+    leader = ReplicaState(
+        broker_name="g",
+        replica_id="e1",
+        configuration=describe(group_of("e1").with_learner("w1", "w:1", "w:2", is_standby=True)),
+        origin=GroupOrigin(),
+        position=LogPosition(1, 5, 5),
+        is_serving=True,
+        leader_address="e:1",
+        leaderless_s=0.0,
+    )
+    _, warning = describe_force("g", ["e1"], {"e1": leader})
+    assert "none of w1 responds" in warning
+    standby = msgspec.structs.replace(leader, replica_id="w1", is_serving=False)
+    [line] = describe_force("g", ["e1"], {"e1": leader, "w1": standby})
+    assert "has a leader" in line
+
+
 def test_force_warns_of_a_former_leader_and_of_a_minority() -> None:
     standby = ReplicaState(
         broker_name="g",
