@@ -124,10 +124,15 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         return is_known and self.switched_ms > own.switched_ms and not self.conflict(own)
 
     def switches_apart(self, earlier: GroupOrigin) -> list[ForcedSwitch]:
-        """Return the forced switches that only one of two origins has. Their logs part there."""
+        """Return the forced switches that only one of two origins has. Their logs part there.
+
+        If the earlier one may have missed a forgotten switch, that counts as having kept nothing.
+        """
         dropped_ms = self.switches[0].at_ms if len(self.switches) == SWITCHES_MAX else 0
-        apart = {*self.switches} ^ {*earlier.switches}
-        return sorted((it for it in apart if it.at_ms >= dropped_ms), key=lambda it: it.at_ms)
+        apart = {it for it in {*self.switches} ^ {*earlier.switches} if it.at_ms >= dropped_ms}
+        if earlier.switched_ms < dropped_ms:
+            apart.add(ForcedSwitch(0, LogPosition(0, 0, 0), 0, ()))
+        return sorted(apart, key=lambda it: it.at_ms)
 
     def for_new_directory(self, incarnation: int, directory_id: str) -> GroupOrigin:
         """Return the origin to store at a replica's first start."""

@@ -68,6 +68,14 @@ def test_a_forgotten_switch_does_not_count_as_a_difference():
         assert [each.at_ms for each in origin.switches_apart(before)] == [at_ms]
 
 
+def test_a_replica_that_may_have_missed_a_forgotten_switch_cannot_follow():
+    origin = switched(GroupOrigin(), 1, LogPosition(1, 5, 5))
+    for at_ms in range(2, SWITCHES_MAX + 2):
+        origin = switched(origin, at_ms)
+    lost = LogPosition(1, 6, 6)
+    assert not all(each.kept.covers(lost) for each in origin.switches_apart(GroupOrigin()))
+
+
 def test_the_largest_origin_fits_into_a_hello_and_a_refusal():
     directories = tuple(f"{number:016x}" for number in range(MEMBERS_MAX))
     origin = GroupOrigin("f" * 16, dict(enumerate(directories)), 1 << 42, 1 << 31)
