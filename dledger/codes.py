@@ -352,6 +352,7 @@ EXT_CLAIM = "dlClaim"  # a push consumer queries an offset because it now owns t
 EXT_OFFSET_EPOCH = "dlOffsetEpoch"
 EXT_OWN_START = "dlOwnStart"
 EXT_ORIGIN = "dlOrigin"  # a broker group's origin, in a registration and in its refusal
+EXT_NO_BROKERS = "dlNoBrokers"  # in a nameserver's response: no broker is registered with it
 EXT_GENERATIONS = "dlGenerations"  # in a nameserver's response: those of the listed broker groups
 EXT_WALL_MS = "dlWallMs"
 EXT_LINGER_MS = "dlPatienceMs"

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dledger.clock import Clock
 from dledger.codes import (
     EXT_GENERATIONS,
+    EXT_NO_BROKERS,
     EXT_ORIGIN,
     EXT_RETIRED,
     LANGUAGE,
@@ -62,6 +63,11 @@ from nameserver.route_table import RouteTable, address_is_valid
 
 logger = logging.getLogger(__name__)
 
+_LOOKUPS = (
+    RequestCode.GET_ROUTEINFO_BY_TOPIC,
+    RequestCode.GET_BROKER_CLUSTER_INFO,
+    RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
+)
 NAME_LENGTH_MAX = 255
 
 
@@ -220,10 +226,20 @@ class NameserverHandlers:
                 command, ResponseCode.SYSTEM_ERROR, {EXT_ORIGIN: error.origin}, str(error)
             )
             return
+        except TopicNotFoundError as error:
+            connection.reply_error(command, error, self._emptiness(command))
+            return
         except DLedgerError as error:
             connection.reply_error(command, error)
             return
+        if emptiness := self._emptiness(command):
+            ext = {**(ext or {}), **emptiness}
         connection.reply(command, ResponseCode.SUCCESS, ext=ext, body=body)
+
+    def _emptiness(self, command: Command) -> dict[str, object]:
+        """Return the field that makes dledger's clients prefer a nameserver with registrations."""
+        is_lookup = command.code in _LOOKUPS and command.language == LANGUAGE
+        return {EXT_NO_BROKERS: "1"} if is_lookup and self._routes.is_empty else {}
 
     def connection_lost(self, connection: Connection) -> None:
         """Remove the replicas that were registered on a closed connection."""

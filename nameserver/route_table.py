@@ -199,6 +199,11 @@ class RouteTable:
         """Return all broker groups, sorted by name. See `route` for `own_addresses`."""
         return [group.view(own_addresses=own_addresses) for group in self._sorted()]
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether no broker group is registered."""
+        return not self._groups
+
     def group(self, broker_name: str) -> GroupRoute | None:
         """Return a broker group, or `None`."""
         group = self._groups.get(broker_name)

@@ -11,14 +11,14 @@ import logging
 from collections.abc import Callable, Sequence
 
 from dledger.client.cluster.fan_out import fan_out
-from dledger.codes import EXT_GENERATIONS, RequestCode, ResponseCode
+from dledger.codes import EXT_GENERATIONS, EXT_NO_BROKERS, RequestCode, ResponseCode
 from dledger.errors import (
     ConnectFailedError,
     ConnectionLostError,
     DLedgerError,
     RequestTimeoutError,
 )
-from dledger.group_origin import decode_generations, encode_generations
+from dledger.group_origin import decode_generations
 from dledger.net.dns import dns_timeout_reason
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
@@ -29,8 +29,6 @@ logger = logging.getLogger(__name__)
 
 _ROUNDS_MAX = 5
 _SILENCE_S = 0.5  # before the next one is asked too; enough to log in at a distant site
-_LISTS_GROUPS = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
-_NO_GROUPS = encode_generations({})
 _UNREACHABLE = (ConnectFailedError, ConnectionLostError, RequestTimeoutError)
 
 
@@ -62,6 +60,8 @@ class Nameservers:
     async def request_any(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> Command:
         """Send a request to a nameserver, trying the next if it is unreachable, busy or outdated.
 
+        The response of one without registered brokers counts only if there is no other.
+
         Raises:
             BrokerResponseError: The nameserver responded with an error.
             ConnectFailedError, ConnectionLostError, RequestTimeoutError: No nameserver responded,
@@ -69,6 +69,7 @@ class Nameservers:
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
         refusal: DLedgerError | None = None
+        empty: tuple[str, Command] | None = None
         order = self.addresses[self._at :] + self.addresses[: self._at]
 
         async def request(address: str) -> Command:
@@ -86,12 +87,13 @@ class Nameservers:
                     if (reason := self._refusal(address, response)) is not None:
                         refusal = reason
                         continue
-                    if response.code != ResponseCode.SUCCESS:
-                        raise response_error(response, address)
-                    # One without registrations must not replace one that was only slow.
-                    if code in _LISTS_GROUPS and response.ext.get(EXT_GENERATIONS) != _NO_GROUPS:
-                        self._at = self.addresses.index(address)
-                    return response
+                    if EXT_NO_BROKERS in response.ext:
+                        empty = address, response
+                        continue
+                    self._at = self.addresses.index(address)
+                    return _checked(address, response)
+            if empty is not None:
+                return _checked(*empty)
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
             # always fail with a slow resolver.
             if not any(map(dns_timeout_reason, self.addresses)):
@@ -171,3 +173,9 @@ class Nameservers:
                 " ".join(self.addresses),
                 error,
             )
+
+
+def _checked(address: str, response: Command) -> Command:
+    if response.code != ResponseCode.SUCCESS:
+        raise response_error(response, address)
+    return response

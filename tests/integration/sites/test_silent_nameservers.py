@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from contextlib import ExitStack, asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager
 from types import SimpleNamespace
 from unittest import mock
 
@@ -82,19 +82,36 @@ async def test_a_broker_looks_up_another_before_its_own_client_gives_up(nameserv
 
 
 @pytest.mark.parametrize("wanted", ["route", "cluster", "topics"])
-async def test_a_client_returns_from_a_nameserver_without_registrations(nameservers, wanted):
+async def test_a_client_prefers_a_nameserver_with_registrations(nameservers, wanted):
     """The nameservers of a site that is being added have none until the replicas restart."""
+    async with (
+        empty_nameserver() as empty,
+        AsyncAdmin(nameserver=[empty, nameservers[-1]]) as admin,
+    ):
+        found = await (admin.queues("t") if wanted == "route" else getattr(admin, wanted)())
+        assert found.brokers if wanted == "cluster" else found
+
+
+async def test_a_slow_nameserver_is_awaited_if_the_next_has_no_registrations(nameservers):
     async with (
         empty_nameserver() as empty,
         AsyncAdmin(nameserver=[nameservers[-1], empty]) as admin,
     ):
-        request = RemotingClient.request
+        remoting = admin._session.remoting
+        request, has_responded = remoting.request, asyncio.Event()
 
-        async def paused(client, address, *arguments, **options):
+        async def paused(address, *arguments, **options):
             if address != empty:
-                await asyncio.Event().wait()
-            return await request(client, address, *arguments, **options)
+                await has_responded.wait()
+            response = await request(address, *arguments, **options)
+            has_responded.set()
+            return response
 
-        with mock.patch.object(RemotingClient, "request", paused), suppress(RouteNotFoundError):
-            await (admin.queues("t") if wanted == "route" else getattr(admin, wanted)())
-        assert await admin.queues("t")
+        with mock.patch.object(remoting, "request", paused):
+            assert await admin.queues("t")
+
+
+async def test_a_topic_is_missing_if_no_nameserver_has_registrations():
+    async with empty_nameserver() as empty, AsyncAdmin(nameserver=empty) as admin:
+        with pytest.raises(RouteNotFoundError):
+            await admin.queues("t")
