@@ -227,16 +227,16 @@ class NameserverHandlers:
             )
             return
         except TopicNotFoundError as error:
-            connection.reply_error(command, error, self._emptiness(command))
+            connection.reply_error(command, error, self._no_brokers_ext(command))
             return
         except DLedgerError as error:
             connection.reply_error(command, error)
             return
-        if emptiness := self._emptiness(command):
-            ext = {**(ext or {}), **emptiness}
+        if no_brokers := self._no_brokers_ext(command):
+            ext = {**(ext or {}), **no_brokers}
         connection.reply(command, ResponseCode.SUCCESS, ext=ext, body=body)
 
-    def _emptiness(self, command: Command) -> dict[str, object]:
+    def _no_brokers_ext(self, command: Command) -> dict[str, object]:
         """Return the field that makes dledger's clients prefer a nameserver with registrations."""
         is_lookup = command.code in _LOOKUPS and command.language == LANGUAGE
         return {EXT_NO_BROKERS: "1"} if is_lookup and self._routes.is_empty else {}

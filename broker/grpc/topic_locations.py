@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -25,6 +26,7 @@ from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import GetTopicConfigHeader
 from dledger.remoting.nameserver_headers import GetRouteHeader
+from dledger.remoting.staggered_requests import ask_in_turn
 
 logger = logging.getLogger(__name__)
 
@@ -156,31 +158,40 @@ class TopicLocator:
     async def _route(self, topic: str) -> TopicRouteData | None:
         """Fetch a topic's route. Return the cached route if no nameserver responds."""
         header = GetRouteHeader(topic=topic, own_addresses=True)
-        for nameserver in list(self._nameservers):
-            try:
-                response = await self._client.request(
-                    nameserver,
-                    RequestCode.GET_ROUTEINFO_BY_TOPIC,
-                    header,
-                    timeout_s=LOOKUP_TIMEOUT_S,
-                )
-                if response.code == ResponseCode.TOPIC_NOT_EXIST:
-                    self._routes.pop(topic, None)
-                    return None
-                if response.code == ResponseCode.SUCCESS:
-                    if len(self._routes) >= CACHE_ENTRIES_MAX:
-                        self._routes.clear()
-                    route = self._routes[topic] = decode_topic_route(response.body)
-                    return route
-            except DLedgerError as error:
-                logger.debug(
-                    ("cannot fetch a topic's route from a nameserver: nameserver=%s reason=%s"),
-                    nameserver,
-                    error,
-                )
-                self._nameservers.remove(nameserver)  # try this nameserver last from now on
-                self._nameservers.append(nameserver)
+        code = RequestCode.GET_ROUTEINFO_BY_TOPIC
+        request = partial(self._client.request, code=code, ext=header, timeout_s=LOOKUP_TIMEOUT_S)
+        async with ask_in_turn(self._nameservers, request) as outcomes:
+            async for nameserver, response in outcomes:
+                try:
+                    if isinstance(response, DLedgerError):
+                        raise response
+                    return self._record_route(nameserver, topic, response)
+                except DLedgerError as error:
+                    logger.debug(
+                        "cannot fetch a topic's route from a nameserver: nameserver=%s reason=%s",
+                        nameserver,
+                        error,
+                    )
         return self._routes.get(topic)
+
+    def _record_route(
+        self, nameserver: str, topic: str, response: Command
+    ) -> TopicRouteData | None:
+        """Cache and return the route in a response, and ask its nameserver first from now on.
+
+        Raises:
+            DLedgerError: The response is a refusal, or is malformed.
+        """
+        if response.code not in (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST):
+            raise response_error(response, nameserver)
+        self._nameservers.sort(key=lambda address: address != nameserver)
+        if response.code == ResponseCode.TOPIC_NOT_EXIST:
+            self._routes.pop(topic, None)
+            return None
+        if len(self._routes) >= CACHE_ENTRIES_MAX:
+            self._routes.clear()
+        route = self._routes[topic] = decode_topic_route(response.body)
+        return route
 
     async def _settings(self, topic: str, address: str) -> TopicConfig | None:
         """Fetch a topic's configuration from a broker, or return None on failure."""

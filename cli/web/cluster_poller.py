@@ -34,7 +34,7 @@ from dledger.errors import (
 from dledger.remoting.bodies.routes import decode_cluster_info
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.error_responses import response_error
-from dledger.remoting.staggered_requests import ask_in_turn
+from dledger.remoting.staggered_requests import CLIENT_SILENCE_S, ask_in_turn
 from dledger.runtime.lifecycle import start_task
 from dledger.tls.config import client_tls
 
@@ -54,7 +54,6 @@ SAMPLE_EVERY_S: Final = 30.0
 FRESH_S: Final = 10.0
 FIRST_POLL_TIMEOUT_S: Final = 8.0
 REQUEST_TIMEOUT_S: Final = 3.0
-_NAMESERVER_SILENCE_S: Final = 0.5  # before the next one is asked too
 RECHECK_S: Final = 4.0
 
 
@@ -149,7 +148,7 @@ class ClusterPoller:
             DLedgerError: No broker was reachable.
         """
         nameservers, code = self._cluster.nameservers, Code.GET_BROKER_CLUSTER_INFO
-        response = await self._request_any(nameservers, code, _NAMESERVER_SILENCE_S)
+        response = await self._request_any(nameservers, code, CLIENT_SILENCE_S)
         groups = decode_cluster_info(response.body).brokers.values()
         # Try leaders (id 0) first: a follower may not have applied the latest user change.
         replicas = sorted(pair for group in groups for pair in group.addresses.items())

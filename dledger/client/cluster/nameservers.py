@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from dledger.client.cluster.fan_out import fan_out
-from dledger.codes import EXT_GENERATIONS, EXT_NO_BROKERS, RequestCode, ResponseCode
+from dledger.codes import EXT_GENERATIONS, RequestCode, ResponseCode
 from dledger.errors import (
     ConnectFailedError,
     ConnectionLostError,
@@ -23,12 +23,11 @@ from dledger.net.dns import dns_timeout_reason
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
-from dledger.remoting.staggered_requests import ask_in_turn
+from dledger.remoting.staggered_requests import CLIENT_SILENCE_S, ask_in_turn
 
 logger = logging.getLogger(__name__)
 
 _ROUNDS_MAX = 5
-_SILENCE_S = 0.5  # before the next one is asked too; enough to log in at a distant site
 _UNREACHABLE = (ConnectFailedError, ConnectionLostError, RequestTimeoutError)
 
 
@@ -69,14 +68,13 @@ class Nameservers:
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
         refusal: DLedgerError | None = None
-        empty: tuple[str, Command] | None = None
         order = self.addresses[self._at :] + self.addresses[: self._at]
 
         async def request(address: str) -> Command:
             return await self._remoting.request(address, code, ext, body)
 
         for _ in range(_ROUNDS_MAX):
-            async with ask_in_turn(order, request, _SILENCE_S) as outcomes:
+            async with ask_in_turn(order, request, CLIENT_SILENCE_S) as outcomes:
                 async for address, response in outcomes:
                     if isinstance(response, _UNREACHABLE):
                         failure = response
@@ -87,13 +85,10 @@ class Nameservers:
                     if (reason := self._refusal(address, response)) is not None:
                         refusal = reason
                         continue
-                    if EXT_NO_BROKERS in response.ext:
-                        empty = address, response
-                        continue
                     self._at = self.addresses.index(address)
-                    return _checked(address, response)
-            if empty is not None:
-                return _checked(*empty)
+                    if response.code != ResponseCode.SUCCESS:
+                        raise response_error(response, address)
+                    return response
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
             # always fail with a slow resolver.
             if not any(map(dns_timeout_reason, self.addresses)):
@@ -173,9 +168,3 @@ class Nameservers:
                 " ".join(self.addresses),
                 error,
             )
-
-
-def _checked(address: str, response: Command) -> Command:
-    if response.code != ResponseCode.SUCCESS:
-        raise response_error(response, address)
-    return response

@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 from kombu import Connection
 
+from broker.grpc.topic_locations import TopicLocator
 from broker.other_groups import OtherGroups
 from broker.topics.remote_topics import topic_route
 from cli.web.cluster_poller import RECHECK_S, Cluster, ClusterPoller
@@ -17,6 +18,7 @@ from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import RequestCode
 from dledger.errors import RouteNotFoundError
 from dledger.remoting.client import RemotingClient
+from dledger.remoting.headers import GetTopicConfigHeader
 from dledger.testing import LocalCluster
 from nameserver.server import NameserverConfig, NameserverServer
 
@@ -90,6 +92,21 @@ async def test_a_client_prefers_a_nameserver_with_registrations(nameservers, wan
     ):
         found = await (admin.queues("t") if wanted == "route" else getattr(admin, wanted)())
         assert found.brokers if wanted == "cluster" else found
+
+
+async def test_brokers_and_the_console_prefer_a_nameserver_with_registrations(nameservers):
+    async with empty_nameserver() as empty:
+        addresses, client = [empty, nameservers[-1]], RemotingClient()
+        poller = ClusterPoller(Cluster(nameservers=addresses))
+        context = SimpleNamespace(config=SimpleNamespace(nameservers=addresses))
+        try:
+            assert await topic_route(client, addresses, "t")
+            code, header = RequestCode.GET_TOPIC_CONFIG, GetTopicConfigHeader(topic="t")
+            assert await TopicLocator(context, client).request("broker-a", "t", code, header)
+            await poller.authenticate()
+        finally:
+            await poller.close()
+            await client.close()
 
 
 async def test_a_slow_nameserver_is_awaited_if_the_next_has_no_registrations(nameservers):
