@@ -195,7 +195,8 @@ class ExchangeRouter(Service):
             if not self._queues[topic_id]:
                 del self._queues[topic_id]
             return None
-        self._follow_resets(source, queue)
+        for queue_id in range(source.read_queue_count):
+            self._resets.record_popped((queue, topic_id, queue_id))
         if self.is_paused(topic_id, queue):
             return _FULL_S
         target, backlog = self._target(source, queue)
@@ -228,13 +229,6 @@ class ExchangeRouter(Service):
         if not any(choice.messages or choice.rest for choice in choices):
             await asyncio.sleep(_SKIP_INTERVAL_S)
         return 0.0
-
-    def _follow_resets(self, source: TopicConfig, queue: str) -> None:
-        """Mark a queue's offset resets as completed, since pops use the new offset immediately."""
-        for queue_id in range(source.read_queue_count):
-            key = queue, source.topic_id, queue_id
-            if (target := self._resets.target(key)) is not None:
-                self._resets.record_reached(key, target)
 
     def _target(self, source: TopicConfig, queue: str) -> tuple[TopicConfig, Backlog]:
         """Return a queue's topic, and its backlog if that is limited."""

@@ -606,7 +606,8 @@ class PopHandlers(Service):
         deferred, self._deferred = self._deferred, []
         for request in deferred:
             asyncio.get_running_loop().call_soon(self.polls.resume, request)
-        self._follow_reset(ref)
+        if self._context.raft.is_serving:
+            self._resets.record_popped(ref)
 
     def _record_periods(self, request: PopRequest, parts: Iterable[Part]) -> None:
         """Record in the offset histories where the group starts and which filter it uses."""
@@ -619,12 +620,6 @@ class PopHandlers(Service):
             self._history.advances(
                 GroupQueue(group, topic.name, part.queue_id), manner, first=first
             )
-
-    def _follow_reset(self, queue_ref: _QueueRef) -> None:
-        """Mark a queue's offset reset as completed, since pops use the new offset immediately."""
-        target = self._resets.target(queue_ref)
-        if target is not None and self._context.raft.is_serving:
-            self._resets.record_reached(queue_ref, target)
 
     # --- responses ------------------------------------------------------------------------------
 

@@ -263,6 +263,11 @@ class PendingResets:
         self._followed[key] = offset
         self._follow(key, offset)
 
+    def record_popped(self, key: Key) -> None:
+        """End any pending reset, since pops use the new offset immediately. Leader only."""
+        if (target := self.target(key)) is not None:
+            self.record_reached(key, target)
+
     def settled(self, key: Key, offset: int) -> None:
         """Record that the proposal to mark an offset reset as followed was applied or failed."""
         if self._followed.get(key) == offset:

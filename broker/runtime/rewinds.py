@@ -63,7 +63,7 @@ class Rewinds(Service):
         self._clients = clients
         self._trusted: dict[int, dict[_Reader, int]] = {}  # the highest offset that each reached
         self._started: dict[int, set[_Reader]] = {}  # found no offset, and chose their start anew
-        self._epoch = 0  # of the switch to which these refer
+        self._epoch = 0  # of the switch to which these refer, or 0 without a doubt
 
     def target(
         self,
@@ -93,8 +93,7 @@ class Rewinds(Service):
             HeartbeatNeededError: The consumer must try again.
         """
         store, (group, topic_id, queue_id) = self._store, key
-        self._forget_earlier_doubt()
-        if not self._is_doubted() or (epoch or 0) >= self._epoch or is_tool_group(group):
+        if not self._refresh_doubt() or (epoch or 0) >= self._epoch or is_tool_group(group):
             return None
         reader = _reader(command, key)
         reached = self._trusted.get(connection_id, {}).get(reader)
@@ -120,8 +119,7 @@ class Rewinds(Service):
 
     def record_start(self, connection_id: int, command: Command, key: Key) -> None:
         """Record that a consumer has asked for its start, and that its group has no offset."""
-        self._forget_earlier_doubt()
-        if self._is_doubted():
+        if self._refresh_doubt():
             self._started.setdefault(connection_id, set()).add(_reader(command, key))
 
     def broadcasting_client(self, connection_id: int, group: str) -> str | None:
@@ -153,13 +151,15 @@ class Rewinds(Service):
     def _is_doubted(self) -> bool:
         return forced_switch.are_offsets_doubted(self._store.rows)
 
-    def _forget_earlier_doubt(self) -> None:
-        """Forget the readers after another switch, or once offsets are trusted."""
-        epoch = forced_switch.epoch_of_switch(self._store.rows)
-        if epoch != self._epoch or not self._is_doubted():
+    def _refresh_doubt(self) -> bool:
+        """Return whether offsets are doubted, and forget the readers of an earlier doubt."""
+        is_doubted = self._is_doubted()
+        epoch = forced_switch.epoch_of_switch(self._store.rows) if is_doubted else 0
+        if epoch != self._epoch:
             self._epoch = epoch
             self._trusted.clear()
             self._started.clear()
+        return is_doubted
 
     def _check_heartbeat(self, connection_id: int, command: Command, group: str) -> None:
         """Raise unless a consumer's kind is known, and a broadcasting one can be asked.

@@ -487,7 +487,9 @@ class SendHandlers:
             if error is not None:
                 self._fail(connection, command, error)
                 return
-            ext = _receipt(self._stored_id(offsets[0]), queue_id, half_offset)
+            own_id = offset_message_id(self._store_host, offsets[0])
+            stored_id = self._stored_id(offsets[0]) if header.once else own_id  # may be a retry
+            ext = _receipt(stored_id, queue_id, half_offset)
             connection.reply(command, 0, {**ext, "transactionId": half.encoded.unique_key})
 
         send = EncodedSend(topic, Origin.PRODUCER, header, command.body, half.encoded, _HALVES, 0)
