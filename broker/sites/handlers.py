@@ -76,13 +76,17 @@ class SiteHandlers:
         connection.reply(command)
 
     @handles(Code.FORCE_SWITCH, at=HandledBy.HERE, requires=[on_cluster(UPDATE)])
-    def force(self, connection: Connection, command: Command) -> None:
+    async def force(self, connection: Connection, command: Command) -> None:
         """Continue the broker group from this replica's log, without the former majority."""
         context, request = self._context, decode_body(command.body, ForceSwitch)
         raft, replica_id = context.raft, context.config.replica_id
         if not raft.configuration.standbys:  # after a reboot, a state shows no level until replayed
             check_standby_level(context.store)
-        if self._leaderless_s() < LEADERLESS_MIN_S or raft.position != request.position:
+        if request.is_leader:
+            await raft.read_barrier()  # a deposed leader would lack acknowledged entries
+            if not raft.is_serving or raft.position.term != request.position.term:
+                raise ChangeRefusedError(f"the leadership of {replica_id} has changed; try again")
+        elif self._leaderless_s() < LEADERLESS_MIN_S or raft.position != request.position:
             raise ChangeRefusedError(
                 f"{replica_id} has had a leader or has started a moment ago; try again"
             )

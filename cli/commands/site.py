@@ -105,6 +105,14 @@ def switch(
             "This loses the messages that only they have.",
         ),
     ] = False,
+    supersede: Annotated[
+        bool,
+        typer.Option(
+            "--supersede",
+            help="With --force: use force even where these sites have a leader, so that an "
+            "earlier forced switch which they have missed cannot take effect later.",
+        ),
+    ] = False,
     allow_early_deletion: Annotated[
         bool,
         typer.Option(
@@ -128,9 +136,11 @@ def switch(
 
     if allow_early_deletion and not force:
         raise UsageError("--allow-early-deletion requires --force")
+    if supersede and not force:
+        raise UsageError("--supersede requires --force")
     operation = SiteSwitch(load(cluster)[1], sites)
     if force:
-        for line in asyncio.run(operation.preview()):
+        for line in asyncio.run(operation.preview(supersede=supersede)):
             print_notice(line)
         question = f"Force the switch to {operation.target}? Acknowledged messages may be lost."
         if not yes and not confirm(question, needs_answer=True):
@@ -138,6 +148,7 @@ def switch(
     outcomes = asyncio.run(
         operation.run(
             force=force,
+            supersede=supersede,
             allow_early_deletion=allow_early_deletion,
             timeout_s=timeout,
             report=print_notice,

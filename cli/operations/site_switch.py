@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 
 from broker.backup.files import moment_text
 from broker.cluster.plan import ClusterPlan
@@ -55,7 +55,7 @@ class SiteSwitch:
                 "broker-group add-replica`, or name a further site"
             )
 
-    async def preview(self) -> list[str]:
+    async def preview(self, *, supersede: bool) -> list[str]:
         """Return the lines that describe what a forced switch would do now."""
         async with AsyncAdmin(nameserver=self._nameservers) as admin:
 
@@ -64,7 +64,7 @@ class SiteSwitch:
                     states = await admin.sites().states(name, self._addresses[name])
                 except DLedgerError as error:
                     return [f"warning: {name} cannot be checked: {error}"]
-                return list(describe_force(name, self._active[name], states))
+                return list(describe_force(name, self._active[name], states, supersede=supersede))
 
             found = await asyncio.gather(*map(describe, self._addresses))
         return [line for lines in found for line in lines]
@@ -73,6 +73,7 @@ class SiteSwitch:
         self,
         *,
         force: bool,
+        supersede: bool,
         allow_early_deletion: bool,
         timeout_s: float,
         report: Callable[[str], None],
@@ -87,6 +88,7 @@ class SiteSwitch:
                         self._addresses[name],
                         self._active[name],
                         force=force,
+                        supersede=supersede,
                         allow_early_deletion=allow_early_deletion,
                         timeout_s=timeout_s,
                         report=lambda text: report(text if name in text else f"{name}: {text}"),
@@ -99,7 +101,11 @@ class SiteSwitch:
 
 
 def describe_force(
-    name: str, active: Collection[str], states: Mapping[str, ReplicaState]
+    name: str,
+    active: Collection[str],
+    states: Mapping[str, ReplicaState],
+    *,
+    supersede: bool = False,
 ) -> Iterator[str]:
     """Yield what a forced switch would do in one broker group, and any warnings. No I/O.
 
@@ -107,6 +113,7 @@ def describe_force(
         name: The broker group.
         active: Its replicas that are to vote.
         states: The state of each of its replicas that responds, in any site.
+        supersede: Whether force is used even with a leader.
     """
     own = [states[each] for each in active if each in states]
     if not own:
@@ -117,15 +124,7 @@ def describe_force(
     leaders = [state for state in states.values() if state.is_serving]
     is_followed = any(state.leader_address for state in current)
     if is_followed and any(state.origin.switched_ms == newest for state in leaders):
-        yield f"{name} has a leader: force is used only if it loses that leader during the switch"
-        absent = [each.id for each in leaders[0].configuration.members if each.id not in active]
-        if absent and states.keys().isdisjoint(absent):
-            yield (
-                f"warning: none of {', '.join(absent)} responds. If an earlier switch was forced "
-                "to them without that leader, they take over again when they return, and this "
-                "command does not prevent it: see "
-                "docs/operations/sites.md#if-the-new-site-is-lost-too"
-            )
+        yield from _describe_leader(leaders[0], active, states.keys(), supersede=supersede)
         return
     survivors = choose_survivors(own)
     if not survivors:
@@ -155,4 +154,25 @@ def describe_force(
         yield (
             f"warning: only {len(own)} of the {len(active)} replicas of {name} that are to vote "
             f"respond. Newer messages on {silent} would be lost: start them first if you can"
+        )
+
+
+def _describe_leader(
+    leader: ReplicaState, active: Collection[str], responding: Set[str], *, supersede: bool
+) -> Iterator[str]:
+    """Yield what a forced switch would do in a broker group that has a leader."""
+    name = leader.broker_name
+    if supersede:
+        yield (
+            f"{name} will keep the whole log of its leader, and take its consumers back. It will "
+            "lose everything that was stored after a forced switch which that leader has missed"
+        )
+        return
+    yield f"{name} has a leader: force is used only if it loses that leader during the switch"
+    others = [each.id for each in leader.configuration.members if each.id not in active]
+    if silent := [each for each in others if each not in responding]:
+        yield (
+            f"warning: no response from {', '.join(silent)}. If a switch was forced to them "
+            "without that leader, they take over again when they return. To prevent that, pass "
+            "--supersede: see docs/operations/sites.md#if-the-new-site-is-lost-too"
         )

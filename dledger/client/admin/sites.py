@@ -6,7 +6,7 @@ The replicas are addressed directly, because nameservers know neither standbys n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Final
 
@@ -137,13 +137,14 @@ class Sites:
         active: Collection[str],
         *,
         force: bool = False,
+        supersede: bool = False,
         allow_early_deletion: bool = False,
         timeout_s: float = SWITCH_TIMEOUT_S,
         report: Callable[[str], None] | None = None,
     ) -> SwitchResult:
         """Make some replicas the voters of a broker group, and all others its standbys.
 
-        Idempotent: repeat the call after an interruption or an error.
+        Repeat the call after an interruption or an error. It is idempotent without `supersede`.
 
         Args:
             broker_name: The broker group.
@@ -151,13 +152,16 @@ class Sites:
             active: The replicas that are to vote, usually those of one site.
             force: If these replicas have no leader, continue from the most advanced of them. That
                 loses what only the other replicas have. With a leader, force is not used.
+            supersede: With `force`, use force even with a leader. That overrules an earlier forced
+                switch which these replicas have missed, and loses what was stored after it.
             allow_early_deletion: Use force even if the disks of these replicas are so short that
                 they will delete messages before their retention ends.
             timeout_s: How long to wait. A planned switch that has begun continues by itself.
             report: Receives a line whenever the progress changes.
 
         Raises:
-            InvalidParameterError: `active` is empty, or names a replica without an address.
+            InvalidParameterError: `active` is empty or names a replica without an address, or
+                `supersede` is set without `force`.
             BrokerResponseError: The switch was refused.
             ChangeRefusedError: The disks are too short for a forced switch. Nothing has changed.
             RequestTimeoutError: The switch has not ended in time, or there is no leader.
@@ -166,6 +170,8 @@ class Sites:
             raise InvalidParameterError(
                 f"invalid active replicas {sorted(active)}: expected some of {sorted(addresses)}"
             )
+        if supersede and not force:
+            raise InvalidParameterError("supersede requires force")
         switch = _Switch(
             self,
             self._session,
@@ -173,6 +179,7 @@ class Sites:
             addresses,
             sorted({*active}),
             may_force=force,
+            must_force=supersede,
             allows_early_deletion=allow_early_deletion,
         )
         return await switch.run(timeout_s, report or (lambda _text: None))
@@ -215,6 +222,7 @@ class _Switch:
         active: list[str],
         *,
         may_force: bool,
+        must_force: bool,
         allows_early_deletion: bool,
     ) -> None:
         self._sites = sites
@@ -223,6 +231,7 @@ class _Switch:
         self._addresses = addresses
         self._active = active
         self._may_force = may_force
+        self._must_force = must_force
         self._allows_early_deletion = allows_early_deletion
         self._is_forced = False
         self._kept: KeptLog | None = None
@@ -261,13 +270,17 @@ class _Switch:
         current = [state for state in states.values() if state.origin.switched_ms == newest]
         nearest = min(current, key=lambda state: (not state.is_serving, state.leaderless_s))
         if nearest.leaderless_s < LEADERLESS_MIN_S:
-            return await self._follow(nearest, states.keys())
+            outcome = await self._follow(nearest, states.keys())
+            if isinstance(outcome, SwitchResult) and self._must_force and not self._is_forced:
+                followers = [it for it in current if it.position.is_usable and it is not nearest]
+                return await self._force([nearest, *followers])
+            return outcome
         if not self._may_force or self._is_forced:
             remedy = "" if self._is_forced else "; if the voters are lost, force the switch"
             raise _StalledError(
                 f"{', '.join(sorted(states))} know no leader of {self._name}{remedy}"
             )
-        return await self._force(states)
+        return await self._force(self._survivors(states))
 
     async def _follow(self, state: ReplicaState, running: Set[str]) -> SwitchResult | str:
         """Begin a planned switch at the leader that a replica knows, or report its progress."""
@@ -292,7 +305,7 @@ class _Switch:
             )
         return f"the voters of {self._name} are {', '.join(voters)}"
 
-    async def _force(self, states: Mapping[str, ReplicaState]) -> str:
+    def _survivors(self, states: Mapping[str, ReplicaState]) -> list[ReplicaState]:
         survivors = choose_survivors(states.values())
         if not survivors:
             raise _StalledError(f"{', '.join(sorted(states))} have yet to copy the log")
@@ -301,12 +314,17 @@ class _Switch:
                 f"the disks of {', '.join(short)} are short, so {self._name} would delete its "
                 "oldest messages early: free space there, or allow early deletion"
             )
+        return survivors
+
+    async def _force(self, survivors: Sequence[ReplicaState]) -> str:
+        """Continue from the log of the first replica, with all of them as voters."""
         chosen = survivors[0]
         members = {member.id for member in chosen.configuration.members}
         request = ForceSwitch(
             [name for name in self._active if name in members],
             [each.replica_id for each in survivors if each.replica_id in members],
             chosen.position,
+            is_leader=chosen.is_serving,
         )
         address = self._addresses[chosen.replica_id]
         # After an unknown outcome, a second attempt could drop what the first has acknowledged.

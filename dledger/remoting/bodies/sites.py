@@ -54,11 +54,13 @@ class ForceSwitch(Struct, frozen=True):
         active: The replicas that are to vote.
         voters: Those of them that respond, and whose logs the receiver's log covers.
         position: The end of the receiver's log. If that has changed, the request is refused.
+        is_leader: The receiver leads, so its log may grow. It must still lead in `position.term`.
     """
 
     active: list[str]
     voters: list[str]
     position: LogPosition
+    is_leader: bool = False
 
 
 class KeptLog(Struct, frozen=True):

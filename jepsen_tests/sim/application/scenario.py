@@ -288,6 +288,11 @@ class SwitchSite(OperatorStep):
 
 
 @dataclass(frozen=True, kw_only=True)
+class SupersedeSwitch(SwitchSite):
+    """Switch as planned, and then force a switch from the serving leaders."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class ForceSwitch(SwitchSite):
     """Lose the active site, force a switch, and wait until that site has returned as standbys.
 
@@ -378,7 +383,7 @@ class Scenario:
 
 def fault_of(step: Step) -> str:
     """Return the kind of fault that a step injects, or ""."""
-    if isinstance(step, ForceSwitch):
+    if isinstance(step, ForceSwitch | SupersedeSwitch):
         return "site-loss"
     if isinstance(step, SwitchSite):
         return "crash-point" if step.crashes else ""

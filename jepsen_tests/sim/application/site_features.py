@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any, Final, get_args
 
 from jepsen_tests.sim.application.draft import Draft
-from jepsen_tests.sim.application.scenario import ForceSwitch, Outage, SwitchSite
+from jepsen_tests.sim.application.scenario import ForceSwitch, Outage, SupersedeSwitch, SwitchSite
 
 _STRETCH: Final = 2  # an outage, a forced switch and a return take longer than other scenarios
 _FORCED_AFTER_S: Final = 3.0  # the time without a leader that a forced switch needs
@@ -44,6 +44,10 @@ def draw_forced(draft: Draft) -> None:
         _send_between(draft, at_s, at_s + lag_s, 4 if lag_s else 0)
         _send_between(draft, forced_s, forced_s + away_s + 3.0, 8)
         at_s = forced_s + away_s + 3.0
+    if random.random() < 0.3:
+        at_s = random.uniform(0.0, draft.seconds - 3.0)
+        draft.add(SupersedeSwitch, at_s=at_s, **_troubles(draft))
+        _send_between(draft, at_s, at_s + 3.0, 8)
 
 
 def _add_site(draft: Draft) -> None:

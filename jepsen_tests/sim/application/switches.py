@@ -14,7 +14,7 @@ from dledger.client.admin.client import AsyncAdmin
 from dledger.errors import DLedgerError
 from jepsen_tests.sim.application.cluster import MACHINES, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Operation
-from jepsen_tests.sim.application.scenario import ForceSwitch, SwitchSite
+from jepsen_tests.sim.application.scenario import ForceSwitch, SupersedeSwitch, SwitchSite
 from jepsen_tests.sim.application.sites import SITE_LOST, Sites, has_failed
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.nemesis import serves
@@ -51,7 +51,12 @@ class Switch:
         """Run the step."""
         if isinstance(self._step, ForceSwitch):
             await self._force(self._step)
-            return
+        elif isinstance(self._step, SupersedeSwitch):
+            await self._supersede()
+        else:
+            await self._switch_as_planned()
+
+    async def _switch_as_planned(self) -> None:
         self._cluster.trace.fault("planned-switch", " ".join(host.name for host in self._new))
         operation = Operation(action="switch", begin_s=self._journal.now())
         self._aim_crashes(self._old + self._new, operations_max=30)
@@ -74,6 +79,17 @@ class Switch:
         for task in elections:
             task.cancel()
         await self._end_outage(step)
+        await self._end_forced(operation)
+
+    async def _supersede(self) -> None:
+        await self._wait_until_replicated()
+        self._cluster.trace.fault("superseding-switch", " ".join(host.name for host in self._new))
+        operation = Operation(action="force-switch", begin_s=self._journal.now())
+        self._aim_crashes(self._new, operations_max=60)
+        await self._command(force=True, interrupt_s=self._random.uniform(0.0, 3.0))
+        await self._end_forced(operation)
+
+    async def _end_forced(self, operation: Operation) -> None:
         await _until(lambda: all(sites.is_settled() for sites in self._groups))
         for sites in self._groups:
             sites.record_exports()
@@ -96,6 +112,7 @@ class Switch:
                 sites.addresses,
                 [host.name for host in sites.active],
                 force=force,
+                supersede=isinstance(self._step, SupersedeSwitch),
                 allow_early_deletion=True,
                 timeout_s=_COMMAND_TIMEOUT_S,
                 report=partial(self._cluster.trace.note, "operator"),

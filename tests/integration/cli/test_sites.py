@@ -88,6 +88,10 @@ def test_planned_and_forced_switch_need_no_nameserver(
     assert trusted == {"groups": ["broker-a"]}
     assert doubts() == []
 
+    assert b"requires --force" in run_command(*switch, "east", "--supersede", code=2).stderr
+    done = as_json(*switch, "east", "--force", "--supersede", "--yes")
+    assert [each["forced"] for each in done["groups"]] == [True, True]
+
 
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_a_confirmation_from_before_a_forced_switch_trusts_no_offsets(

@@ -203,7 +203,9 @@ def test_force_warns_that_it_does_not_fence_a_silent_site_if_there_is_a_leader()
         leaderless_s=0.0,
     )
     _, warning = describe_force("g", ["e1"], {"e1": leader})
-    assert "none of w1 responds" in warning
+    assert "no response from w1" in warning and "--supersede" in warning
+    [line] = describe_force("g", ["e1"], {"e1": leader}, supersede=True)
+    assert "keep the whole log of its leader" in line
     standby = msgspec.structs.replace(leader, replica_id="w1", is_serving=False)
     [line] = describe_force("g", ["e1"], {"e1": leader, "w1": standby})
     assert "has a leader" in line

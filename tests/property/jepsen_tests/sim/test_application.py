@@ -13,6 +13,7 @@ import pytest
 
 from jepsen_tests.sim.application.features import chosen_features, draw_scenario, is_focused
 from jepsen_tests.sim.application.pairs import all_pairs
+from jepsen_tests.sim.application.scenario import SupersedeSwitch
 from jepsen_tests.sim.explorer import Job, run_seed
 
 CHUNK = 10
@@ -36,6 +37,19 @@ def test_seeds_with_switches_between_sites(feature):
         assert not result.violations, Job(layer="application").replay_command(result.seed)
         assert result.faults[feature] > 0
     assert any("crash-switching" in result.faults for result in results)
+
+
+def test_seeds_with_a_forced_switch_from_a_serving_leader():
+    seeds = (
+        seed
+        for seed in itertools.count()
+        if is_focused(seed, {"forced-switch"})
+        and any(isinstance(step, SupersedeSwitch) for step in draw_scenario(seed).steps)
+    )
+    for seed in itertools.islice(seeds, 2):
+        result = run_seed(Job(layer="application"), seed)
+        assert not result.violations, Job(layer="application").replay_command(seed)
+        assert result.faults["superseding-switch"] > 0
 
 
 def test_seeds_with_damage_and_a_forced_switch():
