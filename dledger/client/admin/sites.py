@@ -234,6 +234,7 @@ class _Switch:
         self._must_force = must_force
         self._allows_early_deletion = allows_early_deletion
         self._is_forced = False
+        self._forced_from_ms: int | None = None  # the generation in which force was last requested
         self._kept: KeptLog | None = None
 
     async def run(self, timeout_s: float, report: Callable[[str], None]) -> SwitchResult:
@@ -271,7 +272,9 @@ class _Switch:
         nearest = min(current, key=lambda state: (not state.is_serving, state.leaderless_s))
         if nearest.leaderless_s < LEADERLESS_MIN_S:
             outcome = await self._follow(nearest, states.keys())
-            if isinstance(outcome, SwitchResult) and self._must_force and not self._is_forced:
+            # A leader that still serves in that generation shows that the request had no effect.
+            is_done = self._is_forced and newest != self._forced_from_ms
+            if isinstance(outcome, SwitchResult) and self._must_force and not is_done:
                 followers = [it for it in current if it.position.is_usable and it is not nearest]
                 return await self._force([nearest, *followers])
             return outcome
@@ -328,7 +331,7 @@ class _Switch:
         )
         address = self._addresses[chosen.replica_id]
         # After an unknown outcome, a second attempt could drop what the first has acknowledged.
-        self._is_forced = True
+        self._is_forced, self._forced_from_ms = True, chosen.origin.switched_ms
         try:
             body = await _call(self._session, address, RequestCode.FORCE_SWITCH, request)
         except DLedgerError as error:

@@ -5,8 +5,9 @@ from dataclasses import replace
 import pytest
 
 from dledger import Admin, Message, Producer
+from dledger.client.admin import sites
 from dledger.codes import RequestCode, ResponseCode
-from dledger.errors import InvalidParameterError
+from dledger.errors import ConnectionLostError, InvalidParameterError
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.sites import ForceSwitch, ReplicaState
 from dledger.testing import LocalCluster
@@ -67,6 +68,25 @@ def test_a_superseded_switch_exports_its_messages_instead_of_taking_over(replica
         assert cluster.leader() in east
         assert numbers(read(cluster)) == [0, 1, 3, 4]
         assert [line["body"] for line in exported(cluster)] == ["2"]
+
+
+@pytest.mark.parametrize("is_delivered", [False, True])
+def test_superseding_begins_one_generation_after_a_lost_connection(is_delivered, monkeypatch):
+    call, errors = sites._call, [ConnectionLostError("reset")]
+
+    async def lose_once(session, address, code, *arguments):
+        if code == RequestCode.FORCE_SWITCH and errors:
+            if is_delivered:
+                await call(session, address, code, *arguments)
+            raise errors.pop()
+        return await call(session, address, code, *arguments)
+
+    monkeypatch.setattr(sites, "_call", lose_once)
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        assert switch(cluster, "east", force=True, supersede=True).is_forced
+        with Admin(nameserver=cluster.nameserver) as admin:
+            states = admin.sites().states("broker-a", {"broker-a-0": cluster.address("broker-a-0")})
+        assert len(states["broker-a-0"].origin.switches) == 1
 
 
 def test_superseding_needs_force():
