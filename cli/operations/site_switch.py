@@ -11,7 +11,7 @@ from cli.errors import UsageError
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.sites import SwitchResult, choose_survivors, short_majority
 from dledger.errors import DLedgerError
-from dledger.remoting.bodies.sites import ReplicaState
+from dledger.remoting.bodies.sites import LEADERLESS_MIN_S, ReplicaState
 
 
 class SiteSwitch:
@@ -122,7 +122,8 @@ def describe_force(
     newest = max(state.origin.switched_ms for state in own)
     current = [state for state in own if state.origin.switched_ms == newest]
     leaders = [state for state in states.values() if state.is_serving]
-    is_followed = any(state.leader_address for state in current)
+    # A standby holds no elections, so it names its last leader however long that is silent.
+    is_followed = any(it.leader_address and it.leaderless_s < LEADERLESS_MIN_S for it in current)
     if is_followed and any(state.origin.switched_ms == newest for state in leaders):
         yield from _describe_leader(leaders[0], active, states.keys(), supersede=supersede)
         return

@@ -211,7 +211,8 @@ def test_force_warns_that_it_does_not_fence_a_silent_site_if_there_is_a_leader()
     assert "has a leader" in line
 
 
-def test_force_warns_of_a_former_leader_and_of_a_minority() -> None:
+@pytest.mark.parametrize("last_leader", ["", "e:1"])
+def test_force_warns_of_a_former_leader_and_of_a_minority(last_leader: str) -> None:
     standby = ReplicaState(
         broker_name="g",
         replica_id="w1",
@@ -219,7 +220,7 @@ def test_force_warns_of_a_former_leader_and_of_a_minority() -> None:
         origin=GroupOrigin(),
         position=LogPosition(1, 5, 5),
         is_serving=False,
-        leader_address="",
+        leader_address=last_leader,
         leaderless_s=9.0,
     )
     leader = msgspec.structs.replace(standby, replica_id="e1", is_serving=True)
