@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from broker.backup.files import moment_text
 from broker.cluster.plan import ClusterPlan
 from cli.errors import UsageError
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.sites import SwitchResult, choose_survivors, short_majority
-from dledger.errors import DLedgerError
+from dledger.errors import ChangeRefusedError, DLedgerError
 from dledger.remoting.bodies.sites import LEADERLESS_MIN_S, ReplicaState
 
 
@@ -83,7 +83,7 @@ class SiteSwitch:
 
             async def switch(name: str) -> SwitchResult | DLedgerError:
                 try:
-                    return await admin.sites().switch(
+                    result = await admin.sites().switch(
                         name,
                         self._addresses[name],
                         self._active[name],
@@ -93,8 +93,12 @@ class SiteSwitch:
                         timeout_s=timeout_s,
                         report=lambda text: report(text if name in text else f"{name}: {text}"),
                     )
+                    states = await admin.sites().states(name, self._addresses[name])
                 except DLedgerError as error:
                     return error
+                if result.leader in states and (later := _later(states[result.leader], states)):
+                    return ChangeRefusedError(_overruled_text(result.leader, later))
+                return result
 
             outcomes = await asyncio.gather(*map(switch, self._addresses))
         return dict(zip(self._addresses, outcomes, strict=True))
@@ -122,10 +126,11 @@ def describe_force(
     newest = max(state.origin.switched_ms for state in own)
     current = [state for state in own if state.origin.switched_ms == newest]
     leaders = [state for state in states.values() if state.is_serving]
+    leader = next((state for state in leaders if state.origin.switched_ms == newest), None)
     # A standby holds no elections, so it names its last leader however long that is silent.
     is_followed = any(it.leader_address and it.leaderless_s < LEADERLESS_MIN_S for it in current)
-    if is_followed and any(state.origin.switched_ms == newest for state in leaders):
-        yield from _describe_leader(leaders[0], active, states.keys(), supersede=supersede)
+    if is_followed and leader is not None:
+        yield from _describe_leader(leader, active, states, supersede=supersede)
         return
     survivors = choose_survivors(own)
     if not survivors:
@@ -159,21 +164,51 @@ def describe_force(
 
 
 def _describe_leader(
-    leader: ReplicaState, active: Collection[str], responding: Set[str], *, supersede: bool
+    leader: ReplicaState,
+    active: Collection[str],
+    states: Mapping[str, ReplicaState],
+    *,
+    supersede: bool,
 ) -> Iterator[str]:
     """Yield what a forced switch would do in a broker group that has a leader."""
-    name = leader.broker_name
+    name, later = leader.broker_name, _later(leader, states)
     if supersede:
         yield (
             f"{name} will keep the whole log of its leader, and take its consumers back. It will "
             "lose everything that was stored after a forced switch which that leader has missed"
         )
+        if later:
+            yield (
+                f"warning: {later} of {name} still responds, and has that forced switch. What it "
+                "acknowledges is lost: stop it, or reconnect the sites and switch without --force"
+            )
         return
     yield f"{name} has a leader: force is used only if it loses that leader during the switch"
+    if later:
+        yield f"warning: {_overruled_text(leader.replica_id, later)}"
+        return
     others = [each.id for each in leader.configuration.members if each.id not in active]
-    if silent := [each for each in others if each not in responding]:
+    if silent := [each for each in others if each not in states]:
         yield (
             f"warning: no response from {', '.join(silent)}. If a switch was forced to them "
             "without that leader, they take over again when they return. To prevent that, pass "
             "--supersede: see docs/operations/sites.md#if-the-new-site-is-lost-too"
         )
+
+
+def _later(leader: ReplicaState, states: Mapping[str, ReplicaState]) -> str:
+    """Return the replicas that know of a later forced switch than a leader does, as text."""
+    own = leader.origin
+    return ", ".join(
+        name
+        for name, state in states.items()
+        if state.origin.switched_ms > own.switched_ms and not own.conflict(state.origin)
+    )
+
+
+def _overruled_text(leader: str, later: str) -> str:
+    return (
+        f"the leader {leader} has missed a forced switch to {later}, so what it acknowledges is "
+        "lost. Reconnect the sites and switch again, or pass --force --supersede to lose what "
+        "was stored after that switch instead"
+    )

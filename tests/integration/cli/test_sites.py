@@ -12,6 +12,7 @@ import pytest
 from cli.main import run
 from dledger import Message, Producer
 from dledger.config import render_toml
+from dledger.raft.node import RaftNode
 from dledger.testing import LocalCluster
 from tests.support.commands import run_command
 from tests.support.ports import free_port_base
@@ -91,6 +92,27 @@ def test_planned_and_forced_switch_need_no_nameserver(
     assert b"requires --force" in run_command(*switch, "east", "--supersede", code=2).stderr
     done = as_json(*switch, "east", "--force", "--supersede", "--yes")
     assert [each["forced"] for each in done["groups"]] == [True, True]
+
+
+def test_a_switch_to_a_leader_that_has_missed_a_forced_switch_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for method in ("on_origin", "on_routed"):  # a partition would let hellos and registrations pass
+        monkeypatch.setattr(RaftNode, method, lambda _node, _origin: None)
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        plan = write_plan(cluster, tmp_path / "plan.toml", {"west": cluster.nameserver})
+        cluster.wait_until_replicated()
+        cluster.partition(["broker-a-1"])
+        cluster.switch_site("west", force=True)
+
+        switch = ["site", "switch", "--cluster", plan, "east"]
+        assert (
+            "missed a forced switch to broker-a-1" in as_json(*switch, code=1)["failed"]["broker-a"]
+        )
+        assert b"missed a forced switch" in run_command(*switch, "--force", code=130).stderr
+        switch += ["--force", "--supersede"]
+        assert b"broker-a-1 of broker-a still responds" in run_command(*switch, code=130).stderr
+        assert as_json(*switch, "--yes")["failed"] == {}
 
 
 @pytest.mark.parametrize("is_lost", [False, True])
