@@ -116,11 +116,9 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
             own: The replica's origin.
             directories: Its own directory ID, and those of the peers that it has met.
         """
-        # A replica that has joined since a switch may not have met any peer yet.
-        is_known = any(
-            each in own.switches or not directories.isdisjoint(each.directories)
-            for each in self.switches
-        )
+        # A replica that has joined since a switch may have met none of the earlier replicas.
+        known = {*directories}.union(*(each.directories for each in own.switches))
+        is_known = any(not known.isdisjoint(each.directories) for each in self.switches)
         return is_known and self.switched_ms > own.switched_ms and not self.conflict(own)
 
     def switches_apart(self, earlier: GroupOrigin) -> list[ForcedSwitch]:

@@ -136,3 +136,9 @@ def test_a_replica_that_has_met_no_peer_is_known_by_an_earlier_switch():
     second = switched(first, 2000)
     assert second.has_switched_from(first, {"new"})
     assert not second.has_switched_from(switched(GroupOrigin(), 1000, directories=("e",)), {"new"})
+
+
+def test_a_site_whose_replicas_were_all_rebuilt_is_known_by_its_own_switch():
+    west = switched(GroupOrigin(), 1000, directories=("east", "west"))
+    east = switched(GroupOrigin(), 2000, directories=("east", "west"))
+    assert east.has_switched_from(west, {"rebuilt"})
