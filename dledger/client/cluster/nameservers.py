@@ -28,6 +28,7 @@ from dledger.remoting.staggered_requests import CLIENT_SILENCE_S, ask_in_turn
 logger = logging.getLogger(__name__)
 
 _ROUNDS_MAX = 5
+_LISTS_GROUPS = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
 _UNREACHABLE = (ConnectFailedError, ConnectionLostError, RequestTimeoutError)
 
 
@@ -85,9 +86,10 @@ class Nameservers:
                     if (reason := self._refusal(address, response)) is not None:
                         refusal = reason
                         continue
-                    self._at = self.addresses.index(address)
                     if response.code != ResponseCode.SUCCESS:
                         raise response_error(response, address)
+                    if code in _LISTS_GROUPS:  # no other response shows that it is not outdated
+                        self._at = self.addresses.index(address)
                     return response
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
             # always fail with a slow resolver.

@@ -8,7 +8,7 @@ from dledger.client.cluster.session import ClientSession
 from dledger.client.config import SessionConfig
 from dledger.clock import SystemClock
 from dledger.codes import RequestCode
-from dledger.errors import ConnectFailedError
+from dledger.errors import ConnectFailedError, DLedgerError
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import lose_east
 
@@ -90,3 +90,16 @@ def test_a_late_response_of_the_old_leader_does_not_take_a_client_back(clusters)
         assert old.address("broker-a-0") not in state.addresses
 
     run(clusters, check, starts_at=1)
+
+
+def test_a_client_does_not_stay_with_an_old_nameserver_that_lacks_a_topic(clusters):
+    clusters[0].create_topic("new", queue_count=1)
+
+    async def check(session, targets):
+        targets["first:1"] = None
+        with pytest.raises(DLedgerError):
+            await session.route("new")
+        targets["first:1"] = clusters[0].nameserver
+        assert await session.route("new", refresh=True)
+
+    run(clusters, check)
