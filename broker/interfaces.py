@@ -92,6 +92,10 @@ class RaftView(Protocol):
         """Continue the broker group from this replica's log, as a new generation."""
         ...
 
+    def supersede(self) -> None:
+        """Begin a generation that only outranks the forced switches which this log has missed."""
+        ...
+
     def on_routed(self, origin: GroupOrigin) -> None:
         """Handle a nameserver's refusal, which names a greater generation of the broker group."""
         ...

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -199,3 +200,13 @@ def nameserver_list(option: str | None, data: Path = DEFAULT_DATA) -> tuple[str,
         UsageError: `data` is not the default directory and contains no cluster.
     """
     return nameserver_addresses(nameservers(option, data))
+
+
+def parse_moment_ms(text: str, option: str) -> int:
+    """Parse an option's ISO 8601 time, local unless it has a zone, into ms since the epoch."""
+    try:
+        return round(datetime.fromisoformat(text.strip()).timestamp() * 1_000_000) // 1000
+    except (ValueError, OverflowError, OSError):
+        raise UsageError(
+            f"{option} must be a time such as 2026-01-31T12:00, not {text[:40]!r}"
+        ) from None

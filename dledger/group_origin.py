@@ -53,7 +53,7 @@ class LogPosition(msgspec.Struct, frozen=True, order=True, rename="camel"):
         return other.term < self.term and other.commit_index <= self.commit_index
 
 
-class ForcedSwitch(msgspec.Struct, frozen=True, rename="camel"):
+class ForcedSwitch(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """A forced switch, which continued a broker group from the log of one replica.
 
     Attributes:
@@ -64,6 +64,8 @@ class ForcedSwitch(msgspec.Struct, frozen=True, rename="camel"):
             that was created again under the same name.
         unsure_bytes: The size of its entries after `kept.commit_index`. The former generation may
             have overwritten these.
+        keeps_all: Whether the former generation's log simply goes on, so that `kept` ends nothing.
+            Such a switch only outranks the switches that this log has missed.
     """
 
     at_ms: int
@@ -71,6 +73,7 @@ class ForcedSwitch(msgspec.Struct, frozen=True, rename="camel"):
     physical_offset: int
     directories: tuple[str, ...]
     unsure_bytes: int = 0
+    keeps_all: bool = False
 
 
 class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
@@ -104,10 +107,16 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         """The rank among broker groups of the same name. The greatest one prevails."""
         return self.restored_ms, self.switched_ms
 
+    @property
+    def kept_term(self) -> int:
+        """The last term before the latest forced switch that chose new voters, or -1."""
+        return next((it.kept.term for it in reversed(self.switches) if not it.keeps_all), -1)
+
     def with_switch(self, switch: ForcedSwitch) -> GroupOrigin:
         """Return the origin after a forced switch."""
         switch = replace(switch, at_ms=max(switch.at_ms, self.switched_ms + 1))
-        return replace(self, switches=(*self.switches, switch)[-SWITCHES_MAX:])
+        earlier = (it for it in self.switches if not it.keeps_all)  # only their rank mattered
+        return replace(self, switches=(*earlier, switch)[-SWITCHES_MAX:])
 
     def has_switched_from(self, own: GroupOrigin, directories: Set[str]) -> bool:
         """Return whether a replica of the same broker group has missed one of these switches.
@@ -122,7 +131,7 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         return is_known and self.switched_ms > own.switched_ms and not self.conflict(own)
 
     def switches_apart(self, earlier: GroupOrigin) -> list[ForcedSwitch]:
-        """Return the forced switches that only one of two origins has. Their logs part there.
+        """Return the forced switches at which the logs of two origins part: only one has each.
 
         If the earlier one may have missed a forgotten switch, that counts as having kept nothing.
         """
@@ -130,7 +139,7 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         apart = {it for it in {*self.switches} ^ {*earlier.switches} if it.at_ms >= dropped_ms}
         if earlier.switched_ms < dropped_ms:
             apart.add(ForcedSwitch(0, LogPosition(0, 0, 0), 0, ()))
-        return sorted(apart, key=lambda it: it.at_ms)
+        return sorted((it for it in apart if not it.keeps_all), key=lambda it: it.at_ms)
 
     def for_new_directory(self, incarnation: int, directory_id: str) -> GroupOrigin:
         """Return the origin to store at a replica's first start."""

@@ -12,6 +12,10 @@ would skip the new messages at the same offsets. So the command:
 Nothing shows when the last of those consumers has returned, so offsets stay *doubted* until an
 operator says so with `TrustOffsets`.
 
+A broker group that supersedes a switch which it has missed has lost no entry, but consumers may
+return with offsets of that switch's generation. Its command names earlier kept ends, and also
+lowers the stored offsets to them, because such consumers may have committed already.
+
 The leader chooses the offsets of pops, and a lost lease matches no new one. Only a consumer group
 whose start was lost needs the kept end. Kept leases are no longer renewed (`pop_leases`): their
 consumers may have acknowledged or returned the messages in the lost entries.
@@ -31,13 +35,13 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated import group_clock, offset_resets, pop_leases
+from broker.replicated import bindings, group_clock, offset_resets, pop_leases
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import Key, put_epoch_row, read_epoch_row
 from broker.replicated.pop_table import queue_key, queue_row, valid_cursor
 from broker.system_topics import is_tool_group
 from store.state.feature_tables import RowChanges, RowReader
-from store.state.write_batch import WriteBatch
+from store.state.write_batch import ConsumerOffset, WriteBatch
 
 _IS_DOUBTED: Final[Key] = ("", 0, 2)
 _KEPT_MS: Final[Key] = ("", 0, 3)
@@ -48,10 +52,12 @@ class RewindConsumers(msgspec.Struct, frozen=True, array_like=True):
     """Command that begins a generation. Result: None.
 
     Attributes:
-        switched_ms: The time of the switch, as in the origin.
+        switched_ms: The time of the switch, no later than in the origin.
+        earlier_ends: The topic ID, queue ID and kept end of queues that have grown since.
     """
 
     switched_ms: int
+    earlier_ends: list[tuple[int, int, int]] = []
 
 
 class TrustOffsets(msgspec.Struct, frozen=True, array_like=True):
@@ -67,15 +73,27 @@ def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) 
         effects.resets.append(queue)
         if not keeps_ends:
             put_epoch_row(rows, ("", *queue), end)
+    ends = {(topic_id, queue_id): end for topic_id, queue_id, end in command.earlier_ends}
+    for queue, end in ends.items():
+        if end < kept_end(rows, *queue):
+            put_epoch_row(rows, ("", *queue), end)
     put_epoch_row(rows, _IS_DOUBTED, 1)
     put_epoch_row(rows, _KEPT_MS, group_clock.clock_ms(rows) or 0)
     former_epoch = read_epoch_row(rows, offset_resets.LOWEST)
     offset_resets.raise_all_epochs(rows, command.switched_ms)
-    for key, offset in _pulled_offsets(batch):
+    lowered = []
+    for key, topic, stored in _pulled_offsets(batch):
+        group, topic_id, queue_id = key
+        offset = min(stored, ends.get((topic_id, queue_id), stored))
+        if offset < stored and bindings.rules_of(rows, topic_id, group) is not None:
+            offset = stored  # the broker's own router has no offset of another generation
+        if offset < stored:
+            lowered.append(ConsumerOffset(group, topic, queue_id, offset))
         if offset_resets.is_pending(rows, *key) and read_epoch_row(rows, key) >= former_epoch:
             offset_resets.raise_epoch(rows, key)  # it remains an operator's reset
         offset_resets.put_pending(rows, key, offset)
         effects.resets.append(key[1:])
+    batch.put_consumer_offsets(lowered)
     effects.resets = list(dict.fromkeys(effects.resets))
     pop_leases.stop_renewals(rows)
 
@@ -85,7 +103,7 @@ def apply_trust(batch: WriteBatch, command: TrustOffsets, effects: AppliedEffect
     put_epoch_row(batch.rows, _IS_DOUBTED, 0)
 
 
-def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, int]]:
+def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, str, int]]:
     after = b""
     while page := batch.topics_with_offsets(after, _PAGE):
         after = page[-1][0]
@@ -98,7 +116,7 @@ def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, int]]:
                 key = group, topic.topic_id, queue_id
                 row = queue_row(batch.rows, queue_key(*key))  # outdated if the group pulls by now
                 if valid_cursor(row, offset) < 0:
-                    yield key, offset
+                    yield key, name, offset
 
 
 def are_offsets_doubted(rows: RowReader | RowChanges) -> bool:
@@ -116,7 +134,7 @@ def is_only_rewind(rows: RowReader, key: Key) -> bool:
     return read_epoch_row(rows, key) < epoch_of_switch(rows)
 
 
-def kept_end(rows: RowReader, topic_id: int, queue_id: int) -> int:
+def kept_end(rows: RowReader | RowChanges, topic_id: int, queue_id: int) -> int:
     """Return the first offset of a queue that the latest switches may have assigned again."""
     return read_epoch_row(rows, ("", topic_id, queue_id))
 

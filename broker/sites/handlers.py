@@ -1,7 +1,8 @@
-"""Handlers for GET_REPLICA_STATE, SWITCH_SITE, FORCE_SWITCH, TRUST_OFFSETS and REJOIN_REPLICA."""
+"""Handlers for the requests that switch between sites, and for those that follow a switch."""
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.entry_times import time_of
 from broker.replicated.forced_switch import RewindConsumers, TrustOffsets, are_offsets_doubted
+from broker.runtime.message_reader import MessageReader
 from dledger.codes import RequestCode as Code
 from dledger.errors import ChangeRefusedError, NotFoundError, StoreError
 from dledger.group_origin import GroupOrigin
@@ -23,12 +25,15 @@ from dledger.remoting.bodies.sites import (
     KeptLog,
     RejoinReplica,
     ReplicaState,
+    SupersedeSwitch,
     SwitchSite,
 )
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 _SCANNED_MAX: Final = 10_000
+_QUEUES_PER_STEP: Final = 100
+_ENDS_PER_ENTRY: Final = 50_000
 
 
 class SiteHandlers:
@@ -76,17 +81,13 @@ class SiteHandlers:
         connection.reply(command)
 
     @handles(Code.FORCE_SWITCH, at=HandledBy.HERE, requires=[on_cluster(UPDATE)])
-    async def force(self, connection: Connection, command: Command) -> None:
+    def force(self, connection: Connection, command: Command) -> None:
         """Continue the broker group from this replica's log, without the former majority."""
         context, request = self._context, decode_body(command.body, ForceSwitch)
         raft, replica_id = context.raft, context.config.replica_id
         if not raft.configuration.standbys:  # after a reboot, a state shows no level until replayed
             check_standby_level(context.store)
-        if request.is_leader:
-            await raft.read_barrier()  # a deposed leader would lack acknowledged entries
-            if not raft.is_serving or raft.position.term != request.position.term:
-                raise ChangeRefusedError(f"the leadership of {replica_id} has changed; try again")
-        elif self._leaderless_s() < LEADERLESS_MIN_S or raft.position != request.position:
+        if self._leaderless_s() < LEADERLESS_MIN_S or raft.position != request.position:
             raise ChangeRefusedError(
                 f"{replica_id} has had a leader or has started a moment ago; try again"
             )
@@ -100,6 +101,24 @@ class SiteHandlers:
             command, f"forced a switch: active={','.join(request.active)} last_index={kept.index}"
         )
         connection.reply(command, body=encode_body(kept))
+
+    @handles(Code.SUPERSEDE_SWITCH, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
+    async def supersede(self, connection: Connection, command: Command) -> None:
+        """Take the consumers back, and then outrank any forced switch that this log has missed."""
+        context, request = self._context, decode_body(command.body, SupersedeSwitch)
+        raft = context.raft
+        check_standby_level(context.store)
+        if self._origin().switched_ms != request.switched_ms:
+            raise ChangeRefusedError("the broker group has begun another generation; try again")
+        at_ms = max(context.clock.wall_ms(), request.switched_ms + 1)
+        # This first command bounds the kept ends of the queues that grow during the search.
+        await raft.submit(encode_entry(RewindConsumers(at_ms)))
+        ends = await self._ends_at(request.since_ms)
+        for at in range(0, len(ends), _ENDS_PER_ENTRY):
+            await raft.submit(encode_entry(RewindConsumers(at_ms, ends[at : at + _ENDS_PER_ENTRY])))
+        raft.supersede()
+        context.audit(command, f"superseded missed forced switches: since_ms={request.since_ms}")
+        connection.reply(command)
 
     @handles(Code.TRUST_OFFSETS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def trust_offsets(self, connection: Connection, command: Command) -> None:
@@ -141,6 +160,19 @@ class SiteHandlers:
         changed = await raft.changes.replace(moved, request.replaces)
         context.audit(command, f"readmitted replica {name} after a forced switch")
         connection.reply(command, body=encode_body(describe(changed, origin=self._origin())))
+
+    async def _ends_at(self, time_ms: int) -> list[tuple[int, int, int]]:
+        """Return the topic ID, queue ID and former end of the queues that grew since a time."""
+        store = self._context.store
+        reader, ends = MessageReader(store, self._context.log), []
+        for count, (topic_id, queue_id) in enumerate(list(store.queues), 1):
+            if (topic := store.topic_by_id(topic_id)) is not None:
+                end = reader.search_by_time(topic, queue_id, time_ms, upper=False)
+                if end < store.queue_bounds(topic_id, queue_id)[1]:
+                    ends.append((topic_id, queue_id, end))
+            if count % _QUEUES_PER_STEP == 0:
+                await asyncio.sleep(0)
+        return ends
 
     def _origin(self) -> GroupOrigin:
         return self._context.raft.identity.origin or GroupOrigin()

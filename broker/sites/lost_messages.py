@@ -83,7 +83,7 @@ def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
             return kept.commit_index  # the two logs have no term in common that shows more
         return max(kept.commit_index, min(last, kept.index))
 
-    return min(map(last_kept, switches)) + 1
+    return min(map(last_kept, switches), default=log.last_index) + 1
 
 
 def _intact(

@@ -24,6 +24,7 @@ from cli.options import (
     JsonOption,
     directory_option,
     file_option,
+    parse_moment_ms,
     read_plan,
     use_plan_credentials,
     use_replica_credentials,
@@ -662,13 +663,4 @@ def _plan_local(
 def _until_ms(until: str | None, ignores_clock_errors: bool) -> int | None:
     if ignores_clock_errors and until is None:
         raise UsageError("--ignore-clock-errors requires --until")
-    return None if until is None else _moment_ms(until)
-
-
-def _moment_ms(text: str) -> int:
-    try:
-        return round(datetime.fromisoformat(text.strip()).timestamp() * 1_000_000) // 1000
-    except (ValueError, OverflowError, OSError):
-        raise UsageError(
-            f"--until must be a time such as 2026-01-31T12:00, not {text[:40]!r}"
-        ) from None
+    return None if until is None else parse_moment_ms(until, "--until")

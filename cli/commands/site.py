@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated
 
@@ -17,6 +18,7 @@ from cli.options import (
     JsonOption,
     NameserverOption,
     nameserver_list,
+    parse_moment_ms,
     selected_plan,
 )
 from cli.output import confirm, print_json, print_line, print_notice, print_table
@@ -106,13 +108,14 @@ def switch(
         ),
     ] = False,
     supersede: Annotated[
-        bool,
+        str | None,
         typer.Option(
             "--supersede",
-            help="With --force: use force even where these sites have a leader, so that an "
-            "earlier forced switch which they have missed cannot take effect later.",
+            metavar="TIME",
+            help="With --force: also overrule an earlier forced switch that these sites have "
+            "missed. Give the earliest time that it printed: consumers go back to that time.",
         ),
-    ] = False,
+    ] = None,
     allow_early_deletion: Annotated[
         bool,
         typer.Option(
@@ -136,11 +139,14 @@ def switch(
 
     if allow_early_deletion and not force:
         raise UsageError("--allow-early-deletion requires --force")
-    if supersede and not force:
+    if supersede is not None and not force:
         raise UsageError("--supersede requires --force")
+    since_ms = None if supersede is None else parse_moment_ms(supersede, "--supersede")
+    if since_ms is not None and since_ms > time.time() * 1000:
+        raise UsageError("the time of --supersede is in the future: check its time zone")
     operation = SiteSwitch(load(cluster)[1], sites)
     if force:
-        for line in asyncio.run(operation.preview(supersede=supersede)):
+        for line in asyncio.run(operation.preview(supersede=since_ms is not None)):
             print_notice(line)
         question = f"Force the switch to {operation.target}? Acknowledged messages may be lost."
         if not yes and not confirm(question, needs_answer=True):
@@ -148,7 +154,7 @@ def switch(
     outcomes = asyncio.run(
         operation.run(
             force=force,
-            supersede=supersede,
+            supersede_since_ms=since_ms,
             allow_early_deletion=allow_early_deletion,
             timeout_s=timeout,
             report=print_notice,
@@ -162,7 +168,7 @@ def switch(
         print_json({"sites": operation.sites, "groups": groups, "failed": failed})
     elif results:
         _print_results(results)
-    if any(result.is_forced for result in results):
+    if any(result.is_forced or result.has_superseded for result in results):
         print_notice(_AFTER_FORCE)
     if errors:
         raise _failure(errors, has_changed=bool(results))
@@ -212,6 +218,7 @@ def _as_json(result: SwitchResult) -> dict[str, object]:
         "leader": result.leader,
         "voters": result.voters,
         "forced": result.is_forced,
+        "superseded": result.has_superseded,
         "kept": kept and {"replica": kept.replica_id, "index": kept.index, "time_ms": kept.time_ms},
     }
 

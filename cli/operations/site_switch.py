@@ -73,7 +73,7 @@ class SiteSwitch:
         self,
         *,
         force: bool,
-        supersede: bool,
+        supersede_since_ms: int | None,
         allow_early_deletion: bool,
         timeout_s: float,
         report: Callable[[str], None],
@@ -88,7 +88,7 @@ class SiteSwitch:
                         self._addresses[name],
                         self._active[name],
                         force=force,
-                        supersede=supersede,
+                        supersede_since_ms=supersede_since_ms,
                         allow_early_deletion=allow_early_deletion,
                         timeout_s=timeout_s,
                         report=lambda text: report(text if name in text else f"{name}: {text}"),
@@ -192,7 +192,7 @@ def _describe_leader(
         yield (
             f"warning: no response from {', '.join(silent)}. If a switch was forced to them "
             "without that leader, they take over again when they return. To prevent that, pass "
-            "--supersede: see docs/operations/sites.md#if-the-new-site-is-lost-too"
+            "--supersede TIME: see docs/operations/sites.md#if-the-new-site-is-lost-too"
         )
 
 
@@ -209,6 +209,6 @@ def _later(leader: ReplicaState, states: Mapping[str, ReplicaState]) -> str:
 def _overruled_text(leader: str, later: str) -> str:
     return (
         f"the leader {leader} has missed a forced switch to {later}, so what it acknowledges is "
-        "lost. Reconnect the sites and switch again, or pass --force --supersede to lose what "
-        "was stored after that switch instead"
+        "lost. Reconnect the sites and switch again, or pass --force --supersede TIME to lose "
+        "what was stored after that switch instead"
     )

@@ -184,8 +184,7 @@ class Membership:
         second leader in the new generation.
         """
         stored = self._stored
-        switches = stored.origin.switches if stored.origin else ()
-        if switches and self.current.term <= switches[-1].kept.term:
+        if stored.origin and self.current.term <= stored.origin.kept_term:
             return False
         me = self.current.member(stored.replica_id)
         return me is not None and me.is_voter and me.incarnation == stored.incarnation
@@ -341,7 +340,7 @@ class Membership:
 
     # --- Generations ----------------------------------------------------------------------------
 
-    def begin_generation(self, kept: LogPosition, now_ms: int) -> None:
+    def begin_generation(self, kept: LogPosition, now_ms: int, *, keeps_all: bool = False) -> None:
         """Durably record a forced switch that continues from this replica's log.
 
         Raises:
@@ -350,7 +349,7 @@ class Membership:
         directories = tuple(sorted(self._directories()))
         end = self._log.offset_end
         sure = self._log.offset_of(kept.commit_index + 1) if kept.commit_index < kept.index else end
-        switch = ForcedSwitch(now_ms, kept, end, directories, end - sure)
+        switch = ForcedSwitch(now_ms, kept, end, directories, end - sure, keeps_all)
         self._set_origin(self._origin.with_switch(switch))
 
     def has_missed_switch(self, origin: GroupOrigin) -> bool:
@@ -413,7 +412,7 @@ class Membership:
     def _set_origin(self, origin: GroupOrigin) -> None:
         stored = self._stored
         before = stored.origin, stored.met
-        if origin.switched_ms != self._origin.switched_ms:
+        if origin.switched_ms != self._origin.switched_ms and origin.switches_apart(self._origin):
             # The new generation may assign the later incarnations again, to other directories.
             first_unsure = stored.committed.next_incarnation
             stored.met = {name: met for name, met in stored.met.items() if met[0] < first_unsure}

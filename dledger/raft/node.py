@@ -793,6 +793,21 @@ class RaftNode(SnapshotHost):
             ",".join(changed.voters),
         )
 
+    def supersede(self) -> None:
+        """Begin a generation that only outranks the forced switches which this log has missed.
+
+        The log, the terms and the voters go on, so each peer follows whatever it has stored or
+        elected meanwhile. A leader steps down: the next one shows that a majority has followed.
+
+        Raises:
+            ChangeRefusedError, StoreError: Nothing has changed.
+        """
+        if self._stopped:
+            raise ChangeRefusedError(f"{self.replica_id} is stopping")
+        self._membership.begin_generation(self.position, self._clock.wall_ms(), keeps_all=True)
+        self._leave_generation()
+        logger.warning("forced switch: superseding any that this replica has missed")
+
     def on_origin(self, origin: GroupOrigin) -> None:
         """Follow a forced switch that this replica has missed, or halt if that supersedes it."""
         if self._stopped:

@@ -96,8 +96,9 @@ class Oracle:
         name = 0
         for switch in switches:
             if switch.at_ms not in self._generations:
-                self._generations[switch.at_ms] = self._generations[name].continued_from(
-                    switch.kept
+                former = self._generations[name]
+                self._generations[switch.at_ms] = (
+                    former if switch.keeps_all else former.continued_from(switch.kept)
                 )
             name = switch.at_ms
         self._entered[replica] = name

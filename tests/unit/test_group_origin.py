@@ -19,8 +19,8 @@ from dledger.remoting.bodies.sites import ReplicaState
 KEPT = LogPosition(term=5, index=100, commit_index=90)
 
 
-def switched(origin, at_ms, kept=KEPT, directories=("d",)):
-    return origin.with_switch(ForcedSwitch(at_ms, kept, 1 << 50, directories, 1 << 40))
+def switched(origin, at_ms, kept=KEPT, directories=("d",), keeps_all=False):
+    return origin.with_switch(ForcedSwitch(at_ms, kept, 1 << 50, directories, 1 << 40, keeps_all))
 
 
 @pytest.mark.parametrize(
@@ -81,6 +81,7 @@ def test_the_largest_origin_fits_into_a_hello_and_a_refusal():
     origin = GroupOrigin("f" * 16, dict(enumerate(directories)), 1 << 42, 1 << 31)
     for _ in range(2 * SWITCHES_MAX):
         origin = switched(origin, 1 << 42, LogPosition(1 << 31, 1 << 50, 1 << 50), directories)
+    origin = switched(origin, 1 << 42, origin.switches[-1].kept, directories, keeps_all=True)
     name, address = "n" * 127, "a" * ADDRESS_BYTES_MAX
     hello = Hello(
         cluster=name,
@@ -142,3 +143,13 @@ def test_a_site_whose_replicas_were_all_rebuilt_is_known_by_its_own_switch():
     west = switched(GroupOrigin(), 1000, directories=("east", "west"))
     east = switched(GroupOrigin(), 2000, directories=("east", "west"))
     assert east.has_switched_from(west, {"rebuilt"})
+
+
+def test_a_switch_that_keeps_all_parts_no_logs_and_displaces_no_other():
+    east = first = switched(GroupOrigin(), 1000)
+    west = switched(first, 2000, LogPosition(6, 200, 200))
+    for at_ms in range(3000, 3000 + 2 * SWITCHES_MAX):
+        east = switched(east, at_ms, LogPosition(9, 300, 300), keeps_all=True)
+    assert east.has_switched_from(first, {"d"}) and east.switches_apart(first) == []
+    assert east.has_switched_from(west, {"d"}) and east.switches_apart(west) == [west.switches[-1]]
+    assert east.kept_term == KEPT.term

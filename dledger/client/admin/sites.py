@@ -27,6 +27,7 @@ from dledger.remoting.bodies.sites import (
     ForceSwitch,
     KeptLog,
     ReplicaState,
+    SupersedeSwitch,
     SwitchSite,
 )
 from dledger.remoting.error_responses import response_error
@@ -34,6 +35,7 @@ from dledger.remoting.error_responses import response_error
 SWITCH_TIMEOUT_S: Final = 600.0
 _STATE_TIMEOUT_S: Final = 2.0
 _CHANGE_TIMEOUT_S: Final = 8.0
+_SUPERSEDE_TIMEOUT_S: Final = 60.0  # the leader searches every queue
 _POLL_S: Final = 0.2
 # How long a switch goes on while it is refused, or finds no leader.
 _PATIENCE_S: Final = 15.0
@@ -50,6 +52,7 @@ class SwitchResult:
         kept: After a forced switch, the end of the log that was kept. None if no force was needed,
             or if its response was lost.
         is_forced: Whether force was used, so that messages may be lost.
+        has_superseded: Whether any earlier forced switch that it had missed is now overruled.
     """
 
     broker_name: str
@@ -57,6 +60,7 @@ class SwitchResult:
     voters: tuple[str, ...]
     kept: KeptLog | None = None
     is_forced: bool = False
+    has_superseded: bool = False
 
 
 def choose_survivors(states: Iterable[ReplicaState]) -> list[ReplicaState]:
@@ -137,14 +141,15 @@ class Sites:
         active: Collection[str],
         *,
         force: bool = False,
-        supersede: bool = False,
+        supersede_since_ms: int | None = None,
         allow_early_deletion: bool = False,
         timeout_s: float = SWITCH_TIMEOUT_S,
         report: Callable[[str], None] | None = None,
     ) -> SwitchResult:
         """Make some replicas the voters of a broker group, and all others its standbys.
 
-        Repeat the call after an interruption or an error. It is idempotent without `supersede`.
+        Repeat the call after an interruption or an error. It is idempotent, except that superseding
+        takes the consumers back each time.
 
         Args:
             broker_name: The broker group.
@@ -152,8 +157,9 @@ class Sites:
             active: The replicas that are to vote, usually those of one site.
             force: If these replicas have no leader, continue from the most advanced of them. That
                 loses what only the other replicas have. With a leader, force is not used.
-            supersede: With `force`, use force even with a leader. That overrules an earlier forced
-                switch which these replicas have missed, and loses what was stored after it.
+            supersede_since_ms: With `force`, also overrule an earlier forced switch which these
+                replicas have missed, and lose what was stored after it. Give the time of the last
+                entry that it kept, or an earlier one: consumers go back to that time.
             allow_early_deletion: Use force even if the disks of these replicas are so short that
                 they will delete messages before their retention ends.
             timeout_s: How long to wait. A planned switch that has begun continues by itself.
@@ -161,7 +167,7 @@ class Sites:
 
         Raises:
             InvalidParameterError: `active` is empty or names a replica without an address, or
-                `supersede` is set without `force`.
+                `supersede_since_ms` is set without `force`.
             BrokerResponseError: The switch was refused.
             ChangeRefusedError: The disks are too short for a forced switch. Nothing has changed.
             RequestTimeoutError: The switch has not ended in time, or there is no leader.
@@ -170,8 +176,8 @@ class Sites:
             raise InvalidParameterError(
                 f"invalid active replicas {sorted(active)}: expected some of {sorted(addresses)}"
             )
-        if supersede and not force:
-            raise InvalidParameterError("supersede requires force")
+        if supersede_since_ms is not None and not force:
+            raise InvalidParameterError("supersede_since_ms requires force")
         switch = _Switch(
             self,
             self._session,
@@ -179,7 +185,7 @@ class Sites:
             addresses,
             sorted({*active}),
             may_force=force,
-            must_force=supersede,
+            supersede_since_ms=supersede_since_ms,
             allows_early_deletion=allow_early_deletion,
         )
         return await switch.run(timeout_s, report or (lambda _text: None))
@@ -222,7 +228,7 @@ class _Switch:
         active: list[str],
         *,
         may_force: bool,
-        must_force: bool,
+        supersede_since_ms: int | None,
         allows_early_deletion: bool,
     ) -> None:
         self._sites = sites
@@ -231,10 +237,10 @@ class _Switch:
         self._addresses = addresses
         self._active = active
         self._may_force = may_force
-        self._must_force = must_force
+        self._supersede_since_ms = supersede_since_ms
         self._allows_early_deletion = allows_early_deletion
         self._is_forced = False
-        self._forced_from_ms: int | None = None  # the generation in which force was last requested
+        self._superseded_ms: int | None = None  # the generation in which that may have happened
         self._kept: KeptLog | None = None
 
     async def run(self, timeout_s: float, report: Callable[[str], None]) -> SwitchResult:
@@ -273,13 +279,12 @@ class _Switch:
         if nearest.leaderless_s < LEADERLESS_MIN_S:
             outcome = await self._follow(nearest, states.keys())
             # A leader that still serves in that generation shows that the request had no effect.
-            is_done = self._is_forced and newest != self._forced_from_ms
-            if isinstance(outcome, SwitchResult) and self._must_force and not is_done:
-                followers = [it for it in current if it.position.is_usable and it is not nearest]
-                return await self._force([nearest, *followers])
+            is_due = isinstance(outcome, SwitchResult) and self._superseded_ms in (None, newest)
+            if is_due and self._supersede_since_ms is not None:
+                return await self._supersede(nearest, self._supersede_since_ms)
             return outcome
-        if not self._may_force or self._is_forced:
-            remedy = "" if self._is_forced else "; if the voters are lost, force the switch"
+        if not self._may_force or self._is_forced or self._superseded_ms is not None:
+            remedy = "" if self._may_force else "; if the voters are lost, force the switch"
             raise _StalledError(
                 f"{', '.join(sorted(states))} know no leader of {self._name}{remedy}"
             )
@@ -305,6 +310,7 @@ class _Switch:
                 voters=voters,
                 kept=self._kept,
                 is_forced=self._is_forced,
+                has_superseded=self._superseded_ms is not None,
             )
         return f"the voters of {self._name} are {', '.join(voters)}"
 
@@ -327,11 +333,10 @@ class _Switch:
             [name for name in self._active if name in members],
             [each.replica_id for each in survivors if each.replica_id in members],
             chosen.position,
-            is_leader=chosen.is_serving,
         )
         address = self._addresses[chosen.replica_id]
         # After an unknown outcome, a second attempt could drop what the first has acknowledged.
-        self._is_forced, self._forced_from_ms = True, chosen.origin.switched_ms
+        self._is_forced = True
         try:
             body = await _call(self._session, address, RequestCode.FORCE_SWITCH, request)
         except DLedgerError as error:
@@ -339,6 +344,18 @@ class _Switch:
             raise
         self._kept = decode_body(body, KeptLog)
         return f"{self._name} continues from the log of {chosen.replica_id}"
+
+    async def _supersede(self, leader: ReplicaState, since_ms: int) -> str:
+        address, code = self._addresses[leader.replica_id], RequestCode.SUPERSEDE_SWITCH
+        request = SupersedeSwitch(leader.origin.switched_ms, since_ms)
+        before, self._superseded_ms = self._superseded_ms, request.switched_ms
+        try:
+            await _call(self._session, address, code, request, _SUPERSEDE_TIMEOUT_S)
+        except DLedgerError as error:
+            if error.definite:
+                self._superseded_ms = before
+            raise
+        return f"{self._name} begins a new generation"
 
 
 async def _call(

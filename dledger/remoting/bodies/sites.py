@@ -54,13 +54,23 @@ class ForceSwitch(Struct, frozen=True):
         active: The replicas that are to vote.
         voters: Those of them that respond, and whose logs the receiver's log covers.
         position: The end of the receiver's log. If that has changed, the request is refused.
-        is_leader: The receiver leads, so its log may grow. It must still lead in `position.term`.
     """
 
     active: list[str]
     voters: list[str]
     position: LogPosition
-    is_leader: bool = False
+
+
+class SupersedeSwitch(Struct, frozen=True):
+    """Request of SUPERSEDE_SWITCH.
+
+    Attributes:
+        switched_ms: That of the leader's origin. If it has changed, the request is refused.
+        since_ms: The time from which a missed switch may have assigned the queue offsets too.
+    """
+
+    switched_ms: int
+    since_ms: int
 
 
 class KeptLog(Struct, frozen=True):

@@ -289,7 +289,7 @@ class SwitchSite(OperatorStep):
 
 @dataclass(frozen=True, kw_only=True)
 class SupersedeSwitch(SwitchSite):
-    """Switch as planned, and then force a switch from the serving leaders."""
+    """Switch as planned, and then begin a generation that keeps the whole log."""
 
 
 @dataclass(frozen=True, kw_only=True)

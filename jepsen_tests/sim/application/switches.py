@@ -86,7 +86,9 @@ class Switch:
         self._cluster.trace.fault("superseding-switch", " ".join(host.name for host in self._new))
         operation = Operation(action="force-switch", begin_s=self._journal.now())
         self._aim_crashes(self._new, operations_max=60)
-        await self._command(force=True, interrupt_s=self._random.uniform(0.0, 3.0))
+        since_ms = self._cluster.clock.wall_ms() - self._random.choice((0, 500, 5000))
+        interrupt_s = self._random.uniform(0.0, 3.0)
+        await self._command(force=True, interrupt_s=interrupt_s, since_ms=since_ms)
         await self._end_forced(operation)
 
     async def _end_forced(self, operation: Operation) -> None:
@@ -105,14 +107,16 @@ class Switch:
         for host in self._doomed:
             host.disk.crash_in = 0
 
-    async def _command(self, *, force: bool, interrupt_s: float) -> None:
+    async def _command(
+        self, *, force: bool, interrupt_s: float, since_ms: int | None = None
+    ) -> None:
         async def switch(sites: Sites) -> None:
             await self._admin.sites().switch(
                 sites.broker_name,
                 sites.addresses,
                 [host.name for host in sites.active],
                 force=force,
-                supersede=isinstance(self._step, SupersedeSwitch),
+                supersede_since_ms=since_ms,
                 allow_early_deletion=True,
                 timeout_s=_COMMAND_TIMEOUT_S,
                 report=partial(self._cluster.trace.note, "operator"),

@@ -18,6 +18,8 @@ from tests.support.commands import run_command
 from tests.support.ports import free_port_base
 from tests.support.waiting import wait_until
 
+PAST = "2020-01-31T12:00"
+
 
 def write_plan(cluster: LocalCluster, path: Path, nameservers: dict[str, str]) -> Path:
     """Write the plan of a test cluster. `nameservers` has the address of each site's."""
@@ -89,9 +91,11 @@ def test_planned_and_forced_switch_need_no_nameserver(
     assert trusted == {"groups": ["broker-a"]}
     assert doubts() == []
 
-    assert b"requires --force" in run_command(*switch, "east", "--supersede", code=2).stderr
-    done = as_json(*switch, "east", "--force", "--supersede", "--yes")
-    assert [each["forced"] for each in done["groups"]] == [True, True]
+    assert b"requires --force" in run_command(*switch, "east", "--supersede", PAST, code=2).stderr
+    switch += ["east", "--force", "--yes", "--supersede"]
+    assert b"must be a time" in run_command(*switch, "yesterday", code=2).stderr
+    assert b"in the future" in run_command(*switch, "2999-01-31T12:00", code=2).stderr
+    assert [each["superseded"] for each in as_json(*switch, PAST)["groups"]] == [True, True]
 
 
 def test_a_switch_to_a_leader_that_has_missed_a_forced_switch_fails(
@@ -110,7 +114,7 @@ def test_a_switch_to_a_leader_that_has_missed_a_forced_switch_fails(
             "missed a forced switch to broker-a-1" in as_json(*switch, code=1)["failed"]["broker-a"]
         )
         assert b"missed a forced switch" in run_command(*switch, "--force", code=130).stderr
-        switch += ["--force", "--supersede"]
+        switch += ["--force", "--supersede", PAST]
         assert b"broker-a-1 of broker-a still responds" in run_command(*switch, code=130).stderr
         assert as_json(*switch, "--yes")["failed"] == {}
 

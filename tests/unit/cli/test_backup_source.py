@@ -300,4 +300,4 @@ def test_clock_errors_are_ignored_only_on_request_and_with_a_time(monkeypatch, t
 
 def test_a_printed_time_is_parsed_to_the_same_millisecond():
     times = [*range(2_150_000_000_000, 2_150_000_001_000)]  # in 2038, where floats round down
-    assert [backup._moment_ms(moment_text(each)) for each in times] == times
+    assert [backup._until_ms(moment_text(each), False) for each in times] == times
