@@ -14,7 +14,8 @@ operator says so with `TrustOffsets`.
 
 A broker group that supersedes a switch which it has missed has lost no entry, but consumers may
 return with offsets of that switch's generation. Its command names earlier kept ends, and also
-lowers the stored offsets to them, because such consumers may have committed already.
+lowers the stored offsets to them, because such consumers may have committed already. In a queue
+that has not grown, such an offset lies beyond the end, so every switch lowers those too.
 
 The leader chooses the offsets of pops, and a lost lease matches no new one. Only a consumer group
 whose start was lost needs the kept end. Kept leases are no longer renewed (`pop_leases`): their
@@ -84,7 +85,8 @@ def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) 
     lowered = []
     for key, topic, stored in _pulled_offsets(batch):
         group, topic_id, queue_id = key
-        offset = min(stored, ends.get((topic_id, queue_id), stored))
+        end = batch.queue_bounds(topic_id, queue_id)[1]
+        offset = min(stored, ends.get((topic_id, queue_id), end))
         if offset < stored and bindings.rules_of(rows, topic_id, group) is not None:
             offset = stored  # the broker's own router has no offset of another generation
         if offset < stored:

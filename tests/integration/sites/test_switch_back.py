@@ -135,6 +135,19 @@ def test_superseding_lowers_stored_offsets_to_its_time_and_raises_none():
             assert [admin.committed(group, queue) for group in ("ahead", "behind")] == [2, 1]
 
 
+@pytest.mark.parametrize("count", [0, 2])
+def test_superseding_lowers_an_offset_beyond_a_queue_that_has_not_grown(count):
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, range(count))
+        queue = MessageQueue("t", "broker-a", 0)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.set_committed("g", queue, 7)
+            supersede(cluster, int(time.time() * 1000) + 1)
+            cluster.wait_until_serving()
+            assert admin.committed("g", queue) == count
+
+
 def test_followers_that_elect_a_leader_while_theirs_supersedes_lose_nothing(monkeypatch):
     begin_generation, is_stalled, may_go_on = Membership.begin_generation, Event(), Event()
 
