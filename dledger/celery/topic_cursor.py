@@ -68,15 +68,19 @@ class TopicCursor:
         """Record the time that a broker group has just reported."""
         self._bound_ms[broker_name] = wall_ms - int((now_s - self._bound_s) * 1000)
 
-    def advance(self, queue: MessageQueue, message: ReceivedMessage) -> bool:
+    def advance(self, queue: MessageQueue, message: ReceivedMessage, switched_ms: int) -> bool:
         """Move to a message, unless it was read or precedes the binding. Return whether it did.
 
-        A lower offset with a later time is a new message at the offset of a lost one.
+        A lower offset with a later time is a new message at the offset of a lost one. A higher
+        offset with an earlier time shows a leader's slow clock, unless it precedes the broker
+        group's latest forced switch, at `switched_ms`. That has then brought back a former log.
         """
         offset, stored_ms = self._latest.get(queue, (-1, None))
         if stored_ms is None:
             stored_ms = self._bound_ms[queue.broker_name]
         if message.queue_offset <= offset and message.store_timestamp_ms <= stored_ms:
+            return False
+        if message.store_timestamp_ms < min(stored_ms, switched_ms):
             return False
         self._latest[queue] = message.queue_offset, message.store_timestamp_ms
         return True

@@ -57,6 +57,10 @@ class Nameservers:
     def __repr__(self) -> str:
         return f"<Nameservers {' '.join(self.addresses)}>"
 
+    def switched_ms(self, broker_name: str) -> int:
+        """Return the time of a broker group's latest known forced switch, or 0."""
+        return self._generations.get(broker_name, (0, 0))[1]
+
     async def request_any(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> Command:
         """Send a request to a nameserver, trying the next if it is unreachable, busy or outdated.
 

@@ -1,12 +1,16 @@
 """The private queues of Celery's workers across a forced switch."""
 
+from functools import partial
+
 import pytest
 from kombu import Connection, Exchange, Queue
 
 from dledger import Admin
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.testing import LocalCluster
+from tests.integration.sites import test_switch_back as back
 from tests.integration.sites.test_forced_switch import cut_off_west, lose_east
+from tests.support.waiting import wait_until
 
 CONTROL = Exchange("celery.pidbox", "fanout")
 
@@ -68,3 +72,37 @@ def test_a_mailbox_that_is_idle_until_offsets_are_trusted_gets_the_new_message(c
         with Admin(nameserver=cluster.nameserver) as admin:
             admin.sites().trust_offsets()
         assert exchange("new") == ["new"]
+
+
+@pytest.mark.parametrize("in_west", [[], ["ping"]])
+def test_no_mailbox_gets_the_old_commands_that_superseding_brings_back(
+    cluster, west_nameserver, in_west
+):
+    with Connection(f"dledger://{cluster.nameserver};dledger://{west_nameserver}") as connection:
+
+        def bind(name):
+            queue = Queue(f"{name}.celery.pidbox", CONTROL, durable=False, auto_delete=True)
+            queue(connection).declare()
+            return queue(connection)
+
+        def publish(*commands):
+            for command in commands:
+                connection.Producer().publish(command, exchange=CONTROL)
+
+        def take(queue):
+            return [message.payload for message in iter(partial(queue.get, no_ack=True), None)]
+
+        def lose():
+            publish("stats", "revoke", "shutdown")
+            assert take(old) == ["stats", "revoke", "shutdown"]
+
+        old = bind("old")
+        kept_ms = back.lose_east(cluster, west_nameserver, [], lose)
+        publish(*in_west)
+        new = bind("new")
+        assert (take(old), take(new)) == (in_west, [])
+        back.lose_west(cluster)
+        back.supersede(cluster, kept_ms)
+        cluster.wait_until_serving()
+        publish("last")
+        assert wait_until(partial(take, old)) == wait_until(partial(take, new)) == ["last"]

@@ -16,8 +16,6 @@ from dledger.raft.membership import Membership
 from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.bodies.sites import SupersedeSwitch
 from dledger.testing import LocalCluster
-from dledger.testing.server_threads import NameserverHost
-from nameserver.server import NameserverConfig
 from tests.integration.sites.test_forced_switch import bring_back, exported, numbers, read, send
 from tests.support.brokers import TestClient
 from tests.support.waiting import wait_until
@@ -29,21 +27,14 @@ def switch(cluster, site, **options):
         return admin.sites().switch("broker-a", addresses, cluster.replicas(site=site), **options)
 
 
-@pytest.fixture
-def west_nameserver():
-    host = NameserverHost(NameserverConfig(port=0))
-    host.start()
-    yield f"127.0.0.1:{host._server.port}"
-    host.stop()
-
-
-def lose_east(cluster, west_nameserver, lost):
+def lose_east(cluster, west_nameserver, lost, meanwhile=lambda: None):
     """Force a switch that loses some messages. Return the time of the last kept one."""
     cluster.create_topic("t", queue_count=1)
     send(cluster, [0])
     cluster.wait_until_replicated()
     west = cluster.kill_site("west")
     send(cluster, lost)
+    meanwhile()
     cluster.kill_site("east")
     for name in west:
         host = cluster._hosts[name]
