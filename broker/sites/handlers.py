@@ -166,8 +166,8 @@ class SiteHandlers:
         store = self._context.store
         reader, ends = MessageReader(store, self._context.log), []
         for count, (topic_id, queue_id) in enumerate(list(store.queues), 1):
-            if (topic := store.topic_by_id(topic_id)) is not None:
-                end = reader.search_by_time(topic, queue_id, time_ms, upper=False)
+            if store.topic_by_id(topic_id) is not None:
+                end = reader.end_at(topic_id, queue_id, time_ms)
                 if end < store.queue_bounds(topic_id, queue_id)[1]:
                     ends.append((topic_id, queue_id, end))
             if count % _QUEUES_PER_STEP == 0:

@@ -139,6 +139,28 @@ def test_superseding_lowers_an_offset_beyond_a_queue_that_has_not_grown(count):
             assert admin.committed("g", queue) == count
 
 
+@pytest.mark.parametrize(("damaged", "lowered"), [(1, 3), (2, 2), (4, 3)])
+def test_superseding_needs_no_repair_of_a_damaged_message(damaged, lowered):
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        bodies = [10**20 + number for number in range(5)]
+        send(cluster, bodies[:3])
+        since_ms = read(cluster)[-1].store_timestamp_ms + 1
+        wait_until(lambda: time.time() * 1000 > since_ms)
+        send(cluster, bodies[3:])
+        cluster.stop("broker-a-0")  # empties its cache
+        lose_west(cluster)
+        with (cluster._home.path / "broker-a-0" / "log" / f"{0:020d}").open("r+b") as file:
+            file.seek(file.read(1 << 20).index(b"%d" % bodies[damaged]))
+            file.write(b"=")
+        queue = MessageQueue("t", "broker-a", 0)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.set_committed("g", queue, 5)
+            supersede(cluster, since_ms)
+            cluster.wait_until_serving()
+            assert admin.committed("g", queue) == lowered
+
+
 def test_followers_that_elect_a_leader_while_theirs_supersedes_lose_nothing(monkeypatch):
     begin_generation, is_stalled, may_go_on = Membership.begin_generation, Event(), Event()
 
