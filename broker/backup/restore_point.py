@@ -148,9 +148,12 @@ def check_lost_entries(manifest: Manifest, previous: Manifest, until_ms: int) ->
     Raises:
         OutOfReachError: The previous generation has entries that were lost only after that time.
     """
+    own = _origin(previous)
+    # Since an overruled switch, both sites have assigned terms and indexes, so these show nothing.
+    is_overruled = any(each in own.switches for each in _origin(manifest).switches_apart(own))
     for switch in _missed_switches(previous, [manifest]):
         is_lost = (previous.last_term, previous.last_index) > (switch.kept.term, switch.kept.index)
-        if is_lost and until_ms < switch.at_ms:
+        if (is_lost or is_overruled) and until_ms < switch.at_ms:
             last_ms = max(previous.commit_ranges(), default=previous.taken_ms)
             raise OutOfReachError(
                 "the requested time lies between the last backup of the old site and a forced "

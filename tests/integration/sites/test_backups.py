@@ -3,6 +3,7 @@
 import os
 import shutil
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from cli.commands.backup import _back_up_group
 from dledger import Admin, Message, Producer
 from dledger.testing import LocalCluster
 from tests.integration.broker.test_backup_clock_error import moment
+from tests.integration.sites import test_switch_back as back
 from tests.integration.sites.test_forced_switch import (
     bring_back,
     cut_off_west,
@@ -107,3 +109,25 @@ def test_a_backup_of_the_old_site_after_the_switch_is_no_clock_error(
     send(cluster, [3])
     assert back_up(cluster, tmp_path).first_index > first.last_index
     assert restored(tmp_path, until_ms) == [0, 2]
+
+
+def test_a_time_before_superseding_does_not_lack_what_an_earlier_backup_has(
+    west_nameserver, tmp_path
+):
+    with LocalCluster(1, sites=["east", "west"]) as cluster:
+        west = cluster._host("broker-a-1")
+        kept_ms = back.lose_east(cluster, west_nameserver, [1])
+        back.send_in_west(west_nameserver, [2])
+        taken_ms = _back_up_group("broker-a", [west.config], tmp_path).taken_ms
+        until_ms = moment(cluster)
+        back.lose_west(cluster)
+        cluster.stop("broker-a-0")  # its term passes that of the backup
+        back.lose_west(cluster)
+        send(cluster, range(3, 20))
+        back.supersede(cluster, kept_ms)
+        west.config = replace(west.config, nameservers=(cluster.nameserver,))
+        bring_back(cluster)
+        _back_up_group("broker-a", [west.config], tmp_path)
+    assert restored(tmp_path, taken_ms) == [0, 2]
+    with pytest.raises(OutOfReachError, match="forced switch"):
+        restored(tmp_path, until_ms)
