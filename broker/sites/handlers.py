@@ -111,6 +111,11 @@ class SiteHandlers:
         if self._origin().switched_ms != request.switched_ms:
             raise ChangeRefusedError("the broker group has begun another generation; try again")
         at_ms = max(context.clock.wall_ms(), request.switched_ms + 1)
+        if at_ms < request.since_ms:  # the missed switch would still be the later one
+            raise ChangeRefusedError(
+                f"the clock of {context.config.replica_id} is before the time from which to "
+                "supersede: correct that clock or that time"
+            )
         # This first command bounds the kept ends of the queues that grow during the search.
         await raft.submit(encode_entry(RewindConsumers(at_ms)))
         ends = await self._ends_at(request.since_ms)

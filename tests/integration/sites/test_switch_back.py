@@ -11,7 +11,7 @@ import pytest
 from dledger import Admin, Message, MessageQueue, Producer, PushConsumer
 from dledger.client.admin import sites
 from dledger.codes import RequestCode, ResponseCode
-from dledger.errors import ConnectionLostError, InvalidParameterError
+from dledger.errors import BrokerResponseError, ConnectionLostError, InvalidParameterError
 from dledger.raft.membership import Membership
 from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.bodies.sites import SupersedeSwitch
@@ -211,6 +211,14 @@ def test_superseding_begins_one_generation_after_a_lost_connection(is_delivered,
         with Admin(nameserver=cluster.nameserver) as admin:
             states = admin.sites().states("broker-a", {"broker-a-0": cluster.address("broker-a-0")})
         assert len(states["broker-a-0"].origin.switches) == 1
+
+
+def test_a_leader_whose_clock_is_before_the_missed_switch_does_not_pretend_to_supersede():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        since_ms = int(cluster.time() * 1000) + 3_600_000
+        supersede(cluster)  # its leader has settled
+        with pytest.raises(BrokerResponseError, match="clock of broker-a-0"):
+            switch(cluster, "east", force=True, supersede_since_ms=since_ms, timeout_s=0)
 
 
 def test_superseding_needs_force():
