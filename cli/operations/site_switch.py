@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Final
 
 from broker.backup.files import moment_text
 from broker.cluster.plan import ClusterPlan
@@ -12,6 +13,8 @@ from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.sites import SwitchResult, choose_survivors, short_majority
 from dledger.errors import ChangeRefusedError, DLedgerError
 from dledger.remoting.bodies.sites import LEADERLESS_MIN_S, ReplicaState
+
+_SWITCH_BACK_PAGE: Final = "docs/operations/sites.md#if-the-new-site-is-lost-too"
 
 
 class SiteSwitch:
@@ -117,7 +120,7 @@ def describe_force(
         name: The broker group.
         active: Its replicas that are to vote.
         states: The state of each of its replicas that responds, in any site.
-        supersede: Whether force is used even with a leader.
+        supersede: Whether a missed forced switch is to be overruled too.
     """
     own = [states[each] for each in active if each in states]
     if not own:
@@ -161,6 +164,14 @@ def describe_force(
             f"warning: only {len(own)} of the {len(active)} replicas of {name} that are to vote "
             f"respond. Newer messages on {silent} would be lost: start them first if you can"
         )
+    members = survivors[0].configuration.members
+    has_voted = any(each.is_voter and each.id in active for each in members)
+    standbys = [each.id for each in members if each.is_standby and each.id not in active]
+    if has_voted and standbys and not supersede:
+        yield (
+            f"warning: if a switch of {name} was forced to {', '.join(standbys)} meanwhile, pass "
+            f"--supersede TIME, or consumers can skip messages: see {_SWITCH_BACK_PAGE}"
+        )
 
 
 def _describe_leader(
@@ -192,7 +203,7 @@ def _describe_leader(
         yield (
             f"warning: no response from {', '.join(silent)}. If a switch was forced to them "
             "without that leader, they take over again when they return. To prevent that, pass "
-            "--supersede TIME: see docs/operations/sites.md#if-the-new-site-is-lost-too"
+            f"--supersede TIME: see {_SWITCH_BACK_PAGE}"
         )
 
 

@@ -210,6 +210,16 @@ def test_force_warns_that_it_does_not_fence_a_silent_site_if_there_is_a_leader()
     [line] = describe_force("g", ["e1"], {"e1": leader, "w1": standby})
     assert "has a leader" in line
 
+    lost = {"is_serving": False, "leaderless_s": 9.0}
+    for name, supersede, is_warned in (
+        ("e1", False, True),
+        ("e1", True, False),
+        ("w1", False, False),
+    ):
+        states = {name: msgspec.structs.replace(leader, replica_id=name, **lost)}
+        lines = describe_force("g", [name], states, supersede=supersede)
+        assert any("--supersede" in line for line in lines) == is_warned
+
 
 @pytest.mark.parametrize("last_leader", ["", "e:1"])
 def test_force_warns_of_a_former_leader_and_of_a_minority(last_leader: str) -> None:
