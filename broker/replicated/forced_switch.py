@@ -38,6 +38,7 @@ import msgspec
 
 from broker.replicated import bindings, group_clock, offset_resets, pop_leases
 from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import Key, put_epoch_row, read_epoch_row
 from broker.replicated.pop_table import queue_key, queue_row, valid_cursor
 from broker.system_topics import is_tool_group
@@ -112,8 +113,10 @@ def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, str, int]]:
         for _, name, group in page:
             topic = batch.topic(name)
             # Tools read at any offset, and would never follow a reset.
-            if topic is None or topic.is_lite or is_tool_group(group):
+            if topic is None or is_tool_group(group):
                 continue
+            if topic.is_lite and LiteTable(batch.rows, topic.topic_id).group(group) is not None:
+                continue  # other groups pull the parent as an ordinary topic
             for queue_id, offset in batch.consumer_offsets(group, topic).items():
                 key = group, topic.topic_id, queue_id
                 row = queue_row(batch.rows, queue_key(*key))  # outdated if the group pulls by now
@@ -131,7 +134,7 @@ def may_be_outdated(rows: RowReader | RowChanges, group_ms: int) -> bool:
     return are_offsets_doubted(rows) and group_ms <= read_epoch_row(rows, _KEPT_MS)
 
 
-def is_only_rewind(rows: RowReader, key: Key) -> bool:
+def is_only_rewind(rows: RowReader | RowChanges, key: Key) -> bool:
     """Return whether a consumer group's latest reset in a queue is that of a forced switch."""
     return read_epoch_row(rows, key) < epoch_of_switch(rows)
 
@@ -141,6 +144,6 @@ def kept_end(rows: RowReader | RowChanges, topic_id: int, queue_id: int) -> int:
     return read_epoch_row(rows, ("", topic_id, queue_id))
 
 
-def epoch_of_switch(rows: RowReader) -> int:
+def epoch_of_switch(rows: RowReader | RowChanges) -> int:
     """Return the offset epoch that the latest switch began, or 0 if there was none."""
     return read_epoch_row(rows, offset_resets.LOWEST)

@@ -266,7 +266,9 @@ class _Group:
             parent = replace(table.parent(), generation=table.parent().generation + 1)
             batch.rows.put(LITE, table.parent_key(), encode(parent))
             # An ordinary consumer, started by mistake, may have committed the end of the parent.
-            is_reset = offset_resets.is_pending(batch.rows, group, topic.topic_id, QUEUE_ID)
+            key = group, topic.topic_id, QUEUE_ID
+            is_pending = offset_resets.is_pending(batch.rows, *key)
+            is_reset = is_pending and not forced_switch.is_only_rewind(batch.rows, key)
             start = self.low if state is None and not is_reset else offset
             start = min(max(start, self.low), self.high)
             follows_all = state is not None and state.follows_all

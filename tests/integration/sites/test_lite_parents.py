@@ -1,0 +1,59 @@
+"""Consumer groups that read the parent of lite topics as an ordinary topic."""
+
+import pytest
+
+from dledger import Admin, LiteConsumer, Message, MessageQueue, Producer, PullConsumer
+from dledger.testing import LocalCluster
+from tests.integration.sites.test_forced_switch import cut_off_west, lose_east, numbers
+from tests.integration.sites.test_switch_back import supersede
+
+QUEUE = MessageQueue("t", "broker-a", 0)
+
+
+@pytest.fixture
+def cluster():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", lite=True)
+        send(cluster, [0, 1])
+        yield cluster
+
+
+def send(cluster, sent):
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        for number in sent:
+            producer.send(Message("t", b"%d" % number).with_lite_topic("a"))
+
+
+def test_a_group_that_returns_after_offsets_are_trusted_skips_no_new_message(cluster):
+    with (
+        Admin(nameserver=cluster.nameserver) as admin,
+        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
+    ):
+        consumer.commit(QUEUE, 2)
+        cut_off_west(cluster)
+        send(cluster, [2])
+        assert numbers(consumer.pull(QUEUE)) == [2]
+        lose_east(cluster)
+        send(cluster, [3, 4])
+        admin.sites().trust_offsets()
+        assert numbers(consumer.pull(QUEUE)) == [3, 4]
+
+
+def test_superseding_lowers_its_stored_offset(cluster):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.set_committed("g", QUEUE, 2)
+        supersede(cluster)
+        cluster.wait_until_serving()
+        assert admin.committed("g", QUEUE) == 0
+
+
+@pytest.mark.parametrize(("is_reset", "first"), [(False, 0), (True, 1)])
+def test_only_an_operators_reset_decides_where_its_first_lite_consumer_starts(
+    cluster, is_reset, first
+):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        (admin.move_offset if is_reset else admin.set_committed)("g", QUEUE, 1)
+    cut_off_west(cluster)
+    lose_east(cluster)
+    with LiteConsumer("g", "t", lite_topics=["a"], nameserver=cluster.nameserver) as consumer:
+        assert numbers(consumer.receive(1, wait_s=10)) == [first]
