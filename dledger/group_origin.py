@@ -75,6 +75,15 @@ class ForcedSwitch(msgspec.Struct, frozen=True, rename="camel", omit_defaults=Tr
     unsure_bytes: int = 0
     keeps_all: bool = False
 
+    def committed_part(self) -> ForcedSwitch:
+        """Return this switch as if it had kept only the entries known to be committed."""
+        return replace(
+            self,
+            kept=replace(self.kept, index=self.kept.commit_index),
+            physical_offset=self.physical_offset - self.unsure_bytes,
+            unsure_bytes=0,
+        )
+
 
 class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
     """The restore that created a broker group, and its forced switches since.

@@ -638,8 +638,12 @@ class Superseded(NamedTuple):
 
     @property
     def switches(self) -> list[ForcedSwitch]:
-        """The switches at which its log parts from that of the new generation."""
-        return self.successor.switches_apart(self.origin)
+        """The switches at which its log parts from that of the new generation.
+
+        If that has overruled a switch, it may lack the uncommitted entries which the switch kept.
+        """
+        apart = self.successor.switches_apart(self.origin)
+        return [it.committed_part() if it in self.origin.switches else it for it in apart]
 
 
 def stored_supersession(data: bytes) -> Superseded | None:

@@ -81,7 +81,8 @@ def test_a_superseded_switch_exports_its_messages_instead_of_taking_over(replica
         wait_until(lambda: len(list(cluster._home.path.glob("*/old-*"))) == replicas)
         assert cluster.leader() in east
         assert numbers(read(cluster)) == [0, 1, 3, 4]
-        assert [line["body"] for line in exported(cluster)] == ["2"]
+        # After their restart, the standbys may not have known that 0 was committed.
+        assert [line["body"] for line in exported(cluster)] in (["2"], ["0", "2"])
 
 
 def test_a_consumer_with_offsets_of_the_superseded_site_skips_nothing(

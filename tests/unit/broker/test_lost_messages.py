@@ -24,8 +24,9 @@ from broker.sites.export import export
 from broker.sites.lost_messages import LostMessage, LostMessages, first_lost_index
 from cli.streams.message_parser import MessageParser
 from dledger.errors import Corruption, CorruptRecordError
-from dledger.group_origin import ForcedSwitch, LogPosition
+from dledger.group_origin import ForcedSwitch, GroupOrigin, LogPosition
 from dledger.message import ReceivedMessage, encode_stored
+from dledger.raft.membership import Superseded
 from dledger.remoting.bodies.dedup import Output, OutputSet
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.remoting.bodies.migration import encode_body
@@ -81,6 +82,19 @@ def switch(term, index, commit_index, physical_offset=0):
 def test_the_lost_entries_begin_after_the_last_one_that_is_surely_kept(kept, first_lost):
     log = Log([(term, NO_OP) for term in (1, 1, 2, 2, 2, 4, 4)])
     assert first_lost_index(log, [switch(*each) for each in kept]) == first_lost
+
+
+@pytest.mark.parametrize("keeps_all", [False, True])
+def test_an_overruled_switch_loses_the_uncommitted_entries_that_it_kept(keeps_all):
+    """The old site elected a leader without entry 3. The new one acknowledged a retry of it."""
+    log = Log([(term, NO_OP) for term in (1, 1, 1, 2, 2)])
+    overruled = ForcedSwitch(1, LogPosition(1, 3, 2), 300, (), unsure_bytes=100)
+    later = ForcedSwitch(2, LogPosition(2, 4, 4), 400, (), keeps_all=keeps_all)
+    own, successor = GroupOrigin(switches=(overruled,)), GroupOrigin(switches=(later,))
+    switches = Superseded(0, None, own, successor).switches
+    assert first_lost_index(log, switches) == 3
+    assert switches[0].physical_offset == 200
+    assert first_lost_index(log, Superseded(0, None, GroupOrigin(), own).switches) == 4
 
 
 def stored_at(physical_offset):
