@@ -164,14 +164,30 @@ def describe_force(
             f"warning: only {len(own)} of the {len(active)} replicas of {name} that are to vote "
             f"respond. Newer messages on {silent} would be lost: start them first if you can"
         )
-    members = survivors[0].configuration.members
-    has_voted = any(each.is_voter and each.id in active for each in members)
-    standbys = [each.id for each in members if each.is_standby and each.id not in active]
-    if has_voted and standbys and not supersede:
+    if not supersede and (rivals := _possible_successors(survivors[0], active, states)):
         yield (
-            f"warning: if a switch of {name} was forced to {', '.join(standbys)} meanwhile, pass "
+            f"warning: if a switch of {name} was forced to {', '.join(rivals)} meanwhile, pass "
             f"--supersede TIME, or consumers can skip messages: see {_SWITCH_BACK_PAGE}"
         )
+
+
+def _possible_successors(
+    chosen: ReplicaState, active: Collection[str], states: Mapping[str, ReplicaState]
+) -> list[str]:
+    """Return the other replicas to which a switch may have been forced without a chosen one."""
+    members, switched_ms = chosen.configuration.members, chosen.origin.switched_ms
+    # A switch to standbys is one away from the voters, so their silence suggests nothing.
+    has_voted = any(each.is_voter and each.id in active for each in members)
+    return [
+        each.id
+        for each in members
+        if each.id not in active
+        and (
+            states[each.id].origin.switched_ms > switched_ms
+            if each.id in states
+            else has_voted or each.is_standby
+        )
+    ]
 
 
 def _describe_leader(
