@@ -51,7 +51,7 @@ _PAGE: Final = 1000
 
 
 class RewindConsumers(msgspec.Struct, frozen=True, array_like=True):
-    """Command that begins a generation. Result: None.
+    """Command that takes the consumers back for a new generation. Result: None.
 
     Attributes:
         switched_ms: The time of the switch, no later than in the origin.

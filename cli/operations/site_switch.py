@@ -99,7 +99,8 @@ class SiteSwitch:
                     states = await admin.sites().states(name, self._addresses[name])
                 except DLedgerError as error:
                     return error
-                if result.leader in states and (later := _later(states[result.leader], states)):
+                leader = states.get(result.leader)
+                if leader is not None and (later := _later_replicas(leader, states)):
                     return ChangeRefusedError(_overruled_text(result.leader, later))
                 return result
 
@@ -198,7 +199,7 @@ def _describe_leader(
     supersede: bool,
 ) -> Iterator[str]:
     """Yield what a forced switch would do in a broker group that has a leader."""
-    name, later = leader.broker_name, _later(leader, states)
+    name, later = leader.broker_name, _later_replicas(leader, states)
     if supersede:
         yield (
             f"{name} will keep the whole log of its leader, and take its consumers back. It will "
@@ -223,7 +224,7 @@ def _describe_leader(
         )
 
 
-def _later(leader: ReplicaState, states: Mapping[str, ReplicaState]) -> str:
+def _later_replicas(leader: ReplicaState, states: Mapping[str, ReplicaState]) -> str:
     """Return the replicas that know of a later forced switch than a leader does, as text."""
     own = leader.origin
     return ", ".join(

@@ -240,7 +240,7 @@ class _Switch:
         self._supersede_since_ms = supersede_since_ms
         self._allows_early_deletion = allows_early_deletion
         self._is_forced = False
-        self._superseded_ms: int | None = None  # the generation in which that may have happened
+        self._superseded_ms: int | None = None  # the generation that a request may have superseded
         self._kept: KeptLog | None = None
 
     async def run(self, timeout_s: float, report: Callable[[str], None]) -> SwitchResult:
