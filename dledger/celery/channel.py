@@ -23,7 +23,7 @@ from dledger.celery.dead_letters import FailureRecorder
 from dledger.celery.delayed_tasks import revoke
 from dledger.celery.payload import REVOKED_HEADER, is_task, task_id_of, to_message
 from dledger.celery.prefetch import PrefetchBuffer
-from dledger.celery.routing import Destination, expression_of
+from dledger.celery.routing import Destination, expression_of, is_for_control
 from dledger.celery.routing_channel import RoutingChannel, priority_max_of
 from dledger.celery.shared_queues import SharedQueue
 from dledger.client.leasing.leases import Disposition, Lease
@@ -148,7 +148,7 @@ class Channel(RoutingChannel):
 
     def revoke_delayed(self, message: dict[str, Any], exchange: str) -> None:
         """If a message is a Celery revoke command, cancel the delayed tasks that it names."""
-        if exchange.endswith(".pidbox") and self.typeof(exchange).type == "fanout":
+        if is_for_control(exchange) and self.typeof(exchange).type == "fanout":
             revoke(self.cluster_client, self._names, message)
 
     def sending(
@@ -569,7 +569,7 @@ class Channel(RoutingChannel):
 def _is_output(payload: dict[str, Any]) -> bool:
     """Control commands count too, because a full team must be able to stop its tasks."""
     exchange = payload["properties"].get("delivery_info", {}).get("exchange") or ""
-    return exchange.endswith(".pidbox") or _may_come_from_task(payload)
+    return is_for_control(exchange) or _may_come_from_task(payload)
 
 
 def _may_come_from_task(payload: dict[str, Any]) -> bool:

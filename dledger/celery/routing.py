@@ -79,6 +79,11 @@ def is_for_replies(queue: str) -> bool:
     return _REPLIES.fullmatch(queue) is not None
 
 
+def is_for_control(exchange: str) -> bool:
+    """Return whether an exchange carries the control commands of workers, or their replies."""
+    return exchange.endswith(".pidbox")
+
+
 def is_process_private(queue: str) -> bool:
     """Return whether a queue has the name of a control, reply or event queue of one process."""
     return _PROCESS_PRIVATE.fullmatch(queue) is not None

@@ -6,6 +6,9 @@ keeps the time of the binding by the clock of each broker group.
 
 After a forced switch, brokers take each new connection back to the first message after it. A
 mailbox must not repeat those messages, which can be commands such as a shutdown.
+
+A later switch can bring back what an earlier one has lost. A mailbox reads those messages, which
+can be results, unless it is for commands: these are outdated by then.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections import OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
-from dledger.celery.routing import Binding
+from dledger.celery.routing import Binding, is_for_control
 from dledger.message import Property, ReceivedMessage
 from dledger.model import MessageQueue
 
@@ -31,11 +34,13 @@ class TopicCursor:
 
     __slots__ = (
         "_added",
+        "_before_switch",
         "_bound_ms",
         "_bound_s",
         "_latest",
         "_read_ms",
         "_recent",
+        "_switched_ms",
         "bindings",
         "positions",
     )
@@ -49,6 +54,8 @@ class TopicCursor:
         self._latest: dict[MessageQueue, tuple[int, int | None]] = {
             queue: (offset - 1, None) for queue, offset in positions.items()
         }
+        self._before_switch: dict[MessageQueue, tuple[int, int | None]] = {}  # `_latest` back then
+        self._switched_ms: dict[MessageQueue, int] = {}
         self._added: set[MessageQueue] = set()  # since the binding
         self._recent = OrderedDict[tuple[str, int], str]()  # the broker group by ID and due time
         self._read_ms: dict[str, int] = {}  # by broker group: its older messages have been read
@@ -75,6 +82,11 @@ class TopicCursor:
         offset with an earlier time shows a leader's slow clock, unless it precedes the broker
         group's latest forced switch, at `switched_ms`. That has then brought back a former log.
         """
+        if switched_ms != self._switched_ms.get(queue, 0):
+            self._switched_ms[queue] = switched_ms
+            if not any(is_for_control(binding.rule.exchange) for binding in self.bindings):
+                latest = self._latest.get(queue, (-1, None))
+                self._latest[queue] = self._before_switch.setdefault(queue, latest)
         offset, stored_ms = self._latest.get(queue, (-1, None))
         if stored_ms is None:
             stored_ms = self._bound_ms[queue.broker_name]

@@ -1,6 +1,7 @@
 """The private queues of Celery's workers across a forced switch."""
 
 from functools import partial
+from uuid import uuid4
 
 import pytest
 from kombu import Connection, Exchange, Queue
@@ -106,3 +107,28 @@ def test_no_mailbox_gets_the_old_commands_that_superseding_brings_back(
         cluster.wait_until_serving()
         publish("last")
         assert wait_until(partial(take, old)) == wait_until(partial(take, new)) == ["last"]
+
+
+def test_a_mailbox_gets_the_unread_results_that_superseding_brings_back(cluster, west_nameserver):
+    with Connection(f"dledger://{cluster.nameserver};dledger://{west_nameserver}") as connection:
+        queue = Queue(str(uuid4()), durable=False, auto_delete=True)(connection)
+        queue.declare()
+
+        def publish(*results):
+            for result in results:
+                connection.Producer().publish(result, routing_key=queue.name)
+
+        def take():
+            return [message.payload for message in iter(partial(queue.get, no_ack=True), None)]
+
+        publish("kept")
+        assert take() == ["kept"]
+        kept_ms = back.lose_east(cluster, west_nameserver, [], partial(publish, "x", "y", "z"))
+        publish("west")
+        assert wait_until(take) == ["west"]
+        back.lose_west(cluster)
+        back.supersede(cluster, kept_ms)
+        cluster.wait_until_serving()
+        publish("last")
+        assert wait_until(take) == ["x", "y", "z", "last"]
+        assert take() == []
