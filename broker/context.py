@@ -131,7 +131,7 @@ class BrokerContext:
     quotas: Quotas = field(init=False)
 
     def __post_init__(self) -> None:
-        self.rewinds = Rewinds(self.store, self.clients)
+        self.rewinds = Rewinds(self.store, self.clients, self.raft)
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
         self.fence = Fence(self.store.rows)

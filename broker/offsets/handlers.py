@@ -332,6 +332,9 @@ class OffsetHandlers:
         header = command.header(GetMaxOffsetHeader)
         await self._context.raft.read_barrier()
         _, offset_max = self._bounds(header.topic, header.queue_id)
+        self._context.rewinds.record_lookup(
+            connection.id, command, header.topic, header.queue_id, offset_max
+        )
         now_ms = self._context.clock.wall_ms()
         connection.reply(command, 0, {"offset": str(offset_max), EXT_WALL_MS: str(now_ms)})
 
@@ -351,6 +354,9 @@ class OffsetHandlers:
         upper = header.boundary_type.upper() == "UPPER"
         offset = self._reader.search_by_time(
             topic, header.queue_id, header.timestamp_ms, upper=upper
+        )
+        self._context.rewinds.record_lookup(
+            connection.id, command, topic.name, header.queue_id, offset
         )
         connection.reply(command, 0, {"offset": str(offset)})
 

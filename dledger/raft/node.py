@@ -459,6 +459,14 @@ class RaftNode(SnapshotHost):
         return 0.0 if engine.role == LEADER else self._clock.monotonic() - engine.leader_seen_at
 
     @property
+    def reaches_standby(self) -> bool:
+        """Whether this replica is a standby, or is connected to one of its own generation."""
+        return any(
+            name == self.replica_id or self.peer_level(name) is not None
+            for name in self.configuration.standbys
+        )
+
+    @property
     def is_serving(self) -> bool:
         """Whether this replica is the leader and has applied all earlier terms' entries.
 

@@ -1,0 +1,84 @@
+"""The stored offsets of a replica that reaches no standby, and so may have missed a switch."""
+
+import pytest
+
+from dledger import Admin, MessageQueue, PullConsumer
+from dledger.codes import RequestCode, ResponseCode
+from dledger.testing import LocalCluster
+from tests.integration.sites import test_switch_back as back
+from tests.integration.sites.test_forced_switch import send
+from tests.integration.sites.test_rocketmq_consumers import JavaConsumer
+from tests.support.waiting import wait_until
+
+QUEUE = MessageQueue("t", "broker-a", 0)
+
+
+@pytest.fixture
+def cluster():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def admin(cluster):
+    """Group g has committed the first of the six messages in topic t."""
+    cluster.create_topic("t", queue_count=1)
+    send(cluster, range(6))
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.set_committed("g", QUEUE, 1)
+        cluster.wait_until_replicated()
+        yield admin
+
+
+def lose_standby(cluster):
+    cluster.kill_site("west")
+    wait_until(lambda: not cluster._hosts["broker-a-0"]._broker.raft.reaches_standby)
+
+
+async def commit(consumer, offset):
+    response = await consumer.about_offset(RequestCode.UPDATE_CONSUMER_OFFSET, commitOffset=offset)
+    return response.code == ResponseCode.SUCCESS
+
+
+async def test_the_old_site_stores_no_offset_of_the_new_one(cluster, west_nameserver):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        back.lose_east(
+            cluster, west_nameserver, range(1, 6), lambda: admin.set_committed("g", QUEUE, 1)
+        )
+        back.lose_west(cluster)
+        async with JavaConsumer(cluster, "g") as consumer:
+            assert not await commit(consumer, 4)
+            assert await consumer.moved_from(4) == 1
+            assert not await commit(consumer, 4)
+            assert admin.committed("g", QUEUE) == 1
+            assert (await consumer.poll(1)).code == ResponseCode.SUCCESS
+            assert await commit(consumer, 4)
+
+
+async def test_a_connected_consumer_does_not_notice_the_loss_of_the_standbys(cluster, admin):
+    async with JavaConsumer(cluster, "g") as consumer, JavaConsumer(cluster, "g") as vip_channel:
+        assert (await consumer.poll(3)).code == ResponseCode.SUCCESS
+        lose_standby(cluster)
+        assert (await consumer.poll(5)).code == ResponseCode.SUCCESS
+        assert await commit(vip_channel, 6)
+    assert admin.committed("g", QUEUE) == 6
+
+
+@pytest.mark.parametrize("lookup", ["GET_MAX_OFFSET", "SEARCH_OFFSET_BY_TIMESTAMP"])
+async def test_a_consumer_can_seek_to_an_offset_that_it_has_looked_up(cluster, admin, lookup):
+    lose_standby(cluster)
+    async with JavaConsumer(cluster, "g") as consumer:
+        await consumer.about_offset(RequestCode[lookup], timestamp=1 << 60)
+        assert await commit(consumer, 3)
+        assert (await consumer.poll(5)).code == ResponseCode.SUCCESS
+
+
+async def test_other_consumers_keep_their_offsets(cluster, admin):
+    lose_standby(cluster)
+    async with JavaConsumer(cluster, "stores-its-own") as consumer:
+        assert (await consumer.poll(4)).code == ResponseCode.SUCCESS
+    async with JavaConsumer(cluster, "g") as consumer:
+        assert (await consumer.poll(4, wait_ms=0)).code == ResponseCode.SUCCESS
+    with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
+        consumer.seek(QUEUE, 5)
+        assert [message.body for message in consumer.pull(QUEUE, timeout_s=5)] == [b"5"]
