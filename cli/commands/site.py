@@ -1,4 +1,4 @@
-"""`dledger site list|switch|trust-offsets`."""
+"""`dledger site list|switch|export|trust-offsets`."""
 
 from __future__ import annotations
 
@@ -174,6 +174,43 @@ def switch(
         raise _failure(errors, has_changed=bool(results))
     if not json_output:
         print_line(f"all broker groups vote in {operation.target}")
+
+
+@app.command("export")
+def export(
+    replica: Annotated[
+        str, typer.Argument(metavar="REPLICA", help="A stopped replica on this host.")
+    ],
+    since: Annotated[
+        str,
+        typer.Option(
+            "--since", metavar="TIME", help="The earliest time that the forced switch printed."
+        ),
+    ],
+    cluster: PlanOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Export the messages that a stopped replica has stored after a forced switch.
+
+    You need this only if its broker group was restored from data without that switch. Otherwise
+    replicas export their lost messages by themselves.
+    """
+    from cli.cluster.plan_host import select_entry
+    from cli.operations.site_export import export_since_switch
+
+    since_ms, plan = parse_moment_ms(since, "--since"), load(cluster)[1]
+    entry = select_entry(list(plan.replicas()), replica, "REPLICA")
+    config = plan.config(entry, data_directory=plan.locate_data(entry))
+    done = asyncio.run(export_since_switch(config, since_ms))
+    if json_output:
+        print_json({"directory": str(done.directory), "messages": done.message_count})
+    else:
+        print_line(f"messages exported to {done.directory}: {done.message_count}")
+    if done.damaged_count:
+        raise CommandError(
+            "the export lacks the messages of damaged log entries: export the other replicas too",
+            ExitCode.UNKNOWN,
+        )
 
 
 @app.command("trust-offsets")

@@ -613,7 +613,9 @@ def stored_configuration(data: bytes) -> Configuration:
 def stored_identity(data: bytes) -> Identity:
     """Return the identity of a members file's owner. Raises like `stored_configuration`."""
     stored = _decode(data)
-    return Identity(stored.replica_id, stored.incarnation, stored.directory_id)
+    return Identity(
+        stored.replica_id, stored.incarnation, stored.directory_id, origin=stored.origin
+    )
 
 
 class Superseded(NamedTuple):

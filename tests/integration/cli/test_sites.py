@@ -14,6 +14,7 @@ from dledger import Message, Producer
 from dledger.config import render_toml
 from dledger.raft.node import RaftNode
 from dledger.testing import LocalCluster
+from tests.integration.sites.test_forced_switch import cut_off_west, lose_east, send
 from tests.support.commands import run_command
 from tests.support.ports import free_port_base
 from tests.support.waiting import wait_until
@@ -199,3 +200,22 @@ def test_a_rebuilt_replica_keeps_the_role_that_a_switch_gave_it(tmp_path: Path) 
 
         backup = ["backup", tmp_path / "copy", "--cluster", plan, "--replica", "broker-a-0"]
         assert [each["replica"] for each in as_json(*backup)] == ["broker-a-0"]
+
+
+def test_a_stopped_replica_exports_what_it_stored_after_a_forced_switch(tmp_path: Path) -> None:
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        plan = write_plan(cluster, tmp_path / "plan.toml", {"west": cluster.nameserver})
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        cut_off_west(cluster)
+        lose_east(cluster)
+        send(cluster, [1, 2])
+        export = ["site", "export", "--cluster", plan, "broker-a-1", "--since"]
+        assert b"another process" in run_command(*export, PAST, code=1).stderr
+
+        cluster.stop("broker-a-1")
+        assert b"its latest was at" in run_command(*export, "2999-01-31T12:00", code=1).stderr
+        done = as_json(*export, PAST)
+        lines = Path(done["directory"], "t.jsonl").read_text().splitlines()
+        assert [json.loads(line)["body"] for line in lines] == ["1", "2"]
+        assert done["messages"] == 2

@@ -1,0 +1,66 @@
+"""The export of a stopped replica whose forced switch a restore has overruled.
+
+A restored broker group knows nothing of the former one's switches, so this needs an operator.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+from broker.backup.files import moment_text
+from broker.config import BrokerConfig
+from broker.disk.stores import open_stores
+from broker.sites.export import export, export_directory
+from broker.sites.lost_messages import LostMessages
+from cli.errors import CommandError, UsageError
+from dledger.clock import SystemClock
+from dledger.group_origin import ForcedSwitch, GroupOrigin
+from dledger.raft.membership import stored_identity
+from store.filesystem import OsFileSystem
+
+
+class Export(NamedTuple):
+    """A finished export, and the number of log entries that it lacks because of damage."""
+
+    directory: Path
+    message_count: int
+    damaged_count: int
+
+
+async def export_since_switch(config: BrokerConfig, since_ms: int) -> Export:
+    """Export the messages that a replica has stored after its first forced switch since a time.
+
+    Raises:
+        UsageError: The replica has no data here, or another user owns it.
+        CommandError: The replica has no such switch.
+        DataDirectoryLockedError: The replica is running.
+        StoreError: The log cannot be read, or the files cannot be written.
+    """
+    data = config.data_directory
+    # The replica could not read the files that another user creates.
+    if sys.platform != "win32" and data.exists() and data.stat().st_uid != os.geteuid():
+        raise UsageError(f"run this as the user who owns {data} and runs the servers")
+    if not (data / "log").is_dir():
+        raise UsageError(f"{data} holds no replica's data")
+    clock = SystemClock()
+    with ExitStack() as stack:
+        stores = open_stores(config, OsFileSystem(), clock)
+        stack.callback(stores.close, clean=False)
+        origin = stored_identity(members).origin if (members := stores.log.members) else None
+        switches = _switches_since(origin or GroupOrigin(), since_ms)
+        lost = LostMessages(stores.log, stores.store, switches, config)
+        directory = export_directory(data, now_ms := clock.wall_ms())
+        return Export(directory, await export(lost, directory, now_ms), len(lost.damaged))
+
+
+def _switches_since(origin: GroupOrigin, since_ms: int) -> list[ForcedSwitch]:
+    """Return the switches since a time, each cut to the entries that the former site surely had."""
+    known = [switch for switch in origin.switches if not switch.keeps_all]
+    if found := [switch.committed_part() for switch in known if switch.at_ms >= since_ms]:
+        return found
+    latest = f": its latest was at {moment_text(known[-1].at_ms)}" if known else ""
+    raise CommandError(f"the replica knows no forced switch since {moment_text(since_ms)}{latest}")
