@@ -54,7 +54,7 @@ class RewindConsumers(msgspec.Struct, frozen=True, array_like=True):
     """Command that takes the consumers back for a new generation. Result: None.
 
     Attributes:
-        switched_ms: The time of the switch, no later than in the origin.
+        switched_ms: The time of the switch. A superseding one has another time in the origin.
         earlier_ends: The topic ID, queue ID and kept end of queues that have grown since.
     """
 

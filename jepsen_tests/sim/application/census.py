@@ -25,6 +25,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     Removal,
 )
 from jepsen_tests.sim.application.payloads import id_of
+from jepsen_tests.sim.application.sites import Sites
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.retention import check_released
 from jepsen_tests.sim.world import World
@@ -49,7 +50,7 @@ class Census:
         self._groups = [group.name for group in journal.scenario.groups]
         self._copies: dict[_Queue, list[Copy]] = {}  # those that are still stored
         self._seen: list[tuple[_Queue, Copy]] = []  # the deleted ones too
-        self._generation = 0
+        self._generation = self._rewound_ms = 0
         self._ends: dict[_Queue, int] = {}
         self._removals: dict[_Queue, list[tuple[int, Removal]]] = {}  # with their end offsets
         self._applied_index = 0
@@ -75,7 +76,8 @@ class Census:
             self._update(leader.app.broker.store, leader.app.broker.log)
 
     def _is_former(self, host: Host) -> bool:
-        return self._world.oracle.generation_of(host.name) < self._generation
+        is_overruled = host.name in Sites.of(self._world).overruled
+        return is_overruled or self._world.oracle.generation_of(host.name) < self._generation
 
     def _are_disks_short(self) -> bool:
         """Return whether the leader may find no majority of replicas that have space."""
@@ -124,9 +126,11 @@ class Census:
     def _begin_generation(self, entry: Any, store: Any, log: Any) -> None:
         """Return to the state that a forced switch has kept, and forget the copies that it lost."""
         command = decode_entry(entry.body)
-        if not isinstance(command, RewindConsumers) or command.switched_ms <= self._generation:
+        if not isinstance(command, RewindConsumers) or command.switched_ms <= self._rewound_ms:
             return
-        self._generation, self._applied_index = command.switched_ms, 0
+        # A superseding leader may fail to begin the generation that its command announces.
+        self._generation = self._world.oracle.generation_of(self._owner(log).name)
+        self._rewound_ms, self._applied_index = command.switched_ms, 0
         self._deleting_index = entry.index
 
         def is_deleted(queue: _Queue, offset: int) -> bool:
@@ -174,7 +178,7 @@ class Census:
     def restart(self, last_index: int) -> None:
         """Look for all messages again, in a restored log that ends at an index."""
         self._copies, self._ends, self._removals = {}, {}, {}
-        self._seen, self._generation = [], 0
+        self._seen, self._generation, self._rewound_ms = [], 0, 0
         self._applied_index, self._deleting_index, self._restored_index = 0, 0, last_index
 
     def _update(self, store: Any, log: Any) -> None:

@@ -303,6 +303,8 @@ class ForceSwitch(SwitchSite):
         elections: How many elections it holds meanwhile, if it is alive.
         away_s: The time from the switch until its return.
         link_s: The further time until it reaches the other site, and not only the nameserver.
+        is_overruled: Whether the new site is lost too, before the old one hears of the switch.
+            The old site then supersedes it, and the new site is the one that returns.
     """
 
     lag_s: float = 0.0
@@ -310,6 +312,7 @@ class ForceSwitch(SwitchSite):
     elections: int = 0
     away_s: float = 0.0
     link_s: float = 0.0
+    is_overruled: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

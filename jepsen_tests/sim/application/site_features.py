@@ -48,6 +48,9 @@ def draw_forced(draft: Draft) -> None:
         at_s = random.uniform(0.0, draft.seconds - 3.0)
         draft.add(SupersedeSwitch, at_s=at_s, **_troubles(draft))
         _send_between(draft, at_s, at_s + 3.0, 8)
+    for at, step in enumerate(draft.steps):
+        if isinstance(step, ForceSwitch) and step.outage != "with-nameserver":  # that would tell it
+            draft.steps[at] = replace(step, is_overruled=random.random() < 0.25)
 
 
 def _add_site(draft: Draft) -> None:

@@ -45,6 +45,7 @@ class Sites:
     Attributes:
         hosts: Those of each site.
         active, passive: The hosts that the operator has chosen to vote, and the others.
+        overruled: The replicas of a generation that is going to be superseded.
         addresses: The address for clients of each replica.
     """
 
@@ -55,6 +56,7 @@ class Sites:
         hosts = list(world.hosts.values())
         self.hosts = hosts[: world.plan.replicas], hosts[world.plan.replicas :]
         self.active, self.passive = self.hosts
+        self.overruled: set[str] = set()
         self.addresses = {host.name: f"{host.address}:{PORT}" for host in hosts}
         self._routes: RouteTable | None = None
         self._heard: dict[str, int] = {}  # the latest generation that each replica has heard of

@@ -14,7 +14,7 @@ from dledger.client.admin.client import AsyncAdmin
 from dledger.errors import DLedgerError
 from jepsen_tests.sim.application.cluster import MACHINES, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Operation
-from jepsen_tests.sim.application.scenario import ForceSwitch, SupersedeSwitch, SwitchSite
+from jepsen_tests.sim.application.scenario import ForceSwitch, Outage, SupersedeSwitch, SwitchSite
 from jepsen_tests.sim.application.sites import SITE_LOST, Sites, has_failed
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.nemesis import serves
@@ -64,7 +64,10 @@ class Switch:
         self._end(operation)
 
     async def _force(self, step: ForceSwitch) -> None:
+        since_ms = self._cluster.clock.wall_ms()
         await self._wait_until_replicated()
+        for sites in self._groups if step.is_overruled else ():
+            sites.overruled = {host.name for host in sites.passive}
         self._cluster.trace.fault("forced-switch", f"the active site is {step.outage}")
         operation = Operation(action="force-switch", begin_s=self._journal.now())
         await self._cut_standbys_off(step.lag_s)
@@ -78,8 +81,23 @@ class Switch:
         await asyncio.sleep(step.away_s)
         for task in elections:
             task.cancel()
+        if step.is_overruled:
+            await self._overrule(since_ms)
         await self._end_outage(step)
         await self._end_forced(operation)
+
+    async def _overrule(self, since_ms: int) -> None:
+        """Lose the new site too, and let the old one supersede the switch that it has missed."""
+        network = self._cluster.network
+        self._cluster.trace.fault("overruled-switch", "the new site is lost too")
+        self._stop_active("killed")
+        network.severed = {pair for pair in network.severed if {*pair}.isdisjoint(MACHINES)}
+        self._sever(self._old, ["ns"])
+        network.heal()
+        self._start_passive()
+        self._aim_crashes(self._old, operations_max=60)
+        await self._command(force=True, interrupt_s=self._random.uniform(0, 3), since_ms=since_ms)
+        self._old, self._new = self._new, self._old
 
     async def _supersede(self) -> None:
         await self._wait_until_replicated()
@@ -95,6 +113,7 @@ class Switch:
         await _until(lambda: all(sites.is_settled() for sites in self._groups))
         for sites in self._groups:
             sites.record_exports()
+            sites.overruled = set()
         groups = self._cluster.scenario.groups
         # Only these consumers are safe without a sign that each has returned.
         if all(it.kind not in _OWN_POSITIONS and it.consume_from == "earliest" for it in groups):
@@ -160,11 +179,21 @@ class Switch:
 
     def _begin_outage(self, step: ForceSwitch) -> None:
         self._sever(self._old, _UNREACHABLE.get(step.outage, ()))
+        self._stop_active(step.outage)
+
+    def _stop_active(self, outage: Outage) -> None:
         for sites in self._groups:
             stop = {"killed": sites.world.kill, "powered-off": sites.world.power_off}
-            for host in sites.active if step.outage in stop else ():
+            for host in sites.active if outage in stop else ():
                 host.refused = host.refused or SITE_LOST
-                stop[step.outage](host)
+                stop[outage](host)
+
+    def _start_passive(self) -> None:
+        for sites in self._groups:
+            for host in sites.passive:
+                if host.refused == SITE_LOST:
+                    host.refused = None
+                    sites.world.restart_later(host, self._random.choice((0.0, 0.0, 2.0)))
 
     async def _end_outage(self, step: ForceSwitch) -> None:
         network = self._cluster.network
@@ -174,11 +203,7 @@ class Switch:
             pair for pair in network.severed if {*pair}.isdisjoint({"ns", *MACHINES})
         }
         network.heal()
-        for sites in self._groups:
-            for host in sites.passive:
-                if host.refused == SITE_LOST:
-                    host.refused = None
-                    sites.world.restart_later(host, self._random.choice((0.0, 0.0, 2.0)))
+        self._start_passive()
         await asyncio.sleep(step.link_s)
         self._cluster.trace.note("WORLD", "the link between the sites returns")
         network.severed = set()
