@@ -209,7 +209,9 @@ class Rewinds(Service):
         self, connection_id: int, reader: _Reader, topic: TopicConfig, offset: int
     ) -> bool:
         """Return whether such a client's offset can be from a switch that this replica missed."""
-        host, (_, _, queue_id) = reader
+        host, (group, _, queue_id) = reader
+        if self._clients.is_broadcasting(group):
+            return False  # it never commits, so an offset that its group has stored is outdated
         known = self._looked_up.get(connection_id, {}).get((host, topic.name, queue_id), 0)
         return offset > known and not self._raft.reaches_standby
 

@@ -7,7 +7,7 @@ from dledger.codes import RequestCode, ResponseCode
 from dledger.testing import LocalCluster
 from tests.integration.sites import test_switch_back as back
 from tests.integration.sites.test_forced_switch import send
-from tests.integration.sites.test_rocketmq_consumers import JavaConsumer
+from tests.integration.sites.test_rocketmq_consumers import BROADCASTING, JavaConsumer
 from tests.support.waiting import wait_until
 
 QUEUE = MessageQueue("t", "broker-a", 0)
@@ -82,3 +82,10 @@ async def test_other_consumers_keep_their_offsets(cluster, admin):
     with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
         consumer.seek(QUEUE, 5)
         assert [message.body for message in consumer.pull(QUEUE, timeout_s=5)] == [b"5"]
+
+
+async def test_a_broadcasting_consumer_is_not_taken_to_an_outdated_offset(cluster, admin):
+    lose_standby(cluster)
+    async with JavaConsumer(cluster, "g") as consumer:
+        await consumer.join(**BROADCASTING)
+        assert (await consumer.poll(4)).code == ResponseCode.SUCCESS
