@@ -116,7 +116,8 @@ class Rewinds(Service):
         """
         store, (group, topic_id, queue_id) = self._store, key
         is_doubted = self._refresh_doubt()
-        is_checked = (epoch or 0) < self._epoch if is_doubted else self._may_change_site(command)
+        # Pulls are recorded without standbys too, because the first one joins before it connects.
+        is_checked = (epoch or 0) < self._epoch if is_doubted else _is_rocketmq_client(command)
         if not is_checked or is_tool_group(group):
             return None
         reader = _reader(command, key)
@@ -157,7 +158,7 @@ class Rewinds(Service):
         self, connection_id: int, command: Command, topic: str, queue_id: int, offset: int
     ) -> None:
         """Record an offset that a client has looked up, as RocketMQ's do before they seek."""
-        if offset and self._may_change_site(command):
+        if offset and _is_rocketmq_client(command) and self._raft.configuration.standbys:
             lookup = command.ext.get(EXT_BORN_HOST, ""), topic, queue_id
             offsets = self._looked_up.setdefault(connection_id, {})
             offsets[lookup] = max(offsets.get(lookup, 0), offset)
@@ -201,14 +202,12 @@ class Rewinds(Service):
             self._looked_up.clear()
         return is_doubted
 
-    def _may_change_site(self, command: Command) -> bool:
-        """Return whether a client could come here from a later generation in another site."""
-        return command.client_language != LANGUAGE and bool(self._raft.configuration.standbys)
-
     def _may_be_of_other_site(
         self, connection_id: int, reader: _Reader, topic: TopicConfig, offset: int
     ) -> bool:
-        """Return whether such a client's offset can be from a switch that this replica missed."""
+        """Return whether a RocketMQ client's offset can be from a switch that was missed here."""
+        if not self._raft.configuration.standbys:
+            return False
         host, (group, _, queue_id) = reader
         if self._clients.is_broadcasting(group):
             return False  # it never commits, so an offset that its group has stored is outdated
@@ -244,8 +243,7 @@ class Rewinds(Service):
             return offset_min
         has_started = _reader(command, key) in self._started.get(connection_id, ())
         may_start_earlier = (
-            command.client_language != LANGUAGE
-            or online.consume_from == ConsumeFrom.TIMESTAMP.value
+            _is_rocketmq_client(command) or online.consume_from == ConsumeFrom.TIMESTAMP.value
         )
         if may_start_earlier and epoch is None and not has_started:
             return offset_min  # its start is lost, and only a client with epochs looks it up again
@@ -261,6 +259,10 @@ class Rewinds(Service):
         self._trusted.pop(connection_id, None)
         self._started.pop(connection_id, None)
         self._looked_up.pop(connection_id, None)
+
+
+def _is_rocketmq_client(command: Command) -> bool:
+    return command.client_language != LANGUAGE
 
 
 def _reader(command: Command, key: Key) -> _Reader:

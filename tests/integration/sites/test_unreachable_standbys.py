@@ -8,6 +8,7 @@ from dledger.testing import LocalCluster
 from tests.integration.sites import test_switch_back as back
 from tests.integration.sites.test_forced_switch import send
 from tests.integration.sites.test_rocketmq_consumers import BROADCASTING, JavaConsumer
+from tests.support.ports import free_port_base
 from tests.support.waiting import wait_until
 
 QUEUE = MessageQueue("t", "broker-a", 0)
@@ -89,3 +90,17 @@ async def test_a_broadcasting_consumer_is_not_taken_to_an_outdated_offset(cluste
     async with JavaConsumer(cluster, "g") as consumer:
         await consumer.join(**BROADCASTING)
         assert (await consumer.poll(4)).code == ResponseCode.SUCCESS
+
+
+async def test_a_connected_consumer_does_not_notice_the_first_standby():
+    with LocalCluster(replicas=1) as cluster, Admin(nameserver=cluster.nameserver) as admin:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, range(6))
+        admin.set_committed("g", QUEUE, 1)
+        async with JavaConsumer(cluster, "g") as consumer:
+            assert (await consumer.poll(3)).code == ResponseCode.SUCCESS
+            port = free_port_base(2)
+            addresses = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
+            admin.add_replica("broker-a", "broker-a-1", *addresses, standby=True)
+            assert (await consumer.poll(5)).code == ResponseCode.SUCCESS
+            assert await commit(consumer, 6)
