@@ -8,7 +8,8 @@ After a forced switch, brokers take each new connection back to the first messag
 mailbox must not repeat those messages, which can be commands such as a shutdown.
 
 A later switch can bring back what an earlier one has lost. A mailbox reads those messages, which
-can be results, unless it is for commands: these are outdated by then.
+can be results, unless it is for commands: these are outdated by then. A later switch can also keep
+the messages of the earlier one. The first that the mailbox has read of them shows that.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from dledger.model import MessageQueue
 RECENT_MAX: Final = 1000
 _SLACK_MS: Final = 300_000  # for a retried send and clock skew
 
+_Position = tuple[int, int]  # a message's offset and store time
+
 
 class TopicCursor:
     """The bindings and next offsets of a process-private queue in one topic.
@@ -37,9 +40,11 @@ class TopicCursor:
         "_before_switch",
         "_bound_ms",
         "_bound_s",
+        "_first",
         "_latest",
         "_read_ms",
         "_recent",
+        "_runs",
         "_switched_ms",
         "bindings",
         "positions",
@@ -56,6 +61,9 @@ class TopicCursor:
         }
         self._before_switch: dict[MessageQueue, tuple[int, int | None]] = {}  # `_latest` back then
         self._switched_ms: dict[MessageQueue, int] = {}
+        self._first: dict[MessageQueue, _Position] = {}  # since the latest switch
+        # The last message that was read in each generation after a switch, by the first one.
+        self._runs: dict[tuple[MessageQueue, _Position], _Position] = {}
         self._added: set[MessageQueue] = set()  # since the binding
         self._recent = OrderedDict[tuple[str, int], str]()  # the broker group by ID and due time
         self._read_ms: dict[str, int] = {}  # by broker group: its older messages have been read
@@ -84,9 +92,14 @@ class TopicCursor:
         """
         if switched_ms != self._switched_ms.get(queue, 0):
             self._switched_ms[queue] = switched_ms
+            self._first.pop(queue, None)
             if not any(is_for_control(binding.rule.exchange) for binding in self.bindings):
                 latest = self._latest.get(queue, (-1, None))
                 self._latest[queue] = self._before_switch.setdefault(queue, latest)
+        position = message.queue_offset, message.store_timestamp_ms
+        if (queue, position) in self._runs:
+            self._latest[queue] = self._runs[queue, position]
+            return False
         offset, stored_ms = self._latest.get(queue, (-1, None))
         if stored_ms is None:
             stored_ms = self._bound_ms[queue.broker_name]
@@ -94,7 +107,9 @@ class TopicCursor:
             return False
         if message.store_timestamp_ms < min(stored_ms, switched_ms):
             return False
-        self._latest[queue] = message.queue_offset, message.store_timestamp_ms
+        self._latest[queue] = position
+        if queue in self._before_switch:
+            self._runs[queue, self._first.setdefault(queue, position)] = position
         return True
 
     def admit(self, queue: MessageQueue, message: ReceivedMessage) -> bool:

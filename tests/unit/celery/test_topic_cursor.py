@@ -81,3 +81,22 @@ def test_a_binding_is_dated_by_the_clock_of_each_broker_group(skew_s):
     cursor.set_clock(NEW.broker_name, now.store_timestamp_ms, now_s=160)
     assert not cursor.admit(NEW, before)
     assert cursor.admit(NEW, after)
+
+
+def test_a_further_forced_switch_repeats_no_message():
+    cursor = bound_now({OLD: 0})
+
+    def read(switched_s, log):
+        switched_ms = switched_s and message(switched_s).store_timestamp_ms
+        return [each for each in log if cursor.advance(OLD, each, switched_ms)]
+
+    def stored(first_offset, *times_s):
+        return [replace(message(s), queue_offset=at) for at, s in enumerate(times_s, first_offset)]
+
+    kept, lost, west, later = stored(0, 1), stored(1, 2, 3), stored(1, 11, 12), stored(3, 21)
+    assert read(0, kept) == kept
+    assert read(10, kept + west) == west
+    assert read(20, kept + west + later) == later
+    assert read(30, kept + west + later) == []
+    assert read(40, kept + lost) == lost
+    assert read(50, kept + lost) == []
