@@ -148,7 +148,13 @@ SENDS = (
     RequestCode.SEND_BATCH_MESSAGE,
 )
 # Requests for which the leader must tell clients apart; see also `broker.runtime.rewinds`.
-_WITH_CLIENT_ADDRESS = (*SENDS, *_PULLS, RequestCode.UPDATE_CONSUMER_OFFSET)
+_WITH_CLIENT_ADDRESS = (
+    *SENDS,
+    *_PULLS,
+    RequestCode.UPDATE_CONSUMER_OFFSET,
+    RequestCode.GET_MAX_OFFSET,
+    RequestCode.SEARCH_OFFSET_BY_TIMESTAMP,
+)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,8 +27,8 @@ class JavaConsumer(TestClient):
 
     __test__ = False
 
-    def __init__(self, cluster, group, prefetched=None, topic="t"):
-        super().__init__(cluster.address(cluster.leader()))
+    def __init__(self, cluster, group, prefetched=None, topic="t", replica=None):
+        super().__init__(cluster.address(replica or cluster.leader()))
         self.group, self.prefetched, self.topic = group, prefetched, topic
 
     async def __aenter__(self):

@@ -33,7 +33,8 @@ def admin(cluster):
 
 def lose_standby(cluster):
     cluster.kill_site("west")
-    wait_until(lambda: not cluster._hosts["broker-a-0"]._broker.raft.reaches_standby)
+    voters = [cluster._hosts[name]._broker.raft for name in cluster.replicas(site="east")]
+    wait_until(lambda: not any(raft.reaches_standby for raft in voters))
 
 
 async def commit(consumer, offset):
@@ -72,6 +73,20 @@ async def test_a_consumer_can_seek_to_an_offset_that_it_has_looked_up(cluster, a
         await consumer.about_offset(RequestCode[lookup], timestamp=1 << 60)
         assert await commit(consumer, 3)
         assert (await consumer.poll(5)).code == ResponseCode.SUCCESS
+
+
+async def test_a_consumer_can_seek_through_a_follower():
+    with LocalCluster(replicas=3, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, range(6))
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.set_committed("g", QUEUE, 1)
+        cluster.wait_until_replicated()
+        lose_standby(cluster)
+        follower = min({*cluster.replicas(site="east")} - {cluster.leader()})
+        async with JavaConsumer(cluster, "g", replica=follower) as consumer:
+            await consumer.about_offset(RequestCode.GET_MAX_OFFSET)
+            assert (await consumer.poll(5)).code == ResponseCode.SUCCESS
 
 
 async def test_other_consumers_keep_their_offsets(cluster, admin):
