@@ -19,6 +19,7 @@ from broker.runtime.consumer_activity import Activity
 from broker.runtime.dropped_duplicates import DroppedDuplicates
 from broker.runtime.fence import Fence, RetiredError
 from broker.runtime.message_ages import MessageAges
+from broker.runtime.missed_switch import MissedSwitchGuard
 from broker.runtime.quotas import Quotas
 from broker.runtime.recent_releases import RecentReleases
 from broker.runtime.rewinds import Rewinds
@@ -122,6 +123,7 @@ class BrokerContext:
     state_repairs: Callable[[], dict[str, int]] = dict
     short_replicas: Callable[[Iterable[str]], Awaitable[list[str]]] = _none_is_short
     deletes_early: Callable[[], bool] = bool
+    missed_switch: MissedSwitchGuard = field(init=False)
     rewinds: Rewinds = field(init=False)
     message_ages: MessageAges = field(init=False)
     timer_bodies: TimerBodies = field(init=False)
@@ -131,7 +133,8 @@ class BrokerContext:
     quotas: Quotas = field(init=False)
 
     def __post_init__(self) -> None:
-        self.rewinds = Rewinds(self.store, self.clients, self.raft)
+        self.missed_switch = MissedSwitchGuard(self.store, self.clients, self.raft)
+        self.rewinds = Rewinds(self.store, self.clients, self.missed_switch)
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
         self.fence = Fence(self.store.rows)

@@ -147,7 +147,7 @@ SENDS = (
     RequestCode.SEND_MESSAGE_V2,
     RequestCode.SEND_BATCH_MESSAGE,
 )
-# Requests for which the leader must tell clients apart; see also `broker.runtime.rewinds`.
+# Requests for which the leader must tell clients apart; see `Rewinds` and `MissedSwitchGuard`.
 _WITH_CLIENT_ADDRESS = (
     *SENDS,
     *_PULLS,

@@ -332,7 +332,7 @@ class OffsetHandlers:
         header = command.header(GetMaxOffsetHeader)
         await self._context.raft.read_barrier()
         _, offset_max = self._bounds(header.topic, header.queue_id)
-        self._context.rewinds.record_lookup(
+        self._context.missed_switch.record_lookup(
             connection.id, command, header.topic, header.queue_id, offset_max
         )
         now_ms = self._context.clock.wall_ms()
@@ -355,7 +355,7 @@ class OffsetHandlers:
         offset = self._reader.search_by_time(
             topic, header.queue_id, header.timestamp_ms, upper=upper
         )
-        self._context.rewinds.record_lookup(
+        self._context.missed_switch.record_lookup(
             connection.id, command, topic.name, header.queue_id, offset
         )
         connection.reply(command, 0, {"offset": str(offset)})

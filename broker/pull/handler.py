@@ -49,7 +49,7 @@ from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import is_skip
 from broker.topics.subscribers import Subscribers
-from dledger.codes import EXT_FORWARDED, EXT_UNFINISHED, PullFlag, ResponseCode
+from dledger.codes import EXT_FORWARDED, EXT_UNFINISHED, LANGUAGE, PullFlag, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -281,13 +281,17 @@ class PullHandlers(Service):
         Raises:
             NotLeaderError: The leader must serve the pull, because this replica is replaying its
                 log, has installed a snapshot that is ahead of its log or has no recent leader, or
-                because the pull meets expired messages or an offset reset.
+                because the pull meets expired messages or an offset reset. See also
+                `MissedSwitchGuard.needs_leader`.
             DLedgerError: The request was refused.
         """
         header = command.header(PullMessageHeader)
         if (self._replay_to and self._is_replaying()) or self._lacks_log() or self._is_cut_off():
             if self._context.is_standby:
                 self._attach_subscription(connection, command, header)
+            raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
+        if self._context.missed_switch.needs_leader(command, header.consumer_group):
+            self._attach_subscription(connection, command, header)
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
         pull = self._admit(connection, command, header)
         self._complete_reset(pull)
@@ -618,11 +622,23 @@ class PullHandlers(Service):
         return client_id if client_id and self._rewound_offset(pull) is not None else None
 
     async def _move_broadcaster(self, pull: Pull, outcome: Outcome, client_id: str) -> None:
-        """Send a result that moves a consumer, but not past a message that it has to process."""
-        queue = MessageQueue(pull.topic.name, self._context.config.broker_name, pull.queue_id)
-        offset = await prefetched_messages.restart_offset(
-            pull.connection, pull.group, client_id, queue, outcome.next_offset
-        )
+        """Send a result that moves a consumer, but not past a message that it has to process.
+
+        Java's consumers before 4.9.8 and 5.2.0 return with their former offset after a move
+        (apache/rocketmq#7740). They do follow the next offset of a pull without matches.
+        """
+        rewinds, key = self._context.rewinds, pull.queue_key
+        offset = rewinds.earlier_move(pull.connection.id, key)
+        if offset is None or pull.command.client_language == LANGUAGE:
+            queue = MessageQueue(pull.topic.name, self._context.config.broker_name, pull.queue_id)
+            offset = await prefetched_messages.restart_offset(
+                pull.connection, pull.group, client_id, queue, outcome.next_offset
+            )
+            if not pull.connection.is_closing:
+                rewinds.record_move(pull.connection.id, key, offset or 0)
+        else:
+            code = ResponseCode.PULL_RETRY_IMMEDIATELY
+            outcome = outcome._replace(code=code, status="NO_MATCHED_MESSAGE")
         self._send(pull, outcome._replace(next_offset=max(offset or 0, outcome.offset_min)))
 
     def _send(self, pull: Pull, outcome: Outcome) -> None:

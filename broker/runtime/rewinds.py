@@ -11,11 +11,6 @@ consumer that is moved drops what it has prefetched. A group of push consumers w
 was lost goes back to its start for the same reasons, and a broadcasting one to its first prefetched
 message (`broker.pull.prefetched_messages`). Only a heartbeat tells these apart.
 
-A replica that reaches none of its standbys may have missed a forced switch to them. RocketMQ's
-clients can then bring it that generation's offsets, and a commit of one would let retention delete
-unread messages. So it protects the stored offsets from these clients in the same way. dledger's
-clients never return to an earlier generation.
-
 Physical offsets are assigned again too, so a request that names one must match its message.
 """
 
@@ -23,10 +18,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.interfaces import RaftView
 from broker.replicated import forced_switch, topic_groups
 from broker.replicated.offset_resets import Key
 from broker.runtime.client_registry import ClientRegistry
+from broker.runtime.missed_switch import MissedSwitchGuard, UnknownOffsetError
 from broker.service import Service
 from broker.system_topics import is_tool_group, reads_whole
 from dledger.codes import EXT_BORN_HOST, LANGUAGE, ResponseCode
@@ -40,7 +35,6 @@ _CLUSTERING_PUSH: Final = ("CONSUME_PASSIVELY", "CLUSTERING")
 _BROADCASTING_PUSH: Final = ("CONSUME_PASSIVELY", "BROADCASTING")
 
 _Reader = tuple[str, Key]  # the client's address if its request was forwarded, and what it reads
-_Lookup = tuple[str, str, int]  # that address, a topic and a queue ID
 
 
 class HeartbeatNeededError(RequestError):
@@ -62,30 +56,19 @@ class RocketMqHeartbeatNeededError(HeartbeatNeededError):
     response_code = ResponseCode.SUBSCRIPTION_NOT_EXIST
 
 
-class UnknownOffsetError(RequestError):
-    """A commit may be from the generation of a forced switch that this replica has missed."""
-
-    retryable = True
-    response_code = ResponseCode.SYSTEM_BUSY
-
-    def __init__(self, group: str, offset: int) -> None:
-        super().__init__(
-            f"no standby responds, so offset {offset} may be from another site: consumer group "
-            f"{group} must pull up to it before the commit, or be reset to it"
-        )
-
-
 class Rewinds(Service):
     """The connections whose positions are known to be from the current generation."""
 
-    def __init__(self, store: StateStore, clients: ClientRegistry, raft: RaftView) -> None:
+    def __init__(
+        self, store: StateStore, clients: ClientRegistry, guard: MissedSwitchGuard
+    ) -> None:
         self._store = store
         self._clients = clients
-        self._raft = raft
+        self._guard = guard  # decides while offsets are not doubted
         self._trusted: dict[int, dict[_Reader, int]] = {}  # the highest offset that each reached
         self._started: dict[int, set[_Reader]] = {}  # found no offset, and chose their start anew
-        self._looked_up: dict[int, dict[_Lookup, int]] = {}  # the highest offset that each was told
-        self._epoch = 0  # of the switch to which these refer
+        self._moved: dict[int, dict[Key, int]] = {}  # the targets of broadcasting consumers
+        self._epoch = 0  # of the switch to which these refer, or 0 without a doubt
 
     def target(
         self,
@@ -115,36 +98,32 @@ class Rewinds(Service):
             HeartbeatNeededError, UnknownOffsetError: The consumer must try again.
         """
         store, (group, topic_id, queue_id) = self._store, key
-        is_doubted = self._refresh_doubt()
-        # Pulls are recorded without standbys too, because the first one joins before it connects.
-        is_checked = (epoch or 0) < self._epoch if is_doubted else _is_rocketmq_client(command)
-        if not is_checked or is_tool_group(group):
+        if not self._refresh_doubt():
+            safe = self._guard.safe_offset(connection_id, command, key, topic, offset)
+            if may_push and safe is not None and not is_pull:
+                raise UnknownOffsetError(group, offset)
+            return safe if may_push else None
+        if (epoch or 0) >= self._epoch or is_tool_group(group):
             return None
         reader = _reader(command, key)
         reached = self._trusted.get(connection_id, {}).get(reader)
         if reached is not None and offset <= reached:
             return None
-        is_suspect = is_doubted or (
-            may_push and self._may_be_of_other_site(connection_id, reader, topic, offset)
-        )
-        if is_suspect and offset > store.queue_bounds(topic_id, queue_id)[0]:
+        if offset > store.queue_bounds(topic_id, queue_id)[0]:
             safe = store.consumer_offset(group, topic.name, queue_id)
-            if safe is None and is_doubted:
+            if safe is None:
                 if may_push and epoch is None:
                     self._check_heartbeat(connection_id, command, group)
                 safe = self._restart_offset(connection_id, command, key, topic, epoch)
-            if safe is not None and offset > safe:
-                if is_doubted or is_pull:
-                    return safe
-                # A client's VIP channel carries its commits, but not its pulls.
-                if all(each.get(reader, 0) < offset for each in self._trusted.values()):
-                    raise UnknownOffsetError(group, offset)
+            if offset > safe:
+                return safe
         if is_pull:
             self._trusted.setdefault(connection_id, {})[reader] = offset
         return None
 
     def record_pull(self, connection_id: int, command: Command, key: Key, next_offset: int) -> None:
         """Record the offset at which a response lets a consumer continue."""
+        self._guard.record_pull(key, next_offset)
         trusted = self._trusted.get(connection_id)
         if trusted and (reader := _reader(command, key)) in trusted:
             trusted[reader] = max(trusted[reader], next_offset)
@@ -154,14 +133,13 @@ class Rewinds(Service):
         if self._refresh_doubt():
             self._started.setdefault(connection_id, set()).add(_reader(command, key))
 
-    def record_lookup(
-        self, connection_id: int, command: Command, topic: str, queue_id: int, offset: int
-    ) -> None:
-        """Record an offset that a client has looked up, as RocketMQ's do before they seek."""
-        if offset and _is_rocketmq_client(command) and self._raft.configuration.standbys:
-            lookup = command.ext.get(EXT_BORN_HOST, ""), topic, queue_id
-            offsets = self._looked_up.setdefault(connection_id, {})
-            offsets[lookup] = max(offsets.get(lookup, 0), offset)
+    def record_move(self, connection_id: int, key: Key, offset: int) -> None:
+        """Record that a broadcasting consumer has been told to go back to an offset."""
+        self._moved.setdefault(connection_id, {})[key] = offset
+
+    def earlier_move(self, connection_id: int, key: Key) -> int | None:
+        """Return the offset that `record_move` has recorded since the latest switch, or None."""
+        return self._moved.get(connection_id, {}).get(key)
 
     def broadcasting_client(self, connection_id: int, group: str) -> str | None:
         """Return the client ID on a connection if that is a broadcasting push consumer."""
@@ -195,24 +173,13 @@ class Rewinds(Service):
     def _refresh_doubt(self) -> bool:
         """Return whether offsets are doubted, and forget the readers of an earlier doubt."""
         is_doubted = self._is_doubted()
-        if is_doubted and (epoch := forced_switch.epoch_of_switch(self._store.rows)) != self._epoch:
+        epoch = forced_switch.epoch_of_switch(self._store.rows) if is_doubted else 0
+        if epoch != self._epoch:
             self._epoch = epoch
             self._trusted.clear()
             self._started.clear()
-            self._looked_up.clear()
+            self._moved.clear()
         return is_doubted
-
-    def _may_be_of_other_site(
-        self, connection_id: int, reader: _Reader, topic: TopicConfig, offset: int
-    ) -> bool:
-        """Return whether a RocketMQ client's offset can be from a switch that was missed here."""
-        if not self._raft.configuration.standbys:
-            return False
-        host, (group, _, queue_id) = reader
-        if self._clients.is_broadcasting(group):
-            return False  # it never commits, so an offset that its group has stored is outdated
-        known = self._looked_up.get(connection_id, {}).get((host, topic.name, queue_id), 0)
-        return offset > known and not self._raft.reaches_standby
 
     def _check_heartbeat(self, connection_id: int, command: Command, group: str) -> None:
         """Raise unless a consumer's kind is known, and a broadcasting one can be asked.
@@ -243,7 +210,8 @@ class Rewinds(Service):
             return offset_min
         has_started = _reader(command, key) in self._started.get(connection_id, ())
         may_start_earlier = (
-            _is_rocketmq_client(command) or online.consume_from == ConsumeFrom.TIMESTAMP.value
+            command.client_language != LANGUAGE
+            or online.consume_from == ConsumeFrom.TIMESTAMP.value
         )
         if may_start_earlier and epoch is None and not has_started:
             return offset_min  # its start is lost, and only a client with epochs looks it up again
@@ -258,11 +226,8 @@ class Rewinds(Service):
         """Forget a connection."""
         self._trusted.pop(connection_id, None)
         self._started.pop(connection_id, None)
-        self._looked_up.pop(connection_id, None)
-
-
-def _is_rocketmq_client(command: Command) -> bool:
-    return command.client_language != LANGUAGE
+        self._moved.pop(connection_id, None)
+        self._guard.forget(connection_id)
 
 
 def _reader(command: Command, key: Key) -> _Reader:

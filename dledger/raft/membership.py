@@ -398,6 +398,7 @@ class Membership:
                 f"replica {self._stored.replica_id} and the latest leader that a nameserver knows "
                 f"do not belong to the same broker group: {conflict}. If that broker group is in "
                 f'use, {HOW_TO_REBUILD}; otherwise see the runbook "Replicas of different restores"'
+                + _export_advice(own, routed)
             )
         if not own.is_ambiguous(routed):
             self._set_origin(own.merged(routed))  # another host was restored later
@@ -453,7 +454,7 @@ class Membership:
                 f"replicas {peer.replica_id} and {self._stored.replica_id} do not belong to the "
                 f"same broker group: {conflict}. If the broker group has a leader without one of "
                 f"them, {HOW_TO_REBUILD}; otherwise see the runbook "
-                '"Replicas of different restores"'
+                '"Replicas of different restores"' + _export_advice(self._origin, peer.origin)
             )
         if self._is_of_other_group(peer):
             prevails = has_leader and peer.incarnation < self.current.next_incarnation
@@ -594,6 +595,14 @@ class Membership:
         except StoreError:
             stored.met, stored.origin = before
             raise
+
+
+def _export_advice(own: GroupOrigin, other: GroupOrigin | None) -> str:
+    """Return a further sentence if a restore may have overruled a forced switch, or ""."""
+    earlier, later = sorted((own, other or own), key=lambda origin: origin.generation)
+    if not earlier.switches or earlier.restore_id == later.restore_id:
+        return ""
+    return ". If the restore lacks the forced switch, run `dledger site export` before a rebuild"
 
 
 def _encode(stored: _Stored) -> bytes:

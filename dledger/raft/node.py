@@ -369,6 +369,8 @@ class RaftNode(SnapshotHost):
             directory_id=f"{random.getrandbits(64):016x}",
             configured=configured,
         )
+        standbys = self._membership.current.standbys
+        self._awaits_standby = bool(standbys) and replica_id not in standbys
         self._engine = engine_class(replica_id, self._membership, config, log, self, clock, random)
         self._quorum_logger = QuorumLogger(self._engine)
         self.changes = MembershipChanges(self, self._engine, config, clock, self._wait)
@@ -457,6 +459,11 @@ class RaftNode(SnapshotHost):
         """The time since this replica led or heard from a leader; 0 while it leads."""
         engine = self._engine
         return 0.0 if engine.role == LEADER else self._clock.monotonic() - engine.leader_seen_at
+
+    @property
+    def may_have_missed_switch(self) -> bool:
+        """Whether this replica has started with standbys, and has reached none of them since."""
+        return self._awaits_standby and bool(self.configuration.standbys)
 
     @property
     def reaches_standby(self) -> bool:
@@ -838,6 +845,7 @@ class RaftNode(SnapshotHost):
 
     def _leave_generation(self) -> None:
         """Close all connections, so that each peer must show that it is of the new generation."""
+        self._awaits_standby = False
         self._engine.leave_generation()
         self._transport.set_peers({})
         self.members_changed()
@@ -1024,6 +1032,8 @@ class RaftNode(SnapshotHost):
 
     def on_peer_up(self, peer_id: str) -> None:
         """Handle a new connection to a peer."""
+        if peer_id in self.configuration.standbys:
+            self._awaits_standby = False
         self._peer_changed(partial(self._engine.peer_up, peer_id))
 
     def on_peer_down(self, peer_id: str, *, reset: bool) -> None:

@@ -183,6 +183,17 @@ async def test_a_broadcasting_consumer_goes_back_to_its_first_prefetched_message
         assert (await consumer.poll(moved_to)).code == ResponseCode.SUCCESS
 
 
+async def test_a_broadcasting_consumer_that_ignores_its_move_is_led_back(cluster):
+    held = ProcessQueueInfo(cached_min=1, cached_count=4)
+    async with JavaConsumer(cluster, "old", held) as consumer:
+        await consumer.join(**BROADCASTING)
+        assert await consumer.moved_from(LOST_END) == 1
+        consumer.prefetched = ProcessQueueInfo()  # the move has dropped them
+        response = await consumer.poll(LOST_END)
+        assert response.code == ResponseCode.PULL_RETRY_IMMEDIATELY
+        assert response.ext["nextBeginOffset"] == "1"
+
+
 async def test_a_broadcasting_consumer_is_not_moved_before_its_own_heartbeat(cluster):
     async with (
         JavaConsumer(cluster, "both") as other,

@@ -1,4 +1,4 @@
-"""The stored offsets of a replica that reaches no standby, and so may have missed a switch."""
+"""The stored offsets of a replica that has reached no standby, and so may have missed a switch."""
 
 import pytest
 
@@ -31,10 +31,10 @@ def admin(cluster):
         yield admin
 
 
-def lose_standby(cluster):
+def restart_without_standbys(cluster):
     cluster.kill_site("west")
-    voters = [cluster._hosts[name]._broker.raft for name in cluster.replicas(site="east")]
-    wait_until(lambda: not any(raft.reaches_standby for raft in voters))
+    cluster.restart(*cluster.kill_site("east"))
+    cluster.wait_until_serving()
 
 
 async def commit(consumer, offset):
@@ -57,40 +57,60 @@ async def test_the_old_site_stores_no_offset_of_the_new_one(cluster, west_namese
             assert await commit(consumer, 4)
 
 
-async def test_a_connected_consumer_does_not_notice_the_loss_of_the_standbys(cluster, admin):
-    async with JavaConsumer(cluster, "g") as consumer, JavaConsumer(cluster, "g") as vip_channel:
-        assert (await consumer.poll(3)).code == ResponseCode.SUCCESS
-        lose_standby(cluster)
+async def test_a_replica_that_has_reached_a_standby_checks_nothing(cluster, admin):
+    cluster.kill_site("west")
+    wait_until(lambda: not cluster._hosts["broker-a-0"]._broker.raft.reaches_standby)
+    async with JavaConsumer(cluster, "g") as consumer:
+        assert await commit(consumer, 2)
         assert (await consumer.poll(5)).code == ResponseCode.SUCCESS
-        assert await commit(vip_channel, 6)
-    assert admin.committed("g", QUEUE) == 6
+
+
+async def test_the_check_ends_when_a_standby_returns(cluster, admin):
+    restart_without_standbys(cluster)
+    async with JavaConsumer(cluster, "g") as consumer:
+        assert not await commit(consumer, 4)
+        cluster.restart(*cluster.replicas(site="west"))
+        wait_until(lambda: not cluster._hosts["broker-a-0"]._broker.raft.may_have_missed_switch)
+        assert await commit(consumer, 4)
+
+
+async def test_a_group_goes_back_once_and_not_on_each_connection(cluster, admin):
+    restart_without_standbys(cluster)
+    async with JavaConsumer(cluster, "g") as consumer:
+        assert (await consumer.poll(1)).code == ResponseCode.SUCCESS
+    async with JavaConsumer(cluster, "g") as consumer:
+        assert await commit(consumer, 3)
+        assert (await consumer.poll(5)).code == ResponseCode.SUCCESS
 
 
 @pytest.mark.parametrize("lookup", ["GET_MAX_OFFSET", "SEARCH_OFFSET_BY_TIMESTAMP"])
 async def test_a_consumer_can_seek_to_an_offset_that_it_has_looked_up(cluster, admin, lookup):
-    lose_standby(cluster)
+    restart_without_standbys(cluster)
     async with JavaConsumer(cluster, "g") as consumer:
         await consumer.about_offset(RequestCode[lookup], timestamp=1 << 60)
         assert await commit(consumer, 3)
         assert (await consumer.poll(5)).code == ResponseCode.SUCCESS
 
 
-async def test_a_consumer_can_seek_through_a_follower():
+async def test_a_consumer_can_pull_commit_and_seek_through_a_follower():
     with LocalCluster(replicas=3, sites=["east", "west"]) as cluster:
         cluster.create_topic("t", queue_count=1)
         send(cluster, range(6))
         with Admin(nameserver=cluster.nameserver) as admin:
             admin.set_committed("g", QUEUE, 1)
         cluster.wait_until_replicated()
-        lose_standby(cluster)
+        restart_without_standbys(cluster)
         follower = min({*cluster.replicas(site="east")} - {cluster.leader()})
         async with JavaConsumer(cluster, "g", replica=follower) as consumer:
+            assert (await consumer.poll(1)).code == ResponseCode.SUCCESS
+            assert await commit(consumer, 3)
+            send(cluster, [6, 7])
             await consumer.about_offset(RequestCode.GET_MAX_OFFSET)
-            assert (await consumer.poll(5)).code == ResponseCode.SUCCESS
+            assert (await consumer.poll(7)).code == ResponseCode.SUCCESS
 
 
 async def test_other_consumers_keep_their_offsets(cluster, admin):
-    lose_standby(cluster)
+    restart_without_standbys(cluster)
     async with JavaConsumer(cluster, "stores-its-own") as consumer:
         assert (await consumer.poll(4)).code == ResponseCode.SUCCESS
     async with JavaConsumer(cluster, "g") as consumer:
@@ -101,7 +121,7 @@ async def test_other_consumers_keep_their_offsets(cluster, admin):
 
 
 async def test_a_broadcasting_consumer_is_not_taken_to_an_outdated_offset(cluster, admin):
-    lose_standby(cluster)
+    restart_without_standbys(cluster)
     async with JavaConsumer(cluster, "g") as consumer:
         await consumer.join(**BROADCASTING)
         assert (await consumer.poll(4)).code == ResponseCode.SUCCESS

@@ -41,9 +41,10 @@ KEPT = {
     "dedup/peers.py:TopicPeers": (LEADER_ONLY, "_joined_terms"),
     "runtime/team_usage.py:TeamUsage": (NOTIFIED, "_creating _ended _names _sums"),
     "runtime/fence.py:Fence": (SELF_INVALIDATING, "_notices is_fenced stored"),
+    "runtime/missed_switch.py:MissedSwitchGuard": ("earlier responses", "_reported _served"),
     "runtime/rewinds.py:Rewinds": (
         "compares the epoch at each call",
-        "_epoch _looked_up _started _trusted",
+        "_epoch _moved _started _trusted",
     ),
     "dedup/index.py:StateRowIndex": ("IdTable resets it", "_buckets _newest is_complete"),
     "dedup/table.py:IdTable": (SELF_INVALIDATING, "_cost _recent"),
