@@ -685,6 +685,7 @@ class PullHandlers(Service):
             header.sys_flag & _COMMIT_OFFSET
             and header.commit_offset >= 0
             and not self._is_outdated(pull)
+            and (header.commit_offset <= pull.offset or not self._context.rewinds.may_have_moved())
         ):
             self._commit_offset(
                 header.consumer_group, topic.name, header.queue_id, header.commit_offset

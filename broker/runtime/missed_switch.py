@@ -45,6 +45,11 @@ class MissedSwitchGuard:
         self._served: dict[Key, int] = {}  # the highest offset at which a group could continue
         self._reported: dict[int, dict[_Lookup, int]] = {}  # the highest, by connection
 
+    @property
+    def is_active(self) -> bool:
+        """Whether offsets are checked."""
+        return self._raft.may_have_missed_switch
+
     def safe_offset(
         self, connection_id: int, command: Command, key: Key, topic: TopicConfig, offset: int
     ) -> int | None:

@@ -121,6 +121,13 @@ class Rewinds(Service):
             self._trusted.setdefault(connection_id, {})[reader] = offset
         return None
 
+    def may_have_moved(self) -> bool:
+        """Return whether a consumer may have been taken back, also before offsets were trusted.
+
+        RocketMQ's C++ consumer follows with its pulls, but still commits its lost offset in them.
+        """
+        return self._guard.is_active or forced_switch.epoch_of_switch(self._store.rows) > 0
+
     def record_pull(self, connection_id: int, command: Command, key: Key, next_offset: int) -> None:
         """Record the offset at which a response lets a consumer continue."""
         self._guard.record_pull(key, next_offset)

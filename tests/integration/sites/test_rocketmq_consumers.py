@@ -7,8 +7,8 @@ import asyncio
 
 import pytest
 
-from dledger import MessageQueue
-from dledger.codes import EXT_LANGUAGE, RequestCode, ResponseCode
+from dledger import Admin, MessageQueue
+from dledger.codes import EXT_LANGUAGE, PullFlag, RequestCode, ResponseCode
 from dledger.remoting.bodies.admin import ProcessQueueInfo, RunningInfo, encode_running_info
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import cut_off_west, lose_east, send
@@ -53,6 +53,24 @@ class JavaConsumer(TestClient):
     async def poll(self, offset, wait_ms=15_000):
         java = {EXT_LANGUAGE: "JAVA"}
         return await self.pull(self.topic, offset, group=self.group, wait_ms=wait_ms, ext=java)
+
+    async def pull_one_and_commit(self, offset, commit_offset):
+        """Pull as the C++ consumer does, and wait until any commit is applied."""
+        response = await self.pull(
+            self.topic,
+            offset,
+            group=self.group,
+            ext={EXT_LANGUAGE: "CPP"},
+            message_count_max=1,
+            sys_flag=int(PullFlag.COMMIT_OFFSET | PullFlag.SUSPEND | PullFlag.SUBSCRIPTION),
+            commit_offset=commit_offset,
+            wait_ms=15_000,
+        )
+        assert response.code == ResponseCode.SUCCESS, response.remark
+        # Commits are stored in order, and this one is not checked.
+        await self.about_offset(
+            RequestCode.UPDATE_CONSUMER_OFFSET, consumerGroup="barrier", commitOffset=0
+        )
 
     async def moved_from(self, offset, **options):
         response = await self.poll(offset, **options)
@@ -209,6 +227,17 @@ async def test_a_first_commit_before_the_heartbeat_skips_no_lost_retry(cluster):
         assert response.code == ResponseCode.SUBSCRIPTION_NOT_EXIST
         await consumer.join(**FIRST)
         assert await consumer.moved_from(LOST_END) == 0
+
+
+async def test_a_pull_commits_no_offset_beyond_its_own(cluster):
+    queue = MessageQueue("t", "broker-a", 0)
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.set_committed("cpp", queue, 1)
+        async with JavaConsumer(cluster, "cpp") as consumer:
+            await consumer.pull_one_and_commit(1, LOST_END)
+            assert admin.committed("cpp", queue) == 1
+            await consumer.pull_one_and_commit(2, 2)
+            assert admin.committed("cpp", queue) == 2
 
 
 async def test_a_pull_that_does_not_wait_needs_no_heartbeat(cluster):

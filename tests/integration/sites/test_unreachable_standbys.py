@@ -57,6 +57,13 @@ async def test_the_old_site_stores_no_offset_of_the_new_one(cluster, west_namese
             assert await commit(consumer, 4)
 
 
+async def test_a_pull_from_the_stored_offset_commits_no_unknown_one(cluster, admin):
+    restart_without_standbys(cluster)
+    async with JavaConsumer(cluster, "g") as consumer:
+        await consumer.pull_one_and_commit(1, 4)
+    assert admin.committed("g", QUEUE) == 1
+
+
 async def test_a_replica_that_has_reached_a_standby_checks_nothing(cluster, admin):
     cluster.kill_site("west")
     wait_until(lambda: not cluster._hosts["broker-a-0"]._broker.raft.reaches_standby)
