@@ -393,7 +393,14 @@ def make_services(
     exchanges: ExchangeRouter = ExchangeRouter(
         context, sends.admission.backlogs, resets.pending, store_host=store_host
     )
-    pulls = PullHandlers(context, catalog, offsets.commit_from_pull, resets.pending, subscribers)
+    pulls = PullHandlers(
+        context,
+        catalog,
+        offsets.commit_from_pull,
+        resets.pending,
+        subscribers,
+        store_host=store_host,
+    )
     outputs = OutputWriter(context, sends)
     output_forwarder = OutputForwarder(context, outputs, other_groups, client)
     deliveries = DeliveryServices(reader, lock_clock, exchanges, output_forwarder)

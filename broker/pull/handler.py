@@ -57,7 +57,7 @@ from dledger.errors import (
     PermissionDeniedError,
     RequestError,
 )
-from dledger.message import stored_properties
+from dledger.message import stored_properties, stored_size, with_store_host
 from dledger.model import MessageQueue, TopicConfig
 from dledger.offset_history import RESET_REMARK, SKIP_REMARK
 from dledger.remoting.bodies.clients import SubscriptionData
@@ -70,6 +70,14 @@ _UNIT = Struct(">qiq")
 
 # A predicate on the message at (physical offset, size).
 Test = Callable[[int, int], bool]
+
+
+def _with_store_hosts(messages: memoryview, host: bytes) -> memoryview:
+    """Return a copy of adjacent stored messages with another store host."""
+    copy = bytearray()
+    while (at := len(copy)) < len(messages):
+        copy += with_store_host(messages[at : at + stored_size(messages, at)], host)
+    return memoryview(copy)
 
 
 def _both(first: Test, second: Test) -> Test:
@@ -164,6 +172,8 @@ _SUSPEND = int(PullFlag.SUSPEND)
 _SUBSCRIPTION = int(PullFlag.SUBSCRIPTION)
 # The language reported by clients that also filter by tag on their side.
 _FILTERS_TAGS_ITSELF = "JAVA"
+# The language of clients that send a failed message back to its store host, or else drop it.
+_RETRIES_AT_STORE_HOST = "CPP"
 
 
 class SubscriptionNotFoundError(RequestError):
@@ -246,17 +256,20 @@ class PullHandlers(Service):
         commit_offset: Callable[[str, str, int, int], None],
         resets: PendingResets,
         subscribers: Subscribers,
+        *,
+        store_host: bytes,
     ) -> None:
         """Create the handler.
 
         `commit_offset` receives the consumer group, topic, queue ID and offset of each pull that
-        carries an offset commit.
+        carries an offset commit. `store_host` is this replica's packed address.
         """
         self._context = context
         self._catalog = catalog
         self._commit_offset = commit_offset
         self._resets = resets
         self._subscribers = subscribers
+        self._store_host = store_host
         self._expired = ExpiredMessages(context, catalog)
         self._pacer = ReadPacer()
         self.polls: LongPolls[Pull] = LongPolls(
@@ -648,6 +661,9 @@ class PullHandlers(Service):
         if outcome.code == ResponseCode.SUCCESS:
             read = self._context.log.read
             body = [read(at, size) for at, size in outcome.slices]
+            if pull.command.client_language == _RETRIES_AT_STORE_HOST:
+                host = self._context.shared_host() or self._store_host  # the stored one may be lost
+                body = [_with_store_hosts(messages, host) for messages in body]
             size_bytes = sum(size for _, size in outcome.slices)
             count = outcome.message_count
             self._context.statistics.fetched(pull.group, pull.topic.name, count, size_bytes)

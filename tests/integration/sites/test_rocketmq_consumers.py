@@ -9,6 +9,7 @@ import pytest
 
 from dledger import Admin, MessageQueue
 from dledger.codes import EXT_LANGUAGE, PullFlag, RequestCode, ResponseCode
+from dledger.message import decode_stored_batch
 from dledger.remoting.bodies.admin import ProcessQueueInfo, RunningInfo, encode_running_info
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import cut_off_west, lose_east, send
@@ -238,6 +239,21 @@ async def test_a_pull_commits_no_offset_beyond_its_own(cluster):
             assert admin.committed("cpp", queue) == 1
             await consumer.pull_one_and_commit(2, 2)
             assert admin.committed("cpp", queue) == 2
+
+
+async def test_a_cpp_consumer_gets_a_store_host_to_which_it_can_send_retries(cluster):
+    async def pull(language):
+        async with JavaConsumer(cluster, "retries") as consumer:
+            response = await consumer.pull("t", 0, group="retries", ext={EXT_LANGUAGE: language})
+            return decode_stored_batch(response.body)
+
+    east, west = map(cluster.address, cluster.replicas())
+    stored, changed = await pull("JAVA"), await pull("CPP")
+    assert [message.store_host for message in stored] == [east] * KEPT_END + [west] * 3
+    assert {message.store_host for message in changed} == {west}
+    assert [(it.body, it.properties) for it in changed] == [
+        (it.body, it.properties) for it in stored
+    ]
 
 
 async def test_a_pull_that_does_not_wait_needs_no_heartbeat(cluster):
