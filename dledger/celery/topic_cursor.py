@@ -109,7 +109,10 @@ class TopicCursor:
             return False
         self._latest[queue] = position
         if queue in self._before_switch:
-            self._runs[queue, self._first.setdefault(queue, position)] = position
+            first = self._first.setdefault(queue, position)
+            if first[1] < switched_ms <= position[1]:  # brokers take it back past no kept message
+                first = self._first[queue] = position
+            self._runs[queue, first] = position
         return True
 
     def admit(self, queue: MessageQueue, message: ReceivedMessage) -> bool:

@@ -100,3 +100,11 @@ def test_a_further_forced_switch_repeats_no_message():
     assert read(30, kept + west + later) == []
     assert read(40, kept + lost) == lost
     assert read(50, kept + lost) == []
+
+
+def test_a_further_forced_switch_repeats_nothing_in_a_mailbox_that_was_behind_at_the_first():
+    cursor = bound_now({OLD: 0})
+    kept, *west = (replace(message(s), queue_offset=at) for at, s in enumerate((1, 11, 12)))
+    first_ms, second_ms = (message(s).store_timestamp_ms for s in (10, 20))
+    assert all(cursor.advance(OLD, each, first_ms) for each in (kept, *west))
+    assert not any(cursor.advance(OLD, each, second_ms) for each in west)
