@@ -65,6 +65,9 @@ def exports(journal: Journal) -> Iterator[str]:
 
 
 def _topics(journal: Journal, sent: Sent) -> set[str]:
-    """Return the topic of a message, and the retry and dead-letter topics of its groups."""
-    groups = journal.scenario.sharing_groups(sent.topic)
+    """Return the topic of a message, and the retry and dead-letter topics of its groups.
+
+    Until its heartbeat, even a broadcasting group can have its expired messages dead-lettered.
+    """
+    groups = [it for it in journal.scenario.groups if sent.topic in it.topics]
     return {sent.topic} | {prefix + it.name for prefix in _GROUP_TOPIC_PREFIXES for it in groups}

@@ -555,6 +555,13 @@ def test_a_message_that_a_forced_switch_loses_must_be_exported_intact(exported, 
     assert after_a_forced_switch(story) == broken
 
 
+def test_an_export_may_hold_a_dead_letter_of_a_broadcasting_group():
+    story = Story("broadcasting")
+    story.send("m")
+    story.journal.exported += [Exported("m", "t", b"x"), Exported("m", "%DLQ%g", b"x")]
+    assert after_a_forced_switch(story) == []
+
+
 @pytest.mark.parametrize(("input_on", "is_broken"), [("broker-a", True), ("broker-b", False)])
 def test_a_forced_switch_repeats_only_an_output_in_another_broker_group(input_on, is_broken):
     story = Story()
