@@ -304,7 +304,8 @@ class ForceSwitch(SwitchSite):
         away_s: The time from the switch until its return.
         link_s: The further time until it reaches the other site, and not only the nameserver.
         is_overruled: Whether the new site is lost too, before the old one hears of the switch.
-            The old site then supersedes it, and the new site is the one that returns.
+            The old site then supersedes it, and the new site is the one that returns. Clocks
+            order the two switches, so this has no effect in a scenario with clock faults.
     """
 
     lag_s: float = 0.0

@@ -66,7 +66,8 @@ class Switch:
     async def _force(self, step: ForceSwitch) -> None:
         since_ms = self._cluster.clock.wall_ms()
         await self._wait_until_replicated()
-        for sites in self._groups if step.is_overruled else ():
+        is_overruled = step.is_overruled and self._journal.has_steady_clocks
+        for sites in self._groups if is_overruled else ():
             sites.overruled = {host.name for host in sites.passive}
         self._cluster.trace.fault("forced-switch", f"the active site is {step.outage}")
         operation = Operation(action="force-switch", begin_s=self._journal.now())
@@ -81,7 +82,7 @@ class Switch:
         await asyncio.sleep(step.away_s)
         for task in elections:
             task.cancel()
-        if step.is_overruled:
+        if is_overruled:
             await self._overrule(since_ms)
         await self._end_outage(step)
         await self._end_forced(operation)
@@ -130,12 +131,14 @@ class Switch:
         self, *, force: bool, interrupt_s: float, since_ms: int | None = None
     ) -> None:
         async def switch(sites: Sites) -> None:
+            # A leader refuses a time that its clock has yet to reach.
+            slow_ms = max(0, *(-host.clock.offset_ms for host in sites.active))
             await self._admin.sites().switch(
                 sites.broker_name,
                 sites.addresses,
                 [host.name for host in sites.active],
                 force=force,
-                supersede_since_ms=since_ms,
+                supersede_since_ms=None if since_ms is None else since_ms - slow_ms,
                 allow_early_deletion=True,
                 timeout_s=_COMMAND_TIMEOUT_S,
                 report=partial(self._cluster.trace.note, "operator"),

@@ -13,7 +13,7 @@ import pytest
 
 from jepsen_tests.sim.application.features import chosen_features, draw_scenario, is_focused
 from jepsen_tests.sim.application.pairs import all_pairs
-from jepsen_tests.sim.application.scenario import SupersedeSwitch
+from jepsen_tests.sim.application.scenario import ForceSwitch, SupersedeSwitch
 from jepsen_tests.sim.explorer import Job, run_seed
 
 CHUNK = 10
@@ -50,6 +50,21 @@ def test_seeds_with_a_forced_switch_from_a_serving_leader():
         result = run_seed(Job(layer="application"), seed)
         assert not result.violations, Job(layer="application").replay_command(seed)
         assert result.faults["superseding-switch"] > 0
+
+
+@pytest.mark.parametrize("has_clock_faults", [False, True])
+def test_seeds_that_lose_both_sites_in_turn(has_clock_faults):
+    seeds = (
+        seed
+        for seed in itertools.count()
+        if "forced-switch" in chosen_features(seed)
+        and ("clock-jump" in (scenario := draw_scenario(seed)).faults) == has_clock_faults
+        and any(isinstance(step, ForceSwitch) and step.is_overruled for step in scenario.steps)
+    )
+    for seed in itertools.islice(seeds, 2):
+        result = run_seed(Job(layer="application"), seed)
+        assert not result.violations, Job(layer="application").replay_command(seed)
+        assert ("overruled-switch" in result.faults) != has_clock_faults
 
 
 def test_seeds_with_damage_and_a_forced_switch():
