@@ -33,6 +33,10 @@ app = typer.Typer(
     help="List the sites of a cluster, and switch between them.", no_args_is_help=True
 )
 
+_BEFORE_FORCE = (
+    "Stop the consumers that use RocketMQ's 4.x clients for C++ or Node first, and start them "
+    "after the switch. They can skip messages if they run throughout."
+)
 _AFTER_FORCE = """\
 Messages that only the former voters have are missing. Next:
   1. Check the cluster with `dledger doctor`, and give clients a nameserver that is running.
@@ -148,6 +152,7 @@ def switch(
     if force:
         for line in asyncio.run(operation.preview(supersede=since_ms is not None)):
             print_notice(line)
+        print_notice(_BEFORE_FORCE)
         question = f"Force the switch to {operation.target}? Acknowledged messages may be lost."
         if not yes and not confirm(question, needs_answer=True):
             raise typer.Abort

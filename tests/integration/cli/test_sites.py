@@ -75,6 +75,7 @@ def test_planned_and_forced_switch_need_no_nameserver(
     refused = run_command(*switch, "east", "--force", code=130).stderr.decode()
     assert "broker-a will continue from the log of broker-a-0" in refused
     assert "broker-b has a leader" in refused
+    assert "clients for C++ or Node" in refused
     forced = run_command(*switch, "east", "--force", stdin=b"y\n")
     assert b"+00:00 (entry " in forced.stdout
     assert b"no force was needed" in forced.stdout
