@@ -24,10 +24,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Collection, Iterable
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from broker.context import BrokerContext
-from broker.other_groups import OlderVersionError, OtherGroups
+from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
 from broker.replicated.commands import encode_entry
 from broker.replicated.dedup_table import AddPeers, Peers, peers_of
 from broker.service import Service
@@ -98,8 +99,13 @@ class TopicPeers(Service):
 
     async def responds(self, name: str) -> bool:
         """Return whether a broker group responds to a lookup now."""
-        lookup = self._call(name, Code.FIND_DEDUP_IDS, [], FoundIds)
-        return await _attempt(lookup, TIMEOUT_S) is not None
+
+        async def look_up() -> FoundIds:
+            with suppress(TargetUnavailableError):  # the leader that responded last may have moved
+                return await self._call(name, Code.FIND_DEDUP_IDS, [], FoundIds)
+            return await self._call(name, Code.FIND_DEDUP_IDS, [], FoundIds)
+
+        return await _attempt(look_up(), TIMEOUT_S) is not None
 
     async def join(self, topic: TopicConfig) -> None:
         """Become a peer of a topic. One that already is announces itself again once per term.

@@ -152,6 +152,18 @@ def test_dedup_lookup_names_the_broker_group_that_is_down():
         assert_refused(user, "looked up", Message("orders", b"x"), queue=queues[0], dedup_id="new")
 
 
+def test_dedup_lookup_follows_a_leader_that_has_moved():
+    with LocalCluster(groups=[1, 3]) as cluster:
+        user = {"nameserver": cluster.nameserver}
+        with clients(user) as (admin, producer):
+            admin.create_topic("orders", queue_count=1)
+            for queue in reversed(admin.queues("orders")):
+                producer.send(Message("orders", b"x"), queue=queue, dedup_id=queue.broker_name)
+        cluster.stop(cluster.leader("broker-b"))
+        cluster.wait_until_serving()
+        assert not findings(user, Kind.DEDUP_LOOKUP)
+
+
 def test_conditions_of_the_whole_broker_group(monkeypatch):
     settings = {
         "store": {"retention_free_bytes": 0},
