@@ -151,6 +151,7 @@ class LocalCluster(Lifetime):
                 f"invalid number of broker groups {len(sizes)}: expected 1 to {GROUPS_MAX}"
             )
         self._sites = [sites] if isinstance(sites, str) else list(sites)
+        self._voting_site = next(iter(self._sites), "")
         if len(set(self._sites)) < len(self._sites):
             raise InvalidParameterError(f"invalid sites {self._sites}: expected different names")
         for size in sizes:
@@ -242,6 +243,7 @@ class LocalCluster(Lifetime):
     def _forget(self) -> None:
         self._groups.clear()
         self._hosts.clear()
+        self._voting_site = next(iter(self._sites), "")
         self._home = self._nameserver = self._admin = None
 
     # --- inspection ---------------------------------------------------------------------------
@@ -415,6 +417,7 @@ class LocalCluster(Lifetime):
             for group, names in self._groups.items()
         ]
         results = [nameserver.run(switch()) for switch in switches]
+        self._voting_site = site
         self.wait_until_serving()
         return results
 
@@ -596,7 +599,7 @@ class LocalCluster(Lifetime):
                 "address": f"{HOST}:{self._ports.take()}",
                 "raft_address": f"{HOST}:{self._ports.take()}",
                 "site": site,
-                "standby": number >= size,
+                "standby": site != self._voting_site,
             }
             for number, site in enumerate(site for site in self._sites or [""] for _ in range(size))
         ]

@@ -166,3 +166,10 @@ async def test_a_consumer_that_only_the_former_site_knows_goes_on_pulling(cluste
         assert [message.body for message in iter_stored(ahead.body)] == [b"a", b"b"], ahead.remark
     finally:
         await client.close()
+
+
+def test_a_broker_group_that_is_added_after_a_switch_votes_in_the_new_site():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.switch_site("west")
+        added = cluster.add_group(1)
+        assert [cluster.leader(added)] == cluster.replicas(added, site="west")
