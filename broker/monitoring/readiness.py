@@ -9,6 +9,7 @@ from broker.context import BrokerContext
 
 CATCH_UP_S = 1.0  # how long a check waits for the replica to apply the latest entries
 _POLL_S = 0.01
+_NO_LEADER = "the group has no leader"
 
 
 class CommitIndexSource(Protocol):
@@ -40,7 +41,7 @@ class Health:
         context, raft = self._context, self._context.raft
         leader = raft.leader_id
         if leader is None:
-            return "the group has no leader"
+            return _NO_LEADER
         if raft.is_serving:
             return ""
         member = context.member
@@ -50,6 +51,9 @@ class Health:
             return "is the leader, but is not serving at the moment"
         wanted = await self._peers.commit_index(leader)
         if wanted is None:
+            # A follower keeps its leader's ID until the term changes, which needs a majority.
+            if raft.leaderless_s * 1000 > context.config.raft.election_timeout_max_ms:
+                return _NO_LEADER
             address = context.address_of(leader)
             return f"the leader {leader} does not respond at {address}, or is not serving"
         loop = asyncio.get_running_loop()

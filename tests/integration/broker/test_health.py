@@ -65,7 +65,7 @@ def test_ready_requires_a_caught_up_voter_with_a_leader(tmp_path, monkeypatch):
                 monkeypatch.undo()
                 await until(lambda: left.raft.applied_index == leader.raft.applied_index, "all")
                 for each in (leader, other):
-                    await each.stop()
+                    await each.crash()  # without a transfer, the follower's term stays the same
                     del brokers[each.config.replica_id]
 
                 async def alone():
