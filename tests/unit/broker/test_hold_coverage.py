@@ -75,6 +75,7 @@ REFUSALS = {
     ],
     "pull/handler.py": [
         ("pull: NotLeaderError", REPEATED),
+        ("pull: NotLeaderError", REPEATED),  # forwarded; only the leader can check the offset
         ("_start: NotLeaderError", REPEATED),
         ("_start: check", Kind.COPIES),
         ("_complete_reset: NotLeaderError", REPEATED),
