@@ -49,14 +49,17 @@ class Planned(Protocol):
 def joins_as_standby(name: str, current: GroupConfiguration, planned: Sequence[Planned]) -> bool:
     """Return the role of a replica that is added or rebuilt.
 
-    The planned role is outdated after a switch. It applies only if neither the other members of the
-    replica's site nor the replica itself have a role.
+    The planned role applies only if neither the other members of the replica's site nor the replica
+    itself have a role. It is outdated once a planned standby votes: a further site then stands by.
     """
     own = next((each for each in planned if each.id == name), None)
     site = own and own.site
     peers = [each.id for each in planned if site and each.site == site and each.id != name]
     member = next(filter(None, map(current.member, [*peers, name])), None)
-    return bool(own and own.standby) if member is None else member.is_standby
+    if member is not None:
+        return member.is_standby
+    standbys = filter(None, (current.member(each.id) for each in planned if each.standby))
+    return bool(own and own.standby) or any(not each.is_standby for each in standbys)
 
 
 class GroupMembers:

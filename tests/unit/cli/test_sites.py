@@ -191,6 +191,16 @@ def test_a_joining_replica_takes_the_current_role_of_its_site() -> None:
     assert roles == {"e1": True, "e2": True, "w1": False, "w2": False, "x1": True}
 
 
+@pytest.mark.parametrize("voter", ["e1", "w1"])
+def test_a_site_without_members_gets_no_vote_after_a_switch(voter: str) -> None:
+    planned = [
+        ReplicaLayout(id=name, address="", raft_address="", site=name[0], standby=name == "w1")
+        for name in ("e1", "n1", "w1")
+    ]
+    current = describe(group_of("e1", "w1").with_active([voter], voters=[voter]))
+    assert joins_as_standby("n1", current, planned) == (voter == "w1")
+
+
 def test_force_warns_that_it_does_not_fence_a_silent_site_if_there_is_a_leader() -> None:
     leader = ReplicaState(
         broker_name="g",
