@@ -130,21 +130,28 @@ async def _serve(config: BrokerConfig, make_broker: Callable[[BrokerConfig], Bro
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stopping.set)
-    manager = ServiceManager()
+    manager, is_rejoining = ServiceManager(), False
     while True:
         broker = make_broker(config)
-        code = await _run_broker(broker, manager, stopping)
+        code = await _run_broker(broker, manager, stopping, is_rejoining=is_rejoining)
         if stopping.is_set() or not isinstance(broker.failure, ReplicaSupersededError):
             return code
         gc.unfreeze()  # the next start exports the lost messages and rejoins the broker group
+        is_rejoining = True
 
 
-async def _run_broker(broker: Broker, manager: ServiceManager, stopping: asyncio.Event) -> int:
+async def _run_broker(
+    broker: Broker, manager: ServiceManager, stopping: asyncio.Event, *, is_rejoining: bool
+) -> int:
     """Run a broker until it fails or `stopping` is set, and return the exit code."""
     config = broker.config
     # A start can wait for peers to repair the log, so a signal must be able to end it.
     starting = asyncio.ensure_future(broker.start())
     stopped = asyncio.ensure_future(stopping.wait())
+    if is_rejoining:  # systemd's watchdog has run since the first start
+        status = f"{config.replica_id}: rejoining after a forced switch"
+        pings = asyncio.ensure_future(manager.report(lambda: status))
+        starting.add_done_callback(lambda _: pings.cancel())
     await asyncio.wait({starting, stopped}, return_when=asyncio.FIRST_COMPLETED)
     if broker.is_repairing:
         starting.cancel()

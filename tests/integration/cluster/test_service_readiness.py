@@ -11,6 +11,9 @@ from pathlib import Path
 import pytest
 
 from cli.cluster.plan_builder import PlanSpec, make_plan, plan_text
+from dledger.testing import LocalCluster
+from tests.integration.cli.test_sites import write_plan
+from tests.integration.sites.test_forced_switch import cut_off_west, lose_east, send
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -88,3 +91,17 @@ def test_a_server_notifies_systemd_of_its_state(tmp_path, plan, server, status):
         lines = systemd.log.read_text().splitlines()
         assert len(lines) > 1
         assert all(re.match(r"<[2-7]>[a-z]", line) for line in lines), lines
+
+
+def test_a_replica_feeds_the_watchdog_while_it_waits_to_rejoin(tmp_path):
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cut_off_west(cluster)
+        send(cluster, [0])
+        lose_east(cluster)
+        cluster.kill_site("west")
+        plan = write_plan(cluster, tmp_path / "plan.toml", {"west": cluster.nameserver})
+        command = ["broker", "start", "--cluster", str(plan), "--replica", "broker-a-0"]
+        with Systemd(tmp_path, command) as systemd:
+            systemd.wait("READY=1")
+            for _ in range(2):
+                assert "WATCHDOG=1" in systemd.wait("STATUS=broker-a-0: rejoining")
