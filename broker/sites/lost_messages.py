@@ -79,9 +79,9 @@ def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
     def last_kept(switch: ForcedSwitch) -> int:
         kept = switch.kept
         last = log.first_index - 1 + bisect_right(indexes, kept.term, key=term_at)
-        if last < log.first_index or term_at(last) != kept.term:
-            return kept.commit_index  # the two logs have no term in common that shows more
-        return max(kept.commit_index, min(last, kept.index))
+        has_same_term = last >= log.first_index and term_at(last) == kept.term
+        # With `store.flush = "async"`, a later term may have replaced even committed entries.
+        return min(last, kept.index if has_same_term else kept.commit_index)
 
     return min(map(last_kept, switches), default=log.last_index) + 1
 

@@ -76,6 +76,8 @@ def switch(term, index, commit_index, physical_offset=0):
         ([(2, 9, 3)], 6),  # the kept log has more entries of term 2, which were overwritten here
         ([(3, 7, 3)], 4),  # this log lacks term 3, so only the commit index is sure
         ([(4, 7, 7)], 8),
+        ([(1, 4, 4)], 3),  # a power failure lost committed entries here, and term 2 replaced them
+        ([(3, 7, 7)], 6),
         ([(4, 7, 7), (1, 2, 2)], 3),
     ],
 )
