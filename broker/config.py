@@ -187,7 +187,7 @@ class StoreSection:
         segment_bytes: Largest size of a log segment. Segments are smaller while the log is small,
             and on a small volume.
         flush: `sync`: a send is acknowledged when a majority has synced it to disk. `async`: when a
-            majority has it in its page cache, which is synced every 200 ms.
+            majority has it in its page cache, which is synced every 200 ms; refused with standbys.
         tail_cache_bytes: Size of the in-memory cache of the newest log entries.
         disk_free_min_bytes: The unit of the disk's reserves. Sends are refused when less than
             three times this much is left, besides the space for snapshots, compaction and pending
@@ -591,6 +591,12 @@ class BrokerConfig:
         voters = [replica for replica in self.replicas if not replica.standby]
         if not voters:
             raise ConfigError("standby", True, "must be false for at least one replica")
+        if standby_sites and self.store.flush == "async":
+            rule = (
+                'must be "sync" in a broker group with standbys, or a power failure could take '
+                "entries from the voters that every standby has applied"
+            )
+            raise ConfigError("store.flush", self.store.flush, rule)
         for replica in voters:
             if replica.site in standby_sites:
                 rule = f"must be true for {replica.id}, like for the others in site {replica.site}"

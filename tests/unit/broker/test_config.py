@@ -171,3 +171,16 @@ def test_sites_and_standbys_must_allow_a_switch(roles, reason) -> None:
         build_config(
             BrokerConfig, {"replica_id": "r0", "replicas": replicas, "data_directory": "d"}
         )
+
+
+def test_standbys_require_synchronous_flush() -> None:
+    replicas = [
+        {"id": site, "address": f"{site}:1", "raft_address": f"{site}:2", "site": site}
+        for site in ("east", "west")
+    ]
+    table = {"replica_id": "east", "replicas": replicas, "data_directory": "d"}
+    table["store"] = {"flush": "async"}
+    assert build_config(BrokerConfig, table).store.flush == "async"
+    replicas[1]["standby"] = True
+    with pytest.raises(ConfigError, match='must be "sync" in a broker group with standbys'):
+        build_config(BrokerConfig, table)
