@@ -60,6 +60,10 @@ class RaftView(Protocol):
         """Subscribe a listener to leadership changes."""
         ...
 
+    def peer_level(self, peer_id: str) -> int | None:
+        """Return the feature level that a connected peer supports, or None."""
+        ...
+
     def peer_progress(self) -> dict[str, dict[str, int]]:
         """Return the replication progress of each follower. Leader only."""
         ...

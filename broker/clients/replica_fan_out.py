@@ -55,10 +55,11 @@ class OtherReplicas:
                 return None  # the replica is unreachable, and so are its clients
             return response if response.code == ResponseCode.SUCCESS else None
 
-        own = self._context.config.replica_id
-        configuration = self._context.raft.configuration
+        own, raft = self._context.config.replica_id, self._context.raft
+        # A former voter keeps the clients that have only its endpoint. A lost site delays nothing.
+        absent = [name for name in raft.configuration.standbys if raft.peer_level(name) is None]
         return [
             asyncio.create_task(query(member.address), name=f"ask-{member.id}")
-            for member in configuration.members
-            if member.id != own and member.id not in configuration.standbys
+            for member in raft.configuration.members
+            if member.id != own and member.id not in absent
         ]

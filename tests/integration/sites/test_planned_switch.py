@@ -15,6 +15,7 @@ from dledger.message import iter_stored
 from dledger.remoting.bodies.lists import decode_consumer_ids
 from dledger.testing import LocalCluster
 from tests.support.brokers import TestClient
+from tests.support.grpc_consumer import grpc_consumer
 from tests.support.waiting import wait_until
 
 
@@ -173,3 +174,14 @@ def test_a_broker_group_that_is_added_after_a_switch_votes_in_the_new_site():
         cluster.switch_site("west")
         added = cluster.add_group(1)
         assert [cluster.leader(added)] == cluster.replicas(added, site="west")
+
+
+async def test_a_consumer_that_stays_with_a_former_voter_is_listed(cluster):
+    port = cluster._host("broker-a-0").config.grpc_port
+    with Admin(nameserver=cluster.nameserver) as admin:
+        await asyncio.to_thread(cluster.switch_site, "west")
+        async with grpc_consumer(port) as consumer:
+            await consumer.beat()
+            await consumer.receive()
+            online = await asyncio.to_thread(admin.consumer_connections, "g")
+    assert [each.client_id for each in online.connections] == [consumer.client_id]
