@@ -41,7 +41,7 @@ class LogPosition(msgspec.Struct, frozen=True, order=True, rename="camel"):
 
     @property
     def is_usable(self) -> bool:
-        """Whether a forced switch can continue from this log. An empty one may be of a new disk."""
+        """Whether this log has all entries known to be committed, and is not of a new disk."""
         return self.term > 0 and not self.is_catching_up
 
     def covers(self, other: LogPosition) -> bool:
@@ -120,6 +120,14 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
     def kept_term(self) -> int:
         """The last term before the latest forced switch that chose new voters, or -1."""
         return next((it.kept.term for it in reversed(self.switches) if not it.keeps_all), -1)
+
+    def can_continue_from(self, position: LogPosition) -> bool:
+        """Return whether a forced switch can continue from a log of this origin.
+
+        A restored replica must have followed a leader. Otherwise the former voters may not know it,
+        and their later `restored_ms` would outrank the switch.
+        """
+        return position.is_usable and position.term > self.restored_term
 
     def with_switch(self, switch: ForcedSwitch) -> GroupOrigin:
         """Return the origin after a forced switch."""

@@ -29,6 +29,7 @@ from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
 from dledger.codes import PROTOCOL_VERSION
 from dledger.codes import RequestCode as Code
 from dledger.errors import CorruptRecordError
+from dledger.group_origin import GroupOrigin
 from dledger.model import Role
 from dledger.raft.member_configuration import Member
 from dledger.remoting.bodies.lists import encode_kv_table
@@ -168,7 +169,7 @@ class InfoHandlers:
         leader = context.address_of(raft.leader_id)
         now_ms = context.clock.wall_ms()
         certificate_days = days_left(context.config.tls)
-        failing, origin = context.tasks.health.failing(), raft.identity.origin
+        failing, origin = context.tasks.health.failing(), raft.identity.origin or GroupOrigin()
         client_limits = list(client_limit_findings(context, self._forwarder))
         values: dict[str, object] = {
             "brokerVersionDesc": "dledger",
@@ -205,8 +206,8 @@ class InfoHandlers:
             "raftLearners": ";".join(raft.configuration.learners),
             "raftStandbys": ";".join(raft.configuration.standbys),
             "raftLeavingVoters": ";".join(raft.configuration.leaving_voters),
-            "raftSwitchedMs": origin.switched_ms if origin else 0,
-            "raftLogUsable": raft.position.is_usable,
+            "raftSwitchedMs": origin.switched_ms,
+            "raftLogUsable": origin.can_continue_from(raft.position),
             "offsetsDoubted": are_offsets_doubted(store.rows),
             "site": context.config.replica.site,
             "replicaSites": ";".join(

@@ -61,6 +61,7 @@ class SiteHandlers:
             leaderless_s=leaderless_s,
             last_time_ms=self._last_time_ms() if may_be_forced else None,
             deletes_early=may_be_forced and context.deletes_early(),
+            is_damaged=context.counters.log_damaged > 0,
         )
         connection.reply(command, body=encode_body(state))
 

@@ -10,7 +10,12 @@ from broker.backup.files import moment_text
 from broker.cluster.plan import ClusterPlan
 from cli.errors import UsageError
 from dledger.client.admin.client import AsyncAdmin
-from dledger.client.admin.sites import SwitchResult, choose_survivors, short_majority
+from dledger.client.admin.sites import (
+    SwitchResult,
+    choose_survivors,
+    short_majority,
+    why_no_survivors,
+)
 from dledger.errors import ChangeRefusedError, DLedgerError
 from dledger.remoting.bodies.sites import LEADERLESS_MIN_S, ReplicaState
 
@@ -138,7 +143,7 @@ def describe_force(
         return
     survivors = choose_survivors(own)
     if not survivors:
-        yield f"warning: {name} cannot switch: {', '.join(active)} have yet to copy the log"
+        yield f"warning: {name} cannot switch: {why_no_survivors(own)}"
         return
     voters = ", ".join(sorted(state.replica_id for state in survivors))
     yield f"{name} will continue from the log of {survivors[0].replica_id}; voters: {voters}"

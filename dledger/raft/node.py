@@ -785,7 +785,7 @@ class RaftNode(SnapshotHost):
             ChangeRefusedError, DiskFullError: Nothing has changed.
         """
         kept = self.position
-        if self._stopped or not kept.is_usable:
+        if self._stopped or not (self.identity.origin or GroupOrigin()).can_continue_from(kept):
             raise ChangeRefusedError(f"{self.replica_id} is stopping or has yet to catch up")
         if self.replica_id not in voters or not {*voters} <= {*active}:
             raise ChangeRefusedError(f"the voters must be active and include {self.replica_id}")

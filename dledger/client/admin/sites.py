@@ -65,9 +65,20 @@ class SwitchResult:
 
 def choose_survivors(states: Iterable[ReplicaState]) -> list[ReplicaState]:
     """Return the most advanced replica, followed by those whose logs it covers. No I/O."""
-    usable = [state for state in states if state.position.is_usable]
+    usable = [state for state in states if state.origin.can_continue_from(state.position)]
     usable.sort(key=lambda state: (state.origin.generation, state.position), reverse=True)
     return usable[:1] + [state for state in usable[1:] if _can_follow(state, usable[0])]
+
+
+def why_no_survivors(states: Collection[ReplicaState]) -> str:
+    """Return why `choose_survivors` finds none among some replicas. No I/O."""
+    names = ", ".join(sorted(state.replica_id for state in states))
+    if any(state.position.is_usable for state in states):
+        return (
+            f"{names} have followed no leader since their restore: start the voters, or restore "
+            "again with a cluster plan that has only these replicas"
+        )
+    return f"{names} have yet to copy the log"
 
 
 def short_majority(survivors: Collection[ReplicaState]) -> list[str]:
@@ -278,17 +289,29 @@ class _Switch:
         nearest = min(current, key=lambda state: (not state.is_serving, state.leaderless_s))
         if nearest.leaderless_s < LEADERLESS_MIN_S:
             outcome = await self._follow(nearest, states.keys())
+            if isinstance(outcome, str):
+                self._check_damage(current)
             # A leader that still serves in that generation shows that the request had no effect.
             is_due = isinstance(outcome, SwitchResult) and self._superseded_ms in (None, newest)
             if is_due and self._supersede_since_ms is not None:
                 return await self._supersede(nearest, self._supersede_since_ms)
             return outcome
+        self._check_damage(current)
         if not self._may_force or self._is_forced or self._superseded_ms is not None:
             remedy = "" if self._may_force else "; if the voters are lost, force the switch"
             raise _StalledError(
                 f"{', '.join(sorted(states))} know no leader of {self._name}{remedy}"
             )
         return await self._force(self._survivors(states))
+
+    def _check_damage(self, states: Iterable[ReplicaState]) -> None:
+        """Raise if the new voters of a forced switch may be waiting for a damaged entry."""
+        chosen = self._kept and self._kept.replica_id
+        if any(state.is_damaged and state.replica_id == chosen for state in states):
+            raise _StalledError(
+                f"the log of {chosen} is damaged, and no peer has repaired it: stop that replica, "
+                "and force the switch again"
+            )
 
     async def _follow(self, state: ReplicaState, running: Set[str]) -> SwitchResult | str:
         """Begin a planned switch at the leader that a replica knows, or report its progress."""
@@ -317,7 +340,7 @@ class _Switch:
     def _survivors(self, states: Mapping[str, ReplicaState]) -> list[ReplicaState]:
         survivors = choose_survivors(states.values())
         if not survivors:
-            raise _StalledError(f"{', '.join(sorted(states))} have yet to copy the log")
+            raise _StalledError(why_no_survivors(states.values()))
         if (short := short_majority(survivors)) and not self._allows_early_deletion:
             raise ChangeRefusedError(
                 f"the disks of {', '.join(short)} are short, so {self._name} would delete its "

@@ -27,6 +27,7 @@ class ReplicaState(Struct, frozen=True, kw_only=True):
             cannot take part in a forced switch yet.
         deletes_early: Whether it can take part in a forced switch, but its disk is so short that it
             would then delete messages before their retention ends.
+        is_damaged: Whether records of its log await repair.
     """
 
     broker_name: str
@@ -39,6 +40,7 @@ class ReplicaState(Struct, frozen=True, kw_only=True):
     leaderless_s: float
     last_time_ms: int | None = None
     deletes_early: bool = False
+    is_damaged: bool = False
 
 
 class SwitchSite(Struct, frozen=True):

@@ -13,6 +13,7 @@ from broker.backup.point_in_time import OutOfReachError
 from broker.backup.restore import restore_replica
 from cli.commands.backup import _back_up_group
 from dledger import Admin, Message, Producer
+from dledger.errors import RequestTimeoutError
 from dledger.testing import LocalCluster
 from tests.integration.broker.test_backup_clock_error import moment
 from tests.integration.sites import test_switch_back as back
@@ -131,3 +132,23 @@ def test_a_time_before_superseding_does_not_lack_what_an_earlier_backup_has(
     assert restored(tmp_path, taken_ms) == [0, 2]
     with pytest.raises(OutOfReachError, match="forced switch"):
         restored(tmp_path, until_ms)
+
+
+def test_a_restored_standby_must_follow_a_leader_before_a_forced_switch(cluster, tmp_path):
+    back_up(cluster, tmp_path)
+    with LocalCluster(1, sites=["east", "west"]) as new:
+        new.kill_site("west")
+        new.kill_site("east")
+        for restored_ms, name in enumerate(reversed(new.replicas()), 1):
+            config = new._host(name).config
+            shutil.rmtree(config.data_directory)
+            restore_replica(tmp_path, config, restored_ms=restored_ms)
+        new.restart("broker-a-1")
+        with pytest.raises(RequestTimeoutError, match="followed no leader since their restore"):
+            new.switch_site("west", force=True)
+        new.mend()
+        new.wait_until_replicated()
+        lose_east(new)
+        send(new, [2])
+        bring_back(new)
+        assert numbers(read(new)) == [0, 1, 2]

@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+import os
 import subprocess
 import sys
 import zlib
@@ -827,3 +828,30 @@ def test_a_queue_that_is_not_pulled_until_offsets_are_trusted_skips_no_new_messa
         consumer.commit(queue, 1)
         admin.sites().trust_offsets()
         assert numbers(consumer.pull(queue)) == [2, 3]
+
+
+def test_a_forced_switch_names_the_damaged_log_that_stops_it():
+    settings = {"store": {"segment_bytes": 1 << 16, "scrub_bytes_per_s": 0}}
+    with LocalCluster(sites=["east", "west"], settings=settings) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        cluster.wait_until_replicated()
+        cluster.partition(["broker-a-4", "broker-a-5"])
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for body in b"DAMAGED", *(os.urandom(3000) for _ in range(80)):
+                producer.send(Message("t", body))
+        ahead, leader = cluster._host("broker-a-3"), cluster._host(cluster.leader())
+        wait_until(lambda: ahead._broker.raft.applied_index >= leader._broker.raft.commit_index)
+        cluster.kill_site("east")
+        cluster.heal()
+        cluster.stop("broker-a-3")
+        for path in (ahead.config.data_directory / "log").iterdir():
+            if path.is_file() and b"DAMAGED" in (data := path.read_bytes()):
+                path.write_bytes(data.replace(b"DAMAGED", b"damaged"))
+        cluster.restart("broker-a-3")
+        with pytest.raises(DLedgerError, match="the log of broker-a-3 is damaged"):
+            cluster.switch_site("west", force=True)
+        cluster.kill("broker-a-3")
+        cluster.switch_site("west", force=True)
+        send(cluster, [1])
+        assert numbers(read(cluster)) == [0, 1]
