@@ -515,7 +515,9 @@ def test_a_group_switches_between_pull_and_pop(tmp_path):
 
 def test_init_mode_selects_the_initial_offset(tmp_path):
     async def scenario(broker, client, popper):
+        broker._clock.hold()
         await send(client, "old")
+        broker._clock.advance(1)  # a message of the subscription's millisecond counts as new
         newest = Popper(client, "t", group="n")
         assert await newest.pop(init_mode=1) == []
         await send(client, "new")

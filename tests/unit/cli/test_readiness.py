@@ -19,9 +19,9 @@ async def test_a_follower_is_ready_only_while_its_leader_serves(monkeypatch, is_
 
     monkeypatch.setattr(PeerStatusClient, "_runtime_info", ask)
     context = SimpleNamespace(
-        raft=SimpleNamespace(leader_id="a", is_serving=False, applied_index=5),
+        raft=SimpleNamespace(leader_id="a", is_serving=False, applied_index=5, leaderless_s=0),
         member=SimpleNamespace(is_voter=True),
-        config=SimpleNamespace(replica_id="b"),
+        config=SimpleNamespace(replica_id="b", raft=SimpleNamespace(election_timeout_max_ms=600)),
         address_of=str,
     )
     reason = await Health(context, PeerStatusClient(None, str)).why_not_ready()
