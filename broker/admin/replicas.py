@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from broker.access.permissions import ANY_USER, UPDATE, on_cluster
-from broker.cluster.raft_setup import check_standby_level, describe
+from broker.cluster.raft_setup import check_standby_flush, check_standby_level, describe
 from broker.config import parse_address
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
@@ -74,6 +74,9 @@ class ReplicaHandlers:
         changes, is_standby = self._context.raft.changes, bool(header.is_standby)
         if is_standby:
             check_standby_level(self._context.store)
+            # A forced switch leaves standbys whatever the setting, and these may need a rebuild.
+            if not ((origin := self._context.raft.identity.origin) and origin.switches):
+                check_standby_flush(self._context.config)
         changed = await changes.add(
             header.replica_id, header.address, header.raft_address, is_standby=is_standby
         )

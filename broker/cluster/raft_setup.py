@@ -21,7 +21,7 @@ from broker.replicated.feature_levels import NEWEST, Level, LevelTooLowError
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.topic_groups import is_seeding
 from dledger.clock import Clock
-from dledger.errors import DLedgerError, StoreError
+from dledger.errors import ChangeRefusedError, DLedgerError, StoreError
 from dledger.group_origin import GroupOrigin
 from dledger.raft.engine import Engine
 from dledger.raft.member_configuration import Configuration, Member, bootstrap
@@ -94,6 +94,15 @@ def check_standby_level(store: StateStore) -> None:
     """Raise `LevelTooLowError` if a replica may run a version that takes standbys for learners."""
     if store.level < Level.DATA_IN_LOG:
         raise LevelTooLowError("a standby or a switch", Level.DATA_IN_LOG, store.level)
+
+
+def check_standby_flush(config: BrokerConfig) -> None:
+    """Raise `ChangeRefusedError` if a power failure could take entries that a standby has."""
+    if config.store.flush == "async":
+        raise ChangeRefusedError(
+            f'{config.replica_id} runs with store.flush = "async", which does not allow standbys: '
+            'set it to "sync", and restart the voters'
+        )
 
 
 def make_raft(

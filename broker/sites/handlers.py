@@ -8,7 +8,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from broker.access.permissions import ANY_USER, UPDATE, on_cluster
-from broker.cluster.raft_setup import check_standby_level, describe
+from broker.cluster.raft_setup import check_standby_flush, check_standby_level, describe
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
@@ -70,6 +70,8 @@ class SiteHandlers:
         """Begin a planned switch, which the leaders then complete by themselves. Idempotent."""
         context, active = self._context, decode_body(command.body, SwitchSite).active
         check_standby_level(context.store)
+        if any(not (it.is_standby or it.id in active) for it in context.raft.configuration.members):
+            check_standby_flush(context.config)
         # As voters, these would make the broker group delete messages early to fit their disks.
         standbys = [name for name in context.raft.configuration.standbys if name in active]
         if short := await context.short_replicas(standbys):

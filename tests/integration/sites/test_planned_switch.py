@@ -185,3 +185,27 @@ async def test_a_consumer_that_stays_with_a_former_voter_is_listed(cluster):
             await consumer.receive()
             online = await asyncio.to_thread(admin.consumer_connections, "g")
     assert [each.client_id for each in online.connections] == [consumer.client_id]
+
+
+def test_voters_that_flush_asynchronously_get_no_standby(monkeypatch):
+    monkeypatch.setattr(sites, "_PATIENCE_S", 0.0)
+    with (
+        LocalCluster(settings={"store": {"flush": "async"}}) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+    ):
+        names, leader = cluster.replicas(), cluster.leader()
+        at = {name: cluster.address(name) for name in names}
+        with pytest.raises(BrokerResponseError, match="does not allow standbys"):
+            admin.sites().switch("broker-a", at, [leader])
+        with pytest.raises(BrokerResponseError, match="does not allow standbys"):
+            admin.add_replica("broker-a", "far", "127.0.0.1:1", "127.0.0.1:2", standby=True)
+
+        monkeypatch.undo()
+        survivor = next(name for name in names if name != leader)
+        cluster.wait_until_replicated()
+        for name in {*names} - {survivor}:
+            cluster.kill(name)
+        assert admin.sites().switch("broker-a", at, [survivor], force=True).is_forced
+        cluster.restart()
+        cluster.wait_until_replicated(60)
+        assert {*admin.sites().switch("broker-a", at, names).voters} == {*names}
