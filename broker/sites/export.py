@@ -2,7 +2,7 @@
 
     DATA/exported-<time of the switch>/TOPIC.jsonl           the messages of a topic, in order
     DATA/exported-<time of the switch>/prepared/TOPIC.jsonl  those of open transactions
-    DATA/exported-<time of the switch>/failed/TOPIC.jsonl    those of a retry or dead-letter topic
+    DATA/exported-<time of the switch>/failed/TOPIC.jsonl    those for a single consumer group
     DATA/exported-<time of the switch>/INCOMPLETE            present if damaged entries were skipped
 
 Each line has a deduplication id that is the same on all replicas, so that their exports can be sent
@@ -25,7 +25,7 @@ from typing import Final
 from broker.sites.lost_messages import LostMessage, LostMessages
 from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.errors import RemoteProtocolError
-from dledger.message import ReceivedMessage
+from dledger.message import Property, ReceivedMessage
 from dledger.message.compression import BodyTooLargeError, decompress_body
 from dledger.message.json_format import message_to_json
 from dledger.runtime.private_files import make_folder, open_private
@@ -88,13 +88,19 @@ def _append(directory: Path, batch: list[LostMessage], now_ms: int) -> None:
     lines: defaultdict[Path, list[str]] = defaultdict(list)
     for lost in batch:
         folder = directory / PREPARED if lost.is_prepared else directory
-        if lost.message.topic.startswith(GROUP_TOPIC_PREFIXES):
+        if _is_for_one_group(lost.message):
             folder = directory / FAILED
         lines[folder / _file_name(lost.message.topic)].append(_line(lost, now_ms))
     for path, texts in lines.items():
         make_folder(path.parent)
         with open_private(path, "a", encoding="utf-8") as file:
             file.writelines(texts)
+
+
+def _is_for_one_group(message: ReceivedMessage) -> bool:
+    """Return whether a message is a retry, a dead letter, or a replayed one in a lite topic."""
+    is_replayed = Property.ONLY_FOR_GROUP in message.properties
+    return is_replayed or message.topic.startswith(GROUP_TOPIC_PREFIXES)
 
 
 def _file_name(topic: str) -> str:

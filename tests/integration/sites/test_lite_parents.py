@@ -1,10 +1,17 @@
-"""Consumer groups that read the parent of lite topics as an ordinary topic."""
+"""The parents of lite topics: their export, and groups that read one as an ordinary topic."""
 
 import pytest
 
 from dledger import Admin, LiteConsumer, Message, MessageQueue, Producer, PullConsumer
+from dledger.client.admin.dead_letters import ReplayTarget
 from dledger.testing import LocalCluster
-from tests.integration.sites.test_forced_switch import cut_off_west, lose_east, numbers
+from tests.integration.sites.test_forced_switch import (
+    bring_back,
+    cut_off_west,
+    exported,
+    lose_east,
+    numbers,
+)
 from tests.integration.sites.test_switch_back import supersede
 
 QUEUE = MessageQueue("t", "broker-a", 0)
@@ -57,3 +64,19 @@ def test_only_an_operators_reset_decides_where_its_first_lite_consumer_starts(
     lose_east(cluster)
     with LiteConsumer("g", "t", lite_topics=["a"], nameserver=cluster.nameserver) as consumer:
         assert numbers(consumer.receive(1, wait_s=10)) == [first]
+
+
+def test_a_replay_to_one_group_is_not_exported_as_a_message_for_all(cluster):
+    with LiteConsumer("g", "t", lite_topics="*", nameserver=cluster.nameserver) as consumer:
+        [message] = consumer.receive(wait_s=10)
+        consumer.reject(message, "failed")
+    cut_off_west(cluster)
+    with Admin(nameserver=cluster.nameserver) as admin:
+        letters = admin.dead_letters()
+        [letter] = letters.read(*letters.queues("g"))
+        letters.replay(letter, ReplayTarget.GROUP)
+    send(cluster, [2])
+    lose_east(cluster)
+    bring_back(cluster)
+    assert [line["body"] for line in exported(cluster)] == ["2"]
+    assert [line["body"] for line in exported(cluster, "failed/t")] == ["0"]
