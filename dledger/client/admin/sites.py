@@ -94,6 +94,14 @@ def _can_follow(state: ReplicaState, chosen: ReplicaState) -> bool:
     return all(switch.kept.covers(state.position) for switch in missed)
 
 
+def _unfollowed(states: Collection[ReplicaState]) -> str | None:
+    """Return the replica that alone has the uncommitted entries of a forced switch, if any."""
+    match [state for state in states if state.position.term > state.origin.kept_term >= 0]:
+        case [only] if only.position.commit_index <= only.origin.switches[-1].kept.index:
+            return only.replica_id
+    return None
+
+
 class Sites:
     """Interface for switching broker groups between sites, from `AsyncAdmin.sites`."""
 
@@ -304,9 +312,9 @@ class _Switch:
             )
         return await self._force(self._survivors(states))
 
-    def _check_damage(self, states: Iterable[ReplicaState]) -> None:
+    def _check_damage(self, states: Collection[ReplicaState]) -> None:
         """Raise if the new voters of a forced switch may be waiting for a damaged entry."""
-        chosen = self._kept and self._kept.replica_id
+        chosen = self._kept.replica_id if self._kept else _unfollowed(states)
         if any(state.is_damaged and state.replica_id == chosen for state in states):
             raise _StalledError(
                 f"the log of {chosen} is damaged, and no peer has repaired it: stop that replica, "

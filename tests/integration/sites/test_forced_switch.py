@@ -830,7 +830,7 @@ def test_a_queue_that_is_not_pulled_until_offsets_are_trusted_skips_no_new_messa
         assert numbers(consumer.pull(queue)) == [2, 3]
 
 
-def test_a_forced_switch_names_the_damaged_log_that_stops_it():
+def test_a_forced_switch_names_the_damaged_log_that_stops_it(monkeypatch):
     settings = {"store": {"segment_bytes": 1 << 16, "scrub_bytes_per_s": 0}}
     with LocalCluster(sites=["east", "west"], settings=settings) as cluster:
         cluster.create_topic("t", queue_count=1)
@@ -851,6 +851,11 @@ def test_a_forced_switch_names_the_damaged_log_that_stops_it():
         cluster.restart("broker-a-3")
         with pytest.raises(DLedgerError, match="the log of broker-a-3 is damaged"):
             cluster.switch_site("west", force=True)
+        with monkeypatch.context() as patch:  # a repeated command has no response to go by
+            patch.setattr("dledger.client.admin.sites._PATIENCE_S", 1.0)
+            patch.setattr("dledger.testing.cluster._SWITCH_TIMEOUT_S", 5.0)
+            with pytest.raises(DLedgerError, match="the log of broker-a-3 is damaged"):
+                cluster.switch_site("west", force=True)
         cluster.kill("broker-a-3")
         cluster.switch_site("west", force=True)
         send(cluster, [1])
