@@ -443,8 +443,8 @@ class Broker:
         aside = finish_rejoining(self.config.data_directory, stamp_of(self._clock.wall_ms()))
         if aside is not None:
             logger.warning(
-                "rejoining after a forced switch; delete the former data once you have sent the "
-                "exported messages: directory=%s",
+                "rejoining after a forced switch; keep the former data until this replica has "
+                "caught up, and until you have sent the exported messages: directory=%s",
                 aside,
             )
 

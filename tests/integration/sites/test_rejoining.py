@@ -87,3 +87,10 @@ def test_a_waiting_replica_exports_what_a_second_switch_has_lost():
         cluster.switch_site("south", force=True)
         wait_until(lambda: list(cluster._home.path.glob("broker-a-0/old-*")))
         assert [line["body"] for line in exported(cluster)] == ["0", "1"]
+
+
+def test_the_former_data_is_to_be_kept_until_the_replica_has_caught_up(cluster, caplog):
+    """It may have the only intact copy of a record that the new site has kept."""
+    cluster.restart("broker-a-0")
+    wait_until(lambda: "rejoining after a forced switch" in caplog.text)
+    assert "keep the former data until this replica has caught up" in caplog.text
