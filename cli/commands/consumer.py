@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
@@ -12,7 +13,7 @@ from cli.errors import CommandError
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOption
 from cli.output import confirm, duration, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin
-from dledger.errors import GroupNotFoundError, InvalidParameterError
+from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -27,10 +28,16 @@ def list_(nameserver: NameserverOption = None, json_output: JsonOption = False) 
     """List consumer groups and how many members are online."""
 
     async def operation(admin: AsyncAdmin) -> list[tuple[str, int]]:
+        from dledger.client.tasks import run_concurrently
+
+        # Each response waits for all replicas, also for a distant or silent standby.
+        names = [group.name for group in await admin.groups()]
+        calls = [partial(admin.consumer_connections, name) for name in names]
         found: list[tuple[str, int]] = []
-        for group in await admin.groups():
-            online = await admin.consumer_connections(group.name)
-            found.append((group.name, len(online.connections) if online else 0))
+        for name, online in zip(names, await run_concurrently(calls), strict=True):
+            if isinstance(online, DLedgerError):
+                raise online
+            found.append((name, len(online.connections) if online else 0))
         return found
 
     groups = run_admin(nameserver, operation)

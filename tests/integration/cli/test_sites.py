@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 
 from cli.main import run
-from dledger import Message, Producer
+from dledger import AsyncAdmin, Message, Producer, PullConsumer
 from dledger.config import render_toml
 from dledger.raft.node import RaftNode
 from dledger.testing import LocalCluster
@@ -220,3 +221,22 @@ def test_a_stopped_replica_exports_what_it_stored_after_a_forced_switch(tmp_path
         lines = Path(done["directory"], "t.jsonl").read_text().splitlines()
         assert [json.loads(line)["body"] for line in lines] == ["1", "2"]
         assert done["messages"] == 2
+
+
+def test_the_list_of_consumer_groups_does_not_wait_for_the_standbys_once_per_group(
+    pairs: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("one", "two"):
+        with PullConsumer(name, nameserver=pairs.nameserver) as consumer:
+            consumer.commit(consumer.queues("t")[0], 0)
+    events = []
+
+    async def connections(_admin: AsyncAdmin, _group: str) -> None:
+        events.append("asked")
+        await asyncio.sleep(0)
+        events.append("answered")
+
+    monkeypatch.setattr(AsyncAdmin, "consumer_connections", connections)
+    listed = as_json("consumer", "list", nameserver=pairs.nameserver)
+    assert {"one", "two"} <= {each["group"] for each in listed}
+    assert events[:2] == ["asked", "asked"]
