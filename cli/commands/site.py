@@ -277,7 +277,7 @@ def _print_results(results: Sequence[SwitchResult]) -> None:
 def _kept_text(result: SwitchResult) -> str:
     kept = result.kept
     if kept is None:
-        return "unknown" if result.is_forced else "all: no force was needed"
+        return "unknown" if result.is_forced else "not forced by this command"
     from broker.backup.files import moment_text
 
     when = "time unknown" if kept.time_ms is None else moment_text(kept.time_ms)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from cli.main import run
-from dledger import AsyncAdmin, Message, Producer, PullConsumer
+from dledger import Admin, AsyncAdmin, Message, Producer, PullConsumer
 from dledger.config import render_toml
 from dledger.raft.node import RaftNode
 from dledger.testing import LocalCluster
@@ -79,7 +79,7 @@ def test_planned_and_forced_switch_need_no_nameserver(
     assert "clients for C++ or Node" in refused
     forced = run_command(*switch, "east", "--force", stdin=b"y\n")
     assert b"+00:00 (entry " in forced.stdout
-    assert b"no force was needed" in forced.stdout
+    assert b"not forced by this command" in forced.stdout
     assert b"exported-TIME" in forced.stderr
     assert pairs.leader("broker-a") == "broker-a-0"
 
@@ -240,3 +240,19 @@ def test_the_list_of_consumer_groups_does_not_wait_for_the_standbys_once_per_gro
     listed = as_json("consumer", "list", nameserver=pairs.nameserver)
     assert {"one", "two"} <= {each["group"] for each in listed}
     assert events[:2] == ["asked", "asked"]
+
+
+def test_a_repeated_forced_switch_does_not_claim_that_nothing_was_lost(
+    pairs: LocalCluster, tmp_path: Path
+) -> None:
+    plan = write_plan(pairs, tmp_path / "plan.toml", {"west": pairs.nameserver})
+    cut_off_west(pairs)
+    send(pairs, range(2))
+    pairs.kill_site("east")
+    pairs.heal()
+    addresses = {name: pairs.address(name) for name in pairs.replicas("broker-a")}
+    with Admin(nameserver=pairs.nameserver) as admin:  # what an interrupted command has done
+        admin.sites().switch("broker-a", addresses, ["broker-a-1"], force=True)
+    shown = run_command("site", "switch", "west", "--cluster", plan, "--force", "--yes").stdout
+    [row] = [line for line in shown.decode().splitlines() if "broker-a" in line]
+    assert "not forced by this command" in row
