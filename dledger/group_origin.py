@@ -121,6 +121,16 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         """The last term before the latest forced switch that chose new voters, or -1."""
         return next((it.kept.term for it in reversed(self.switches) if not it.keeps_all), -1)
 
+    def outranks(self, other: GroupOrigin) -> bool:
+        """Return whether this generation has replaced another.
+
+        Within one restore, a forced switch also outranks a later `restored_ms`, which is that of a
+        replica that had met none of the others before the switch.
+        """
+        is_same_restore = not (self.conflict(other) or self.is_ambiguous(other))
+        has_switched = is_same_restore and self.switched_ms > other.switched_ms
+        return has_switched or self.generation > other.generation
+
     def can_continue_from(self, position: LogPosition) -> bool:
         """Return whether a forced switch can continue from a log of this origin.
 

@@ -278,8 +278,9 @@ class NameserverHandlers:
         body = decode_register_broker(command.body, compressed=header.compressed)
         origin = decode_origin(header.origin)
         known = self._key_values.origin(header.broker_name)
-        if (generation := (origin or GroupOrigin()).generation) < known.generation:
+        if known.outranks(origin or GroupOrigin()):
             raise FormerGenerationError(header.broker_name, encode_origin(known))
+        generation = (origin or GroupOrigin()).generation
         outcome = self._routes.register(
             Registration(
                 cluster=header.cluster_name,

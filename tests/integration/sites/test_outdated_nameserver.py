@@ -7,8 +7,11 @@ import pytest
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import SessionConfig
 from dledger.clock import SystemClock
-from dledger.codes import RequestCode
+from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import ConnectFailedError, DLedgerError
+from dledger.group_origin import ForcedSwitch, GroupOrigin, LogPosition, encode_origin
+from dledger.remoting.client import RemotingClient
+from dledger.remoting.nameserver_headers import RegisterBrokerHeader
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import lose_east
 
@@ -103,3 +106,33 @@ def test_a_client_does_not_stay_with_an_old_nameserver_that_lacks_a_topic(cluste
         assert await session.route("new", refresh=True)
 
     run(clusters, check)
+
+
+@pytest.mark.parametrize(
+    ("directories", "is_accepted"),
+    [({0: "a", 2: "c"}, False), ({0: "restored again"}, True), ({2: "c"}, True)],
+)
+async def test_a_voter_that_was_restored_last_does_not_outrank_a_forced_switch(
+    west_nameserver, directories, is_accepted
+):
+    switch = ForcedSwitch(50, LogPosition(2, 9, 9), 0, ("a", "b"))
+    origins = (
+        GroupOrigin("id", {0: "a", 1: "b"}, 1, 1, (switch,)),
+        GroupOrigin("id", directories, 2),
+    )
+    client = RemotingClient()
+    try:
+        for number, origin in enumerate(origins, 1):
+            header = RegisterBrokerHeader(
+                broker_name="g",
+                broker_address=f"127.0.0.1:{number}",
+                cluster_name="c",
+                broker_id=0,
+                term=3,
+                origin=encode_origin(origin),
+            )
+            code = RequestCode.REGISTER_BROKER
+            response = await client.request(west_nameserver, code, header, b"{}")
+            assert (response.code == ResponseCode.SUCCESS) == (number == 1 or is_accepted)
+    finally:
+        await client.close()
