@@ -22,7 +22,7 @@ from broker.context import BrokerContext
 from broker.disk.disk_budget import DiskBudget
 from broker.disk.id_indexer import IdIndexer
 from broker.disk.indexer import Indexer
-from broker.disk.join_marker import begin_rejoining, finish_rejoining
+from broker.disk.join_marker import FormerData, begin_rejoining, finish_rejoining
 from broker.disk.maintenance_thread import Maintenance, MaintenanceThread
 from broker.disk.retention import Retention
 from broker.disk.snapshot_install import Installer
@@ -36,6 +36,7 @@ from broker.handler_registry import routes_of
 from broker.monitoring.metrics_server import OPEN_ACCESS, MetricsServer, metrics_access_of
 from broker.monitoring.readiness import Health
 from broker.offsets.commit_batcher import OffsetCommits
+from broker.repair.former_log import open_former_log
 from broker.repair.repairer import Repairer, remove_released_head
 from broker.repair.scrubber import Scrubber
 from broker.repair.startup import repair_closed_log
@@ -429,10 +430,10 @@ class Broker:
                 stack.callback(stores.close, clean=False)
                 await export_lost(config, stores, superseded, self._clock.wall_ms())
                 joining = await readmission(config, superseded, client)
-                await export_further_loss(
-                    config, stores, superseded, joining, self._clock.wall_ms()
-                )
-                begin_rejoining(config.data_directory, joining)
+                now_ms = self._clock.wall_ms()
+                kept_index = await export_further_loss(config, stores, superseded, joining, now_ms)
+                former = FormerData(stamp_of(now_ms), kept_index)
+                begin_rejoining(config.data_directory, joining, former)
         finally:
             await client.close()
             self.is_repairing = False
@@ -440,7 +441,7 @@ class Broker:
         return await self._open_repaired_stores()
 
     def _finish_rejoining(self) -> None:
-        aside = finish_rejoining(self.config.data_directory, stamp_of(self._clock.wall_ms()))
+        aside = finish_rejoining(self.config.data_directory)
         if aside is not None:
             logger.warning(
                 "rejoining after a forced switch; keep the former data until this replica has "
@@ -703,6 +704,7 @@ class Broker:
             self._on_fatal,
             retained_offset=lambda: services.store.retained_offset,
             remove_head=partial(remove_released_head, log, snapshotter, self._maintenance),
+            former_log=partial(open_former_log, self._fs, self.config.data_directory),
         )
         self._tasks.spawn(repairer.run(), "log-repair")
         if bytes_per_s := self.config.store.scrub_bytes_per_s:

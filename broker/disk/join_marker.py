@@ -3,8 +3,8 @@
     DATA/join        JSON: this replica's identity, and the membership as reported by the leader
     DATA/rejoin      the same, while the replica's former data has yet to be moved aside
 
-The commands that add, rebuild or restore a replica write the file. It is read only while the log is
-new; afterwards the log's own files hold the identity. Any previous data stays in `DATA/old-<time>/`
+The commands that add, rebuild or restore a replica write the file. It gives the identity only while
+the log is new; afterwards the log's own files do. Any previous data stays in `DATA/old-<time>/`
 until an operator removes it.
 """
 
@@ -29,6 +29,13 @@ STAGING: Final = "staging"  # where a restore builds the data, and a backup its 
 DATA_NAMES: Final = ("log", "state", "snapshots", MARKER, DONE_MARKER, JOIN_FILE)
 
 
+class FormerData(msgspec.Struct, frozen=True):
+    """The data in `old-<stamp>/`, of whose log a forced switch kept the entries up to an index."""
+
+    stamp: str
+    kept_index: int
+
+
 class Joining(msgspec.Struct, frozen=True):
     """The identity and membership with which a replica joins an existing broker group."""
 
@@ -36,24 +43,30 @@ class Joining(msgspec.Struct, frozen=True):
     incarnation: int
     configuration: GroupConfiguration
     has_started: bool = False  # if so, the members file has replaced this one
+    former: FormerData | None = None
 
 
-def read_joining(directory: Path) -> Joining | None:
+def read_joining(directory: Path, name: str = JOIN_FILE) -> Joining | None:
     """Return the contents of a data directory's join file, or None if there is none.
 
     Raises:
         StoreError: The file is corrupt.
     """
     try:
-        data = (directory / JOIN_FILE).read_bytes()
+        data = (directory / name).read_bytes()
     except FileNotFoundError:
         return None
     try:
         return msgspec.json.decode(data, type=Joining)
     except msgspec.DecodeError as error:
         raise StoreError(
-            f"{directory / JOIN_FILE} is damaged: {error}; this replica must be rebuilt"
+            f"{directory / name} is damaged: {error}; this replica must be rebuilt"
         ) from error
+
+
+def aside_directory(directory: Path, stamp: str) -> Path:
+    """Return where `move_aside` puts the data."""
+    return directory / f"old-{stamp}"
 
 
 def move_aside(directory: Path, stamp: str) -> Path | None:
@@ -64,7 +77,7 @@ def move_aside(directory: Path, stamp: str) -> Path | None:
     found = [directory / name for name in (*DATA_NAMES, STAGING) if (directory / name).exists()]
     if not found:
         return None
-    aside = directory / f"old-{stamp}"
+    aside = aside_directory(directory, stamp)
     with store_errors(directory):
         make_folder(aside)
         chown_to_parent(aside)
@@ -85,17 +98,19 @@ def write_joining(directory: Path, joining: Joining) -> None:
         chown_to_parent(directory if is_new else directory / JOIN_FILE)
 
 
-def begin_rejoining(directory: Path, joining: Joining) -> None:
+def begin_rejoining(directory: Path, joining: Joining, former: FormerData) -> None:
     """Record the identity with which a replica starts anew. Durability: synced on return."""
+    joining = msgspec.structs.replace(joining, former=former)
     with store_errors(directory):
         replace_file(directory / REJOIN_FILE, msgspec.json.encode(joining))
 
 
-def finish_rejoining(directory: Path, stamp: str) -> Path | None:
+def finish_rejoining(directory: Path) -> Path | None:
     """Complete `begin_rejoining`, if it was called. Return where the former data was moved."""
-    if not (directory / REJOIN_FILE).exists():
+    joining = read_joining(directory, REJOIN_FILE)
+    if joining is None or joining.former is None:
         return None
-    aside = move_aside(directory, stamp)
+    aside = move_aside(directory, joining.former.stamp)
     with store_errors(directory):
         (directory / REJOIN_FILE).rename(directory / JOIN_FILE)
         sync_directory(directory)

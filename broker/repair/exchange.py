@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from broker.repair.former_log import FormerLog
 from broker.repair.rules import Damage, Offer
 from broker.replicated.feature_levels import Level
 from dledger.errors import RemoteProtocolError, StoreError
@@ -44,11 +45,16 @@ class Exchange:
     """One replica's side of the repair protocol. It has one request in flight at most."""
 
     def __init__(
-        self, link: RepairLink, open_records: Callable[[], RawRecords], standing: Standing
+        self,
+        link: RepairLink,
+        open_records: Callable[[], RawRecords],
+        standing: Standing,
+        former_log: Callable[[], FormerLog | None] = lambda: None,
     ) -> None:
         self._link = link
         self._open_records = open_records
         self._standing = standing
+        self._former_log = former_log
         self._asked: Damage | None = None
         self._responses: dict[str, dict[str, Any]] = {}  # to `_asked`, by peer
         self._responded = asyncio.Event()
@@ -103,18 +109,12 @@ class Exchange:
 
     def _respond(self, damage: Damage) -> dict[str, Any]:
         files = self._open_records()
-        limit = damage.offset + OFFER_BYTES_MAX
-        if damage.after is not None:
-            limit = min(limit, damage.after.offset)
-        records: list[bytes] = []
-        offset = damage.offset
-        while offset < limit and len(records) < OFFER_COUNT_MAX:
-            record = files.record_at(offset)
-            if record is None:
-                break
-            records.append(record)
-            offset += len(record)
+        records = _records_for(damage, files)
         commit_index, leader_term = self._standing(damage, bool(records))
+        if not records and (former := self._former_log()) is not None:
+            found = _records_for(damage, former.files)
+            records = [each for each in found if identify(each).index <= former.kept_index]
+            commit_index = max(commit_index, former.kept_index) if records else commit_index
         return {
             "type": "repair_response",
             "damage": damage,
@@ -141,6 +141,22 @@ class Exchange:
             response["commit_index"],
             response["leader_term"],
         )
+
+
+def _records_for(damage: Damage, files: RawRecords) -> list[bytes]:
+    """Return the intact records from a damaged offset on, as many as fit into an offer."""
+    limit = damage.offset + OFFER_BYTES_MAX
+    if damage.after is not None:
+        limit = min(limit, damage.after.offset)
+    records: list[bytes] = []
+    offset = damage.offset
+    while offset < limit and len(records) < OFFER_COUNT_MAX:
+        record = files.record_at(offset)
+        if record is None:
+            break
+        records.append(record)
+        offset += len(record)
+    return records
 
 
 def write_entries(

@@ -16,12 +16,14 @@ from typing import Final
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.repair.exchange import GIVE_UP_AFTER_S, RETRY_S, Exchange, Outcome, write_entries
+from broker.repair.former_log import FormerLog
 from broker.repair.rules import Damage, Offer, proven_entries
 from broker.replicated.feature_levels import Level
 from broker.runtime.background_reads import is_background_read
 from broker.runtime.statistics import Counters
 from broker.task_health import TaskHealth
 from dledger.errors import CorruptRecordError, DiskFullError, RepairPendingError
+from dledger.group_origin import GroupOrigin
 from dledger.model import Role
 from dledger.raft.node import RaftNode
 from store.log.commit_log import CommitLog
@@ -59,8 +61,12 @@ class Repairer:
         *,
         retained_offset: Callable[[], int],
         remove_head: Callable[[RecordId], Awaitable[None]],
+        former_log: Callable[[GroupOrigin | None, int], FormerLog | None],
     ) -> None:
-        """`remove_head` deletes the oldest segment's records before a given one."""
+        """`remove_head` deletes the oldest segment's records before a given one.
+
+        `former_log` takes the last two arguments of `open_former_log`.
+        """
         self._remove_head = remove_head
         self._log = log
         self._raft = raft
@@ -68,7 +74,12 @@ class Repairer:
         self._health = health
         self._on_fatal = on_fatal
         self._retained_offset = retained_offset
-        self._exchange = Exchange(raft, log.raw_records, self._standing)
+        self._exchange = Exchange(
+            raft,
+            log.raw_records,
+            self._standing,
+            lambda: former_log(raft.identity.origin, log.raw_records().record_bytes_max),
+        )
         self._pending: dict[int, _Pending] = {}  # by physical offset
         self._reported = asyncio.Event()
         log.on_damage = self._on_failed_read

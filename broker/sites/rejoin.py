@@ -76,16 +76,20 @@ async def export_lost(
 
 async def export_further_loss(
     config: BrokerConfig, stores: Stores, superseded: Superseded, joining: Joining, now_ms: int
-) -> None:
+) -> int:
     """Export again if a later forced switch has kept less than the one that this replica knows.
+
+    Returns:
+        The last index up to which the log is equal to the new leader's.
 
     Raises:
         StoreError: As for `export_lost`.
     """
     latest = superseded._replace(successor=joining.configuration.origin or superseded.successor)
-    log = stores.log
-    if first_lost_index(log, latest.switches) < first_lost_index(log, superseded.switches):
+    first, exported = (first_lost_index(stores.log, it.switches) for it in (latest, superseded))
+    if first < exported:
         await export_lost(config, stores, latest, now_ms)
+    return min(first, exported) - 1
 
 
 def warn_of_missing_export() -> None:

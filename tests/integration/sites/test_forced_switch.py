@@ -4,6 +4,7 @@ import asyncio
 import base64
 import json
 import os
+import shutil
 import subprocess
 import sys
 import zlib
@@ -11,6 +12,7 @@ import zlib
 import pytest
 from kombu import Connection, Exchange, Queue
 
+from broker.repair.former_log import open_former_log
 from dledger import (
     Admin,
     AsyncAdmin,
@@ -77,6 +79,13 @@ def lose_east(cluster):
     [result] = cluster.switch_site("west", force=True)
     assert result.is_forced
     return result
+
+
+def damage(data_directory):
+    """Damage the message with the body DAMAGED."""
+    for path in (data_directory / "log").iterdir():
+        if path.is_file() and b"DAMAGED" in (data := path.read_bytes()):
+            path.write_bytes(data.replace(b"DAMAGED", b"damaged"))
 
 
 def bring_back(cluster):
@@ -845,9 +854,7 @@ def test_a_forced_switch_names_the_damaged_log_that_stops_it(monkeypatch):
         cluster.kill_site("east")
         cluster.heal()
         cluster.stop("broker-a-3")
-        for path in (ahead.config.data_directory / "log").iterdir():
-            if path.is_file() and b"DAMAGED" in (data := path.read_bytes()):
-                path.write_bytes(data.replace(b"DAMAGED", b"damaged"))
+        damage(ahead.config.data_directory)
         cluster.restart("broker-a-3")
         with pytest.raises(DLedgerError, match="the log of broker-a-3 is damaged"):
             cluster.switch_site("west", force=True)
@@ -860,3 +867,31 @@ def test_a_forced_switch_names_the_damaged_log_that_stops_it(monkeypatch):
         cluster.switch_site("west", force=True)
         send(cluster, [1])
         assert numbers(read(cluster)) == [0, 1]
+
+
+def test_the_returning_site_repairs_the_only_voter_from_its_former_log():
+    settings = {"store": {"segment_bytes": 1 << 16, "scrub_bytes_per_s": 0}}
+    bodies = [b"DAMAGED", *(os.urandom(3000) for _ in range(80))]
+    with LocalCluster(1, sites=["east", "west"], settings=settings) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for body in bodies:
+                producer.send(Message("t", body))
+        cut_off_west(cluster)
+        send(cluster, [1])
+        cluster.stop("broker-a-1")
+        damage(cluster._host("broker-a-1").config.data_directory)
+        cluster.kill_site("east")
+        cluster.restart("broker-a-1")
+        lose_east(cluster)
+        bring_back(cluster)
+        assert [message.body for message in read(cluster)] == bodies
+
+        broker = cluster._host("broker-a-0")._broker
+        directory, origin = broker.config.data_directory, broker.raft.identity.origin
+        former = open_former_log(OsFileSystem(), directory, origin, 1 << 20)
+        assert former.kept_index == origin.switches[-1].kept.index
+        later = origin.with_switch(origin.switches[-1])
+        assert open_former_log(OsFileSystem(), directory, later, 1 << 20) is None
+        shutil.rmtree(next(directory.glob("old-*")))
+        assert open_former_log(OsFileSystem(), directory, origin, 1 << 20) is None

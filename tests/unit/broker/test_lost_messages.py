@@ -7,7 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from broker.config import TimersSection
-from broker.disk.join_marker import Joining, begin_rejoining, finish_rejoining, read_joining
+from broker.disk.join_marker import (
+    FormerData,
+    Joining,
+    begin_rejoining,
+    finish_rejoining,
+    read_joining,
+)
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import encode_entry
 from broker.replicated.messages_command import HEAD, RUN
@@ -188,13 +194,15 @@ def test_outputs_that_follow_the_state_are_exported_unless_they_were_forwarded(o
 def test_a_crash_while_the_former_data_is_moved_aside_does_not_lose_the_new_identity(tmp_path):
     configuration = GroupConfiguration(index=9, term=3, next_incarnation=8, members=())
     joining = Joining("broker-a-0", 7, configuration)
+    former = FormerData("1", 7)
     for name in ("old-1/log", "state"):  # the log was moved before the crash
         (tmp_path / name).mkdir(parents=True)
-    begin_rejoining(tmp_path, joining)
-    assert finish_rejoining(tmp_path, "2") == tmp_path / "old-2"
-    assert finish_rejoining(tmp_path, "3") is None
-    assert read_joining(tmp_path) == joining
-    assert {path.name for path in tmp_path.iterdir()} == {"old-1", "old-2", "join"}
+    begin_rejoining(tmp_path, joining, former)
+    assert finish_rejoining(tmp_path) == tmp_path / "old-1"
+    assert finish_rejoining(tmp_path) is None
+    assert read_joining(tmp_path) == Joining("broker-a-0", 7, configuration, former=former)
+    assert {path.name for path in tmp_path.iterdir()} == {"old-1", "join"}
+    assert {path.name for path in (tmp_path / "old-1").iterdir()} == {"log", "state"}
 
 
 def lines_of(directory, *changes):
