@@ -111,10 +111,12 @@ class Exchange:
         files = self._open_records()
         records = _records_for(damage, files)
         commit_index, leader_term = self._standing(damage, bool(records))
-        if not records and (former := self._former_log()) is not None:
-            found = _records_for(damage, former.files)
-            records = [each for each in found if identify(each).index <= former.kept_index]
-            commit_index = max(commit_index, former.kept_index) if records else commit_index
+        # The peer may be waiting to hear that this log lacks the record.
+        with contextlib.suppress(OSError, StoreError):
+            if not records and (former := self._former_log()) is not None:
+                found = _records_for(damage, former.files)
+                records = [each for each in found if identify(each).index <= former.kept_index]
+                commit_index = max(commit_index, former.kept_index) if records else commit_index
         return {
             "type": "repair_response",
             "damage": damage,

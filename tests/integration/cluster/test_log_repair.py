@@ -252,6 +252,21 @@ def test_a_damaged_entry_that_was_never_committed_is_discarded(group: Group) -> 
     assert group.is_running()
 
 
+def test_a_leader_with_a_damaged_join_file_says_that_it_lacks_an_entry(group: Group) -> None:
+    victim, leader = group.followers()[0], group.cluster.leader()
+    (group.log(leader).parent / "join").write_bytes(b"damaged")
+    group.cluster.stop(victim)
+    log = CommitLog.open(group.log(victim), sync_worker=ManualSyncWorker())
+    for body in (b"x" * 9999, b"damaged", b"intact"):
+        log.append(log.last_index + 1, log.last_term, b"\x01 never committed: " + body)
+    offset = log.offset_of(log.last_index - 1)
+    log.close()
+    path = max(each for each in group.log(victim).glob("[0-9]" * 20) if int(each.name) <= offset)
+    overwrite(path, offset - int(path.name) + HEADER_BYTES + 2, b"?")
+    group.cluster.restart(victim)
+    wait_until(lambda: group.cluster._host(victim).progress)
+
+
 def test_a_leader_repairs_what_it_must_replicate(group: Group) -> None:
     cluster, lagging = group.cluster, group.followers()[0]
     cluster.stop(lagging)
