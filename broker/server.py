@@ -432,7 +432,7 @@ class Broker:
                 joining = await readmission(config, superseded, client)
                 now_ms = self._clock.wall_ms()
                 kept_index = await export_further_loss(config, stores, superseded, joining, now_ms)
-                former = FormerData(stamp_of(now_ms), kept_index)
+                former = FormerData.of(stamp_of(now_ms), kept_index)
                 begin_rejoining(config.data_directory, joining, former)
         finally:
             await client.close()

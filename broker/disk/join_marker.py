@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from broker.disk.install_marker import DONE_MARKER, MARKER
+from dledger.checksum import crc32
 from dledger.errors import StoreError
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.runtime.private_files import chown_to_parent, make_folder
@@ -30,10 +31,24 @@ DATA_NAMES: Final = ("log", "state", "snapshots", MARKER, DONE_MARKER, JOIN_FILE
 
 
 class FormerData(msgspec.Struct, frozen=True):
-    """The data in `old-<stamp>/`, of whose log a forced switch kept the entries up to an index."""
+    """The data in `old-<stamp>/`, of whose log a forced switch kept the entries up to an index.
+
+    It has a checksum, because a higher index would pass lost entries off as committed ones.
+    """
 
     stamp: str
     kept_index: int
+    checksum: int = 0
+
+    @classmethod
+    def of(cls, stamp: str, kept_index: int) -> FormerData:
+        """Return an instance with a valid checksum."""
+        return cls(stamp, kept_index, crc32(f"{stamp} {kept_index}".encode()))
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the checksum is valid."""
+        return self == self.of(self.stamp, self.kept_index)
 
 
 class Joining(msgspec.Struct, frozen=True):

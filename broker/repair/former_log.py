@@ -30,7 +30,7 @@ def open_former_log(
         OSError, StoreError: The files cannot be read.
     """
     joining = read_joining(data_directory)
-    if joining is None or joining.former is None:
+    if joining is None or joining.former is None or not joining.former.is_intact:
         return None
     joined = joining.configuration.origin
     if origin is None or joined is None or origin.switched_ms != joined.switched_ms:

@@ -893,5 +893,9 @@ def test_the_returning_site_repairs_the_only_voter_from_its_former_log():
         assert former.kept_index == origin.switches[-1].kept.index
         later = origin.with_switch(origin.switches[-1])
         assert open_former_log(OsFileSystem(), directory, later, 1 << 20) is None
+        intact = (directory / "join").read_bytes()
+        (directory / "join").write_bytes(intact.replace(b'"kept_index":', b'"kept_index":1'))
+        assert open_former_log(OsFileSystem(), directory, origin, 1 << 20) is None
+        (directory / "join").write_bytes(intact)
         shutil.rmtree(next(directory.glob("old-*")))
         assert open_former_log(OsFileSystem(), directory, origin, 1 << 20) is None
