@@ -325,7 +325,11 @@ class _Switch:
         """Begin a planned switch at the leader that a replica knows, or report its progress."""
         members = state.configuration.members
         active = {member.id for member in members if not member.is_standby}
-        if active != {*self._active} and not self._is_forced:
+        wanted = {*self._active}
+        if self._may_force:  # an earlier call may have used force, which ignores other replicas
+            wanted &= {member.id for member in members}
+            running = running & wanted
+        if active != wanted and not self._is_forced:
             if not state.leader_address:
                 raise _StalledError(f"waiting for a leader of {self._name}")
             request = SwitchSite(self._active)

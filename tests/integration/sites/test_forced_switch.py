@@ -899,3 +899,17 @@ def test_the_returning_site_repairs_the_only_voter_from_its_former_log():
         (directory / "join").write_bytes(intact)
         shutil.rmtree(next(directory.glob("old-*")))
         assert open_former_log(OsFileSystem(), directory, origin, 1 << 20) is None
+
+
+def test_a_forced_switch_can_be_repeated_with_a_planned_replica_that_is_no_member(monkeypatch):
+    monkeypatch.setattr("dledger.client.admin.sites._PATIENCE_S", 5.0)
+    with LocalCluster(1, sites=["east", "west"]) as cluster:
+        cluster.wait_until_replicated()
+        cluster.kill_site("east")
+        addresses = {name: cluster.address(name) for name in cluster.replicas()}
+        addresses["not-added"] = cluster.address("broker-a-0")
+        active = ["broker-a-1", "not-added"]
+        with Admin(nameserver=cluster.nameserver) as admin:
+            for is_first in (True, False):
+                result = admin.sites().switch("broker-a", addresses, active, force=True)
+                assert (result.voters, result.is_forced) == (("broker-a-1",), is_first)
