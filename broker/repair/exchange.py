@@ -111,17 +111,22 @@ class Exchange:
         files = self._open_records()
         records = _records_for(damage, files)
         commit_index, leader_term = self._standing(damage, bool(records))
+        has_after = damage.after is not None and files.holds(damage.after)
         # The peer may be waiting to hear that this log lacks the record.
         with contextlib.suppress(OSError, StoreError):
-            if not records and (former := self._former_log()) is not None:
+            # A log that is still being copied can have the records without their proof.
+            if not (records and has_after) and (former := self._former_log()) is not None:
                 found = _records_for(damage, former.files)
-                records = [each for each in found if identify(each).index <= former.kept_index]
-                commit_index = max(commit_index, former.kept_index) if records else commit_index
+                kept = [each for each in found if identify(each).index <= former.kept_index]
+                is_proof = damage.after is not None and former.files.holds(damage.after)
+                if kept and (is_proof or not records):
+                    records, has_after = kept, has_after or is_proof
+                    commit_index = max(commit_index, former.kept_index)
         return {
             "type": "repair_response",
             "damage": damage,
             "has_before": damage.before is not None and files.holds(damage.before),
-            "has_after": damage.after is not None and files.holds(damage.after),
+            "has_after": has_after,
             "commit_index": commit_index,
             "leader_term": leader_term,
             "records": records,

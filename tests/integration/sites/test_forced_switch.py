@@ -913,3 +913,26 @@ def test_a_forced_switch_can_be_repeated_with_a_planned_replica_that_is_no_membe
             for is_first in (True, False):
                 result = admin.sites().switch("broker-a", addresses, active, force=True)
                 assert (result.voters, result.is_forced) == (("broker-a-1",), is_first)
+
+
+def test_a_start_fetches_a_lost_segment_with_several_terms_from_a_former_log():
+    bodies = [os.urandom(3000) for _ in range(80)]
+    settings = {"store": {"segment_bytes": 1 << 16}}
+    with LocalCluster(1, sites=["east", "west"], settings=settings) as cluster:
+        east, west = (cluster._host(name).config.data_directory for name in cluster.replicas())
+        cluster.create_topic("t", queue_count=1)
+        cluster.restart("broker-a-0")
+        cluster.wait_until_serving()
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            for body in bodies:
+                producer.send(Message("t", body))
+        cut_off_west(cluster)
+        send(cluster, [1])
+        lose_east(cluster)
+        cluster.partition(["broker-a-0"])  # it is admitted again, but copies nothing
+        cluster.restart("broker-a-0")
+        wait_until((east / "join").exists)
+        cluster.stop("broker-a-1")
+        (west / "log" / ("0" * 20)).unlink()
+        bring_back(cluster)
+        assert [message.body for message in read(cluster)] == bodies
