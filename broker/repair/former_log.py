@@ -24,7 +24,7 @@ class FormerLog(NamedTuple):
 def open_former_log(
     fs: FileSystem, data_directory: Path, origin: GroupOrigin | None, record_bytes_max: int
 ) -> FormerLog | None:
-    """Return the former log, unless it was deleted or a further switch may have kept less of it.
+    """Return the former log, or None if there is none.
 
     Raises:
         OSError, StoreError: The files cannot be read.
@@ -33,10 +33,12 @@ def open_former_log(
     if joining is None or joining.former is None or not joining.former.is_intact:
         return None
     joined = joining.configuration.origin
-    if origin is None or joined is None or origin.switched_ms != joined.switched_ms:
+    if origin is None or joined is None:
         return None
+    further = (switch.kept.commit_index for switch in origin.switches_apart(joined))
+    kept_index = min([joining.former.kept_index, *further])
     directory = aside_directory(data_directory, joining.former.stamp) / "log"
     try:
-        return FormerLog(RawRecords(fs, directory, record_bytes_max), joining.former.kept_index)
+        return FormerLog(RawRecords(fs, directory, record_bytes_max), kept_index)
     except FileNotFoundError:
         return None

@@ -32,6 +32,7 @@ from dledger import (
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import MessageFlag, RequestCode, ResponseCode
 from dledger.errors import ChangeRefusedError, DLedgerError
+from dledger.group_origin import ForcedSwitch, LogPosition
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX
 from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger.remoting.bodies.dedup import AckAndSend, Output
@@ -891,8 +892,10 @@ def test_the_returning_site_repairs_the_only_voter_from_its_former_log():
         directory, origin = broker.config.data_directory, broker.raft.identity.origin
         former = open_former_log(OsFileSystem(), directory, origin, 1 << 20)
         assert former.kept_index == origin.switches[-1].kept.index
-        later = origin.with_switch(origin.switches[-1])
-        assert open_former_log(OsFileSystem(), directory, later, 1 << 20) is None
+        for keeps_all, kept_index in (True, former.kept_index), (False, 2):
+            further = ForcedSwitch(0, LogPosition(1, 3, 2), 0, (), keeps_all=keeps_all)
+            later = open_former_log(OsFileSystem(), directory, origin.with_switch(further), 1 << 20)
+            assert later.kept_index == kept_index
         intact = (directory / "join").read_bytes()
         (directory / "join").write_bytes(intact.replace(b'"kept_index":', b'"kept_index":1'))
         assert open_former_log(OsFileSystem(), directory, origin, 1 << 20) is None
