@@ -8,11 +8,14 @@ import shutil
 import subprocess
 import sys
 import zlib
+from types import SimpleNamespace
 
 import pytest
 from kombu import Connection, Exchange, Queue
 
+from broker.repair.exchange import Exchange as RepairExchange
 from broker.repair.former_log import open_former_log
+from broker.repair.rules import Damage
 from dledger import (
     Admin,
     AsyncAdmin,
@@ -39,6 +42,7 @@ from dledger.remoting.bodies.dedup import AckAndSend, Output
 from dledger.remoting.bodies.migration import encode_body
 from dledger.testing import LocalCluster
 from store.filesystem import OsFileSystem
+from store.log.raw_records import RawRecords, identify
 from store.log.vote_file import Vote, save_vote
 from tests.support.brokers import TestClient
 from tests.support.waiting import until, wait_until
@@ -870,7 +874,7 @@ def test_a_forced_switch_names_the_damaged_log_that_stops_it(monkeypatch):
         assert numbers(read(cluster)) == [0, 1]
 
 
-def test_the_returning_site_repairs_the_only_voter_from_its_former_log():
+def test_the_returning_site_repairs_the_only_voter_from_its_former_log(tmp_path):
     settings = {"store": {"segment_bytes": 1 << 16, "scrub_bytes_per_s": 0}}
     bodies = [b"DAMAGED", *(os.urandom(3000) for _ in range(80))]
     with LocalCluster(1, sites=["east", "west"], settings=settings) as cluster:
@@ -892,6 +896,13 @@ def test_the_returning_site_repairs_the_only_voter_from_its_former_log():
         directory, origin = broker.config.data_directory, broker.raft.identity.origin
         former = open_former_log(OsFileSystem(), directory, origin, 1 << 20)
         assert former.kept_index == origin.switches[-1].kept.index
+        first_lost = origin.switches[-1].physical_offset
+        assert former.files.record_at(first_lost) is not None
+        empty = RawRecords(OsFileSystem(), tmp_path, 1 << 20)
+        peer = RepairExchange(SimpleNamespace(), lambda: empty, lambda *_: (0, 0), lambda: former)
+        last_kept = former.files.intact_before(first_lost)
+        offered = peer._respond(Damage(last_kept.offset, None, None))["records"]
+        assert [identify(record) for record in offered] == [last_kept]
         for keeps_all, kept_index in (True, former.kept_index), (False, 2):
             further = ForcedSwitch(0, LogPosition(1, 3, 2), 0, (), keeps_all=keeps_all)
             later = open_former_log(OsFileSystem(), directory, origin.with_switch(further), 1 << 20)
