@@ -55,7 +55,7 @@ class MissedSwitchGuard:
     ) -> int | None:
         """Return the stored offset if a consumer must go back to it, or else None."""
         group, topic_id, queue_id = key
-        if not self._raft.may_have_missed_switch or not self._is_checked(command, group):
+        if not self.is_active or not self._is_checked(command, group):
             return None
         stored = self._store.consumer_offset(group, topic.name, queue_id)
         if stored is None:
@@ -80,7 +80,7 @@ class MissedSwitchGuard:
 
     def record_pull(self, key: Key, next_offset: int) -> None:
         """Record the offset at which a response lets a consumer continue."""
-        if self._raft.may_have_missed_switch:
+        if self.is_active:
             self._served[key] = max(self._served.get(key, 0), next_offset)
         elif self._served:
             self._served.clear()
@@ -89,7 +89,7 @@ class MissedSwitchGuard:
         self, connection_id: int, command: Command, topic: str, queue_id: int, offset: int
     ) -> None:
         """Record an offset that a client has looked up, as RocketMQ's do before they seek."""
-        if offset and self._raft.may_have_missed_switch:
+        if offset and self.is_active:
             offsets = self._reported.setdefault(connection_id, {})
             lookup = _lookup(command, topic, queue_id)
             offsets[lookup] = max(offsets.get(lookup, 0), offset)
