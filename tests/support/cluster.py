@@ -33,8 +33,7 @@ class Cluster:
         """Crash the leader and return the new leader."""
         broker = await self.leader()
         self.brokers.pop(broker.config.replica_id)
-        broker.raft.crash()
-        await broker.stop()
+        await broker.crash()
         return await self.leader()
 
     async def create_topic(self, topic, queues=4):

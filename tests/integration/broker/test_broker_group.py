@@ -29,8 +29,7 @@ def bodies(answer):
 async def crash(brokers, broker):
     """Stop a replica abruptly, approximating a killed process."""
     brokers.pop(broker.config.replica_id)
-    broker.raft.crash()
-    await broker.stop()
+    await broker.crash()
 
 
 def crash_others(brokers, leader):

@@ -57,8 +57,7 @@ async def replaced(brokers):
     """Crash the leader; return clients for the new leader and a follower."""
     leader = await serving_leader(brokers)
     brokers.pop(leader.config.replica_id)
-    leader.raft.crash()
-    await leader.stop()
+    await leader.crash()
     successor = await serving_leader(brokers)
     follower = next(b for b in brokers.values() if b is not successor)
     return TestClient(successor.address), TestClient(follower.address)

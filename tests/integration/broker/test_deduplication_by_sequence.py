@@ -62,8 +62,7 @@ def test_a_duplicate_gets_the_original_offsets_after_failover(tmp_path):
             await client.close()
 
             brokers.pop(leader.config.replica_id)
-            leader.raft.crash()
-            await leader.stop()
+            await leader.crash()
             successor = await serving_leader(brokers)
             client = TestClient(successor.address)
             again = await client.send("t", pair, code=BATCH, batch=True, ext=numbered(1))

@@ -67,8 +67,7 @@ async def recall(client, topic, handle):
 
 async def crash(brokers, broker):
     brokers.pop(broker.config.replica_id)
-    broker.raft.crash()
-    await broker.stop()
+    await broker.crash()
 
 
 async def test_a_delayed_message_is_delivered_when_due_and_not_before(tmp_path):

@@ -81,8 +81,7 @@ def consuming(nameserver: str, group: str = "cg", **settings: Any) -> AsyncPushC
 async def crash(brokers: dict[str, Broker]) -> None:
     leader = await serving_leader(brokers)
     brokers.pop(leader.config.replica_id)
-    leader.raft.crash()
-    await leader.stop()
+    await leader.crash()
 
 
 async def test_delayed_messages_arrive_on_time_and_can_be_recalled(tmp_path: Path) -> None:
