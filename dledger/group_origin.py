@@ -13,6 +13,7 @@ any two majorities share an initial member, and each knows another directory for
 from __future__ import annotations
 
 from collections.abc import Mapping, Set
+from dataclasses import dataclass, field
 from typing import Final
 
 import msgspec
@@ -85,6 +86,30 @@ class ForcedSwitch(msgspec.Struct, frozen=True, rename="camel", omit_defaults=Tr
         )
 
 
+@dataclass(frozen=True, order=True)
+class Generation:
+    """The rank of a broker group among those of its name. See `GroupOrigin` for the attributes.
+
+    The comparison operators use only the two times. They suit replicas and nameservers, which tell
+    each other the latest `restored_ms`. A client can see two sites that have not, and so needs
+    `outranks`.
+    """
+
+    restored_ms: int = 0
+    switched_ms: int = 0
+    restore_id: str = field(default="", compare=False)
+    directories: dict[int, str] = field(default_factory=dict, compare=False)
+
+    def outranks(self, other: Generation) -> bool:
+        """Return whether this generation has replaced another.
+
+        Within one restore, `restored_ms` shows only which replicas each side has met.
+        """
+        if self.restore_id == other.restore_id and _agree(self.directories, other.directories):
+            return self.switched_ms > other.switched_ms
+        return self > other
+
+
 class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
     """The restore that created a broker group, and its forced switches since.
 
@@ -112,24 +137,24 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         return self.switches[-1].at_ms if self.switches else 0
 
     @property
-    def generation(self) -> tuple[int, int]:
+    def generation(self) -> Generation:
         """The rank among broker groups of the same name. The greatest one prevails."""
-        return self.restored_ms, self.switched_ms
+        return Generation(self.restored_ms, self.switched_ms, self.restore_id, self.directories)
+
+    @property
+    def kept(self) -> LogPosition | None:
+        """The end of the log at the latest forced switch that chose new voters, or None."""
+        return next((it.kept for it in reversed(self.switches) if not it.keeps_all), None)
 
     @property
     def kept_term(self) -> int:
-        """The last term before the latest forced switch that chose new voters, or -1."""
-        return next((it.kept.term for it in reversed(self.switches) if not it.keeps_all), -1)
+        """The term of `kept`, or -1."""
+        return -1 if (kept := self.kept) is None else kept.term
 
-    def outranks(self, other: GroupOrigin) -> bool:
-        """Return whether this generation has replaced another.
-
-        Within one restore, a forced switch also outranks a later `restored_ms`, which is that of a
-        replica that had met none of the others before the switch.
-        """
-        is_same_restore = not (self.conflict(other) or self.is_ambiguous(other))
-        has_switched = is_same_restore and self.switched_ms > other.switched_ms
-        return has_switched or self.generation > other.generation
+    def is_ahead_of(self, other: GroupOrigin) -> bool:
+        """Return whether a replica of another origin has missed a switch, a restore or its time."""
+        has_replaced = not self.is_ambiguous(other) and self.generation.outranks(other.generation)
+        return has_replaced or self.generation > other.generation
 
     def can_continue_from(self, position: LogPosition) -> bool:
         """Return whether a forced switch can continue from a log of this origin.
@@ -180,7 +205,7 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
             return "one of them has missed a restore, or has lost its data since"
         if self.restore_id != other.restore_id:
             return "they were restored from different backups, or with different times or replicas"
-        if any(other.directories.get(key, own) != own for key, own in self.directories.items()):
+        if not _agree(self.directories, other.directories):
             return "the backup was restored again, but not on all hosts"
         return None
 
@@ -200,6 +225,10 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         )
 
 
+def _agree(directories: Mapping[int, str], others: Mapping[int, str]) -> bool:
+    return all(others.get(key, own) == own for key, own in directories.items())
+
+
 def encode_origin(origin: GroupOrigin) -> str:
     """Encode an origin as one line of JSON."""
     return msgspec.json.encode(origin).decode()
@@ -213,14 +242,14 @@ def decode_origin(text: str | None) -> GroupOrigin | None:
         return None
 
 
-def encode_generations(generations: Mapping[str, tuple[int, int]]) -> str:
+def encode_generations(generations: Mapping[str, Generation]) -> str:
     """Encode the generations of broker groups, given by name."""
     return msgspec.json.encode(generations).decode()
 
 
-def decode_generations(text: str | None) -> dict[str, tuple[int, int]]:
+def decode_generations(text: str | None) -> dict[str, Generation]:
     """Decode the output of `encode_generations`. Return none if it is missing or malformed."""
     try:
-        return msgspec.json.decode(text, type=dict[str, tuple[int, int]]) if text else {}
+        return msgspec.json.decode(text, type=dict[str, Generation]) if text else {}
     except msgspec.DecodeError:
         return {}

@@ -278,7 +278,7 @@ class NameserverHandlers:
         body = decode_register_broker(command.body, compressed=header.compressed)
         origin = decode_origin(header.origin)
         known = self._key_values.origin(header.broker_name)
-        if known.outranks(origin or GroupOrigin()):
+        if known.is_ahead_of(origin or GroupOrigin()):
             raise FormerGenerationError(header.broker_name, encode_origin(known))
         generation = (origin or GroupOrigin()).generation
         outcome = self._routes.register(

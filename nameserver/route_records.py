@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from dledger.codes import Permission
 from dledger.errors import RequestError
+from dledger.group_origin import Generation
 from dledger.model import TopicConfig
 
 LEADER_ID = 0
@@ -104,7 +105,7 @@ class Registration:
     address: str
     ha_address: str = ""
     term: int = 0
-    generation: tuple[int, int] = (0, 0)
+    generation: Generation = field(default_factory=Generation)
     shared_address: str = ""
     incarnation: int = 0
     number: int = 0
@@ -149,7 +150,7 @@ class GroupRoute:
     cluster: str
     broker_name: str
     addresses: Mapping[int, str]
-    generation: tuple[int, int] = (0, 0)
+    generation: Generation = field(default_factory=Generation)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -168,7 +169,7 @@ class MemberRow:
     address: str
     ha_address: str
     term: int
-    generation: tuple[int, int]
+    generation: Generation
     incarnation: int
     number: int
     connection_id: int
@@ -187,7 +188,7 @@ class GroupRow:
     topics: dict[str, TopicConfig] = field(default_factory=dict)
     topics_version: tuple[int, DataVersion] | None = None
     is_edited: bool = False  # a registered topic was deleted from this nameserver
-    generation: tuple[int, int] = (0, 0)  # of `leader_term`
+    generation: Generation = field(default_factory=Generation)  # of `leader_term`
     leader_term: int = 0  # highest leader term registered; reset only if the group is recreated
     term_seen_ms: int = 0  # last contact with a replica that knows `leader_term`
     leader_address: str = ""  # leader of `leader_term`; kept after it is removed
@@ -214,7 +215,9 @@ class GroupRow:
             cluster=self.cluster,
             broker_name=self.broker_name,
             addresses=addresses,
-            generation=min((each.generation for each in self.members.values()), default=(0, 0)),
+            generation=min(
+                (each.generation for each in self.members.values()), default=Generation()
+            ),
         )
 
     def shown(self, config: TopicConfig) -> TopicConfig:

@@ -36,7 +36,7 @@ from broker.topics.catalog import Catalog
 from dledger.access.user_sync import SharedUser, encode_users
 from dledger.codes import EXT_ORIGIN, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
-from dledger.group_origin import GroupOrigin, decode_origin, encode_origin
+from dledger.group_origin import Generation, GroupOrigin, decode_origin, encode_origin
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.config_tables import DataVersion, RegisterBrokerBody
 from dledger.remoting.bodies.lists import decode_kv_table
@@ -245,7 +245,7 @@ class Registrar(Service):
             remark = f" request type {command.code} not supported"
             connection.reply(command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, None, remark)
 
-    def _current_standing(self) -> tuple[bool, tuple[int, int]]:
+    def _current_standing(self) -> tuple[bool, Generation]:
         origin = self._context.raft.identity.origin or GroupOrigin()
         return self._context.is_standby, origin.generation
 
@@ -254,7 +254,9 @@ class Registrar(Service):
         raft = self._context.raft
         origin, reported = raft.identity.origin, filter(None, raft.levels.values())
         is_early = raft.is_serving and any(level < Level.DATA_IN_LOG for level in reported)
-        return encode_origin(origin) if origin and any(origin.generation) and not is_early else None
+        if origin is None or origin.generation == Generation() or is_early:
+            return None
+        return encode_origin(origin)
 
     def _role_changed(self) -> None:
         for target in self._targets:

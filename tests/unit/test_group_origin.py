@@ -47,6 +47,15 @@ def test_a_restore_outranks_any_switch_of_the_former_broker_group():
     assert switched(GroupOrigin(), 10**15).generation < GroupOrigin("r", restored_ms=1).generation
 
 
+def test_a_switch_outranks_the_later_restore_time_of_a_replica_that_had_met_no_peer():
+    west = switched(GroupOrigin("r", {1: "a", 4: "w"}, restored_ms=1), 1000).generation
+    for directories in {1: "a", 3: "c"}, {3: "c"}:
+        east = GroupOrigin("r", directories, restored_ms=2).generation
+        assert west.outranks(east) and not east.outranks(west)
+    for again in GroupOrigin("r", {1: "b"}, restored_ms=2), GroupOrigin("s", restored_ms=2):
+        assert again.generation.outranks(west) and not west.outranks(again.generation)
+
+
 def test_a_switch_concerns_only_replicas_of_the_same_broker_group():
     origin = switched(GroupOrigin(), 1000)
     assert origin.has_switched_from(GroupOrigin(), {"d", "e"})

@@ -114,7 +114,8 @@ class Sites:
         The times are in ms since the epoch, or 0. Offsets from before them may name other messages.
         """
         response = await self._session.request_nameserver(RequestCode.GET_BROKER_CLUSTER_INFO)
-        return decode_generations(response.ext.get(EXT_GENERATIONS))
+        found = decode_generations(response.ext.get(EXT_GENERATIONS))
+        return {name: (each.restored_ms, each.switched_ms) for name, each in found.items()}
 
     async def states(
         self, broker_name: str, addresses: Mapping[str, str]

@@ -18,7 +18,7 @@ from dledger.errors import (
     DLedgerError,
     RequestTimeoutError,
 )
-from dledger.group_origin import decode_generations
+from dledger.group_origin import Generation, decode_generations
 from dledger.net.dns import dns_timeout_reason
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
@@ -50,7 +50,7 @@ class Nameservers:
         self._on_superseded = on_superseded
         self._remoting = remoting
         self._at = 0
-        self._generations: dict[str, tuple[int, int]] = {}  # the greatest, by broker group
+        self._generations: dict[str, Generation] = {}  # the greatest, by broker group
         self._behind: dict[str, set[str]] = {}  # the nameservers that have listed a lower one since
         self.is_unreachable = False
 
@@ -59,7 +59,7 @@ class Nameservers:
 
     def switched_ms(self, broker_name: str) -> int:
         """Return the time of a broker group's latest known forced switch, or 0."""
-        return self._generations.get(broker_name, (0, 0))[1]
+        return self._generations.get(broker_name, Generation()).switched_ms
 
     async def request_any(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> Command:
         """Send a request to a nameserver, trying the next if it is unreachable, busy or outdated.
@@ -148,12 +148,13 @@ class Nameservers:
         """
         outdated = []
         for name, generation in decode_generations(response.ext.get(EXT_GENERATIONS)).items():
-            if generation < self._generations.get(name, generation):
+            known = self._generations.get(name, generation)
+            if known.outranks(generation):
                 self._behind.setdefault(name, set()).add(address)
                 if not self._behind[name].issuperset(self.addresses):
                     outdated.append(name)
                     continue
-            if generation != self._generations.get(name, generation):
+            if known.outranks(generation) or generation.outranks(known):
                 self._on_superseded(name)
             self._generations[name] = generation
             self._behind.pop(name, None)

@@ -1,15 +1,24 @@
 """Clients that reach a nameserver which has missed a forced switch."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
+from dledger.client.cluster.nameservers import Nameservers
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import SessionConfig
 from dledger.clock import SystemClock
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import EXT_GENERATIONS, RequestCode, ResponseCode
 from dledger.errors import ConnectFailedError, DLedgerError
-from dledger.group_origin import ForcedSwitch, GroupOrigin, LogPosition, encode_origin
+from dledger.group_origin import (
+    ForcedSwitch,
+    Generation,
+    GroupOrigin,
+    LogPosition,
+    encode_generations,
+    encode_origin,
+)
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.nameserver_headers import RegisterBrokerHeader
 from dledger.testing import LocalCluster
@@ -136,3 +145,24 @@ async def test_a_voter_that_was_restored_last_does_not_outrank_a_forced_switch(
             assert (response.code == ResponseCode.SUCCESS) == (number == 1 or is_accepted)
     finally:
         await client.close()
+
+
+async def test_a_client_prefers_a_forced_switch_to_a_voter_that_was_restored_last():
+    west = Generation(1, 50, "id", {0: "a", 1: "b"})
+    listed = {"east:1": Generation(2, 0, "id", {0: "a", 2: "c"})}
+
+    async def request(address, code, ext, body):
+        if address not in listed:
+            raise ConnectFailedError("down")
+        ext = {EXT_GENERATIONS: encode_generations({"g": listed[address]})}
+        return SimpleNamespace(code=ResponseCode.SUCCESS, ext=ext)
+
+    nameservers = Nameservers(["east:1", "west:1"], SimpleNamespace(request=request))
+    code = RequestCode.GET_BROKER_CLUSTER_INFO
+    await nameservers.request_any(code)
+    east, listed = listed, {"west:1": west}
+    await nameservers.request_any(code)
+    assert nameservers.switched_ms("g") == 50
+    listed = east
+    with pytest.raises(ConnectFailedError, match="east:1 has missed a forced switch"):
+        await nameservers.request_any(code)

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dledger.errors import FlowControlError, TopicNotFoundError
+from dledger.group_origin import Generation
 from dledger.model import TopicConfig
 from nameserver.route_records import (
     DataVersion,
@@ -353,14 +354,14 @@ def test_a_shared_address_replaces_the_leaders_unless_opted_out() -> None:
         table.route("T", own_addresses=False)
 
 
-@pytest.mark.parametrize("generation", [(1, 0), (0, 1)])
+@pytest.mark.parametrize("generation", [Generation(1, 0), Generation(0, 1)])
 def test_a_leader_of_a_later_generation_removes_the_former_replicas(generation) -> None:
     table = RouteTable()
     table.register(registration(0, "old:1", 1000, topics=("lost",)), 0)
     table.register(registration(2, "old:2", 1), 0)
     table.register(replace(registration(3, "new:3", 2), generation=generation), 0)
     assert addresses(table)[0] == "old:1"
-    assert [group.generation for group in table.groups()] == [(0, 0)]
+    assert [group.generation for group in table.groups()] == [Generation()]
     table.register(replace(registration(0, "new:1", 3, topics=("T",)), generation=generation), 0)
     assert [group.generation for group in table.groups()] == [generation]
     assert addresses(table) == {0: "new:1", 3: "new:3"}
