@@ -92,7 +92,8 @@ class SiteHandlers:
             check_standby_level(context.store)
         if self._leaderless_s() < LEADERLESS_MIN_S or raft.position != request.position:
             raise ChangeRefusedError(
-                f"{replica_id} has had a leader or has started a moment ago; try again"
+                f"{replica_id} has had a leader, has started or has switched a moment ago; "
+                "try again"
             )
         kept = KeptLog(replica_id, context.log.last_index, self._last_time_ms())
         raft.force_switch(

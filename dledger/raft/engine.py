@@ -1803,6 +1803,7 @@ class Engine(SyncObjAdapter):
         self._set_role(FOLLOWER)
         self.leader = self._pre_votes = self._ack = self._refused = None
         self._last_leader_contact = float("-inf")
+        self.leader_seen_at = self._time.now  # so that no second switch is forced at once
         self._matched_index = self._matched_term = 0
         self._campaign_from = 0.0
         self._drop_outgoing()

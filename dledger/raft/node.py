@@ -456,7 +456,7 @@ class RaftNode(SnapshotHost):
 
     @property
     def leaderless_s(self) -> float:
-        """The time since this replica led or heard from a leader; 0 while it leads."""
+        """The time since this replica led, heard from a leader or entered its generation."""
         engine = self._engine
         return 0.0 if engine.role == LEADER else self._clock.monotonic() - engine.leader_seen_at
 

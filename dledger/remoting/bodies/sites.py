@@ -22,7 +22,7 @@ class ReplicaState(Struct, frozen=True, kw_only=True):
         position: The end of its log.
         is_serving: Whether it is the leader.
         leader_address: The address of the leader that it follows, or "".
-        leaderless_s: How long it has been running without a leader.
+        leaderless_s: How long it has been running in its generation without a leader.
         last_time_ms: The time of its last entry that has one. None if unknown, or if the replica
             cannot take part in a forced switch yet.
         deletes_early: Whether it can take part in a forced switch, but its disk is so short that it
