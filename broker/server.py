@@ -40,6 +40,7 @@ from broker.repair.former_log import open_former_log
 from broker.repair.repairer import Repairer, remove_released_head
 from broker.repair.scrubber import Scrubber
 from broker.repair.startup import repair_closed_log
+from broker.repair.superseded import serve_repairs
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.command_levels import check_proposal
 from broker.replicated.commands import encode_digest
@@ -81,6 +82,7 @@ from dledger.message import UniqueKeyGenerator
 from dledger.raft.engine import Engine
 from dledger.raft.membership import stored_supersession
 from dledger.raft.node import RaftNode
+from dledger.raft.repair_only_node import RepairOnlyNode
 from dledger.raft.transport import TcpTransport
 from dledger.remoting.client import ClientConnection, RemotingClient
 from dledger.remoting.commands import Command
@@ -425,11 +427,12 @@ class Broker:
         if members is None or (superseded := stored_supersession(members)) is None:
             return stores, count
         self.is_repairing, client = True, self._make_client()
+        serve = partial(serve_repairs, stores.log, superseded, self._make_repair_only_node)
         try:
             with contextlib.ExitStack() as stack:
                 stack.callback(stores.close, clean=False)
                 await export_lost(config, stores, superseded, self._clock.wall_ms())
-                joining = await readmission(config, superseded, client)
+                joining = await readmission(config, superseded, client, serve)
                 now_ms = self._clock.wall_ms()
                 kept_index = await export_further_loss(config, stores, superseded, joining, now_ms)
                 former = FormerData.of(stamp_of(now_ms), kept_index)
@@ -461,7 +464,6 @@ class Broker:
     async def _open_repaired_stores(self) -> tuple[Stores, int]:
         """Open the stores. Return them and the number of repairs that the log needed first."""
         config, count = self.config, 0
-        make_node = partial(make_repair_only_node, config, self._transport_class, self._random)
 
         def retained() -> int:
             # Opening the state would keep the earlier release from starting on a damaged log.
@@ -476,13 +478,21 @@ class Broker:
                 try:
                     directory = config.data_directory / "log"
                     count += await repair_closed_log(
-                        error, self._fs, directory, make_node, retained
+                        error, self._fs, directory, self._make_repair_only_node, retained
                     )
                 except ReplicaSupersededError:
                     warn_of_missing_export()
                     raise error from None
                 finally:
                     self.is_repairing = False
+
+    def _make_repair_only_node(
+        self, members: bytes, node_class: type[RepairOnlyNode] = RepairOnlyNode
+    ) -> RepairOnlyNode:
+        transport_class = self._transport_class
+        return make_repair_only_node(
+            self.config, transport_class, self._random, members, node_class
+        )
 
     def _open_stores(self) -> Stores:
         return open_stores(

@@ -157,10 +157,11 @@ def make_repair_only_node(
     transport_class: type[TcpTransport],
     random: random_module.Random,
     members: bytes,
+    node_class: type[RepairOnlyNode] = RepairOnlyNode,
 ) -> RepairOnlyNode:
-    """Build the node of a replica whose log cannot be opened. Raises like `make_raft`."""
+    """Build the node of a replica that cannot take part in Raft. Raises like `make_raft`."""
     configured = first_configuration(config)
-    return RepairOnlyNode(
+    return node_class(
         replica_id=config.replica_id,
         members=members,
         bootstrap=configured,

@@ -16,7 +16,7 @@ from broker.repair.rules import Damage, Offer
 from broker.replicated.feature_levels import Level
 from dledger.errors import RemoteProtocolError, StoreError
 from dledger.raft.interfaces import RepairLink
-from store.log.raw_records import RawRecords, identify
+from store.log.raw_records import RawRecords, RecordId, identify
 from store.log.record import LogEntry, decode_records
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ class Exchange:
     def __init__(
         self,
         link: RepairLink,
-        open_records: Callable[[], RawRecords],
+        open_records: Callable[[], RawRecords | None],
         standing: Standing,
         former_log: Callable[[], FormerLog | None] = lambda: None,
     ) -> None:
@@ -109,23 +109,23 @@ class Exchange:
 
     def _respond(self, damage: Damage) -> dict[str, Any]:
         files = self._open_records()
-        records = _records_for(damage, files)
+        records = _records_for(damage, files) if files else []
         commit_index, leader_term = self._standing(damage, bool(records))
-        has_after = damage.after is not None and files.holds(damage.after)
+        has_after = _holds(files, damage.after)
         # The peer may be waiting to hear that this log lacks the record.
         with contextlib.suppress(OSError, StoreError):
             # A log that is still being copied can have the records without their proof.
             if not (records and has_after) and (former := self._former_log()) is not None:
                 found = _records_for(damage, former.files)
                 kept = [each for each in found if identify(each).index <= former.kept_index]
-                is_proof = damage.after is not None and former.files.holds(damage.after)
+                is_proof = damage.after is not None and former.precedes(damage.after)
                 if kept and (is_proof or not records):
                     records, has_after = kept, has_after or is_proof
                     commit_index = max(commit_index, former.kept_index)
         return {
             "type": "repair_response",
             "damage": damage,
-            "has_before": damage.before is not None and files.holds(damage.before),
+            "has_before": _holds(files, damage.before),
             "has_after": has_after,
             "commit_index": commit_index,
             "leader_term": leader_term,
@@ -148,6 +148,10 @@ class Exchange:
             response["commit_index"],
             response["leader_term"],
         )
+
+
+def _holds(files: RawRecords | None, record: RecordId | None) -> bool:
+    return files is not None and record is not None and files.holds(record)
 
 
 def _records_for(damage: Damage, files: RawRecords) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""The log that a replica moved aside after a forced switch, as a source for its peers' repairs.
+"""The log of a replica that a forced switch has superseded, as a source for its peers' repairs.
 
 Until the replica has copied the new leader's log, it may hold the only intact copy of an entry.
 """
@@ -11,20 +11,30 @@ from typing import NamedTuple
 from broker.disk.join_marker import aside_directory, read_joining
 from dledger.group_origin import GroupOrigin
 from store.filesystem import FileSystem
-from store.log.raw_records import RawRecords
+from store.log.config import StoreConfig
+from store.log.raw_records import RawRecords, RecordId
 
 
 class FormerLog(NamedTuple):
-    """A former log, and the last of its entries that the current generation has committed too."""
+    """A former log, and the last of its entries that every leader of `origin` has too."""
 
     files: RawRecords
     kept_index: int
+    origin: GroupOrigin
+
+    def precedes(self, later: RecordId) -> bool:
+        """Return whether a peer that has a record also had the kept entries before it."""
+        if self.files.holds(later):
+            return True
+        # Only a leader of the new generation can have created an entry of a later term.
+        kept = self.origin.kept
+        return kept is not None and later.term > kept.term and self.kept_index <= kept.index
 
 
 def open_former_log(
-    fs: FileSystem, data_directory: Path, origin: GroupOrigin | None, record_bytes_max: int
+    fs: FileSystem, data_directory: Path, origin: GroupOrigin | None
 ) -> FormerLog | None:
-    """Return the former log, or None if there is none.
+    """Return the log that the replica moved aside when it rejoined, or None if there is none.
 
     Raises:
         OSError, StoreError: The files cannot be read.
@@ -39,6 +49,7 @@ def open_former_log(
     kept_index = min([joining.former.kept_index, *further])
     directory = aside_directory(data_directory, joining.former.stamp) / "log"
     try:
-        return FormerLog(RawRecords(fs, directory, record_bytes_max), kept_index)
+        files = RawRecords(fs, directory, StoreConfig().record_bytes_max)
     except FileNotFoundError:
         return None
+    return FormerLog(files, kept_index, origin)

@@ -61,12 +61,9 @@ class Repairer:
         *,
         retained_offset: Callable[[], int],
         remove_head: Callable[[RecordId], Awaitable[None]],
-        former_log: Callable[[GroupOrigin | None, int], FormerLog | None],
+        former_log: Callable[[GroupOrigin | None], FormerLog | None],
     ) -> None:
-        """`remove_head` deletes the oldest segment's records before a given one.
-
-        `former_log` takes the last two arguments of `open_former_log`.
-        """
+        """`remove_head` deletes the oldest segment's records before a given one."""
         self._remove_head = remove_head
         self._log = log
         self._raft = raft
@@ -78,7 +75,7 @@ class Repairer:
             raft,
             log.raw_records,
             self._standing,
-            lambda: former_log(raft.identity.origin, log.raw_records().record_bytes_max),
+            lambda: former_log(raft.identity.origin),
         )
         self._pending: dict[int, _Pending] = {}  # by physical offset
         self._reported = asyncio.Event()

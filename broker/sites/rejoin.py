@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
@@ -31,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 _TIMEOUT_S: Final = 3.0
 _RETRY_S: Final = 0.5
-_ROUNDS_PER_WARNING: Final = 20
+_QUICK_ROUNDS: Final = 10
 
 
 async def export_lost(
@@ -102,9 +103,14 @@ def warn_of_missing_export() -> None:
 
 
 async def readmission(
-    config: BrokerConfig, superseded: Superseded, client: RemotingClient
+    config: BrokerConfig,
+    superseded: Superseded,
+    client: RemotingClient,
+    serve_repairs: Callable[[], Awaitable[None]],
 ) -> Joining:
     """Wait until the new leader has admitted this replica again, and return its new identity.
+
+    If that takes long, `serve_repairs` runs between the attempts.
 
     Raises:
         ReplicaRemovedError: The replica was removed from its broker group meanwhile.
@@ -146,9 +152,9 @@ async def readmission(
                 return Joining(own.id, configuration.next_incarnation - 1, configuration)
             reason = response.remark or reason
         rounds += 1
-        if rounds % _ROUNDS_PER_WARNING == 0:
+        if rounds % _QUICK_ROUNDS == 0:
             logger.warning("cannot rejoin after a forced switch yet: reason=%s", reason)
-        await asyncio.sleep(_RETRY_S)
+        await (asyncio.sleep(_RETRY_S) if rounds < _QUICK_ROUNDS else serve_repairs())
 
 
 async def _addresses(

@@ -219,6 +219,7 @@ class Identity(NamedTuple):
         last_term: The term of its last log entry; 0 if not reported.
         to_directory_id: The directory ID that it has met for the receiver; empty if none.
         met: The incarnation and directory ID of each peer that it has met. Never sent as a whole.
+        is_superseded: Whether it only offers repairs from a log of a former generation.
     """
 
     replica_id: str
@@ -233,6 +234,7 @@ class Identity(NamedTuple):
     last_term: int = 0
     to_directory_id: str = ""
     met: Mapping[str, tuple[int, str]] = {}
+    is_superseded: bool = False
 
 
 class PeerEndpoint(NamedTuple):

@@ -570,7 +570,8 @@ class Membership:
             if guest.incarnation >= self.current.next_incarnation and name != peer.replica_id
         }
         is_later = peer.incarnation >= self.current.next_incarnation and peer.raft_address
-        if not is_later or len(self._unconfigured_peers) >= MEMBERS_MAX:
+        # The incarnation of a superseded replica may be of a lost change, and be assigned again.
+        if not is_later or peer.is_superseded or len(self._unconfigured_peers) >= MEMBERS_MAX:
             raise PeerRefusedError(
                 f"unknown replica {peer.replica_id!r} (incarnation "
                 f"{peer.incarnation}): not in this replica's Raft configuration"
@@ -664,6 +665,11 @@ def stored_supersession(data: bytes) -> Superseded | None:
         return None
     origin = stored.origin or GroupOrigin()
     return Superseded(stored.incarnation, stored_configuration(data), origin, stored.successor)
+
+
+def without_supersession(data: bytes) -> bytes:
+    """Return the content of a members file as it was before its owner learned of the switch."""
+    return _encode(replace(_decode(data), successor=None))
 
 
 def pending_indexes(data: bytes) -> list[int]:

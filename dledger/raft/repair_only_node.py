@@ -1,12 +1,12 @@
-"""A replica whose log cannot be opened: it connects to its peers only to exchange repairs."""
+"""A replica whose log is damaged or superseded: it connects to its peers only for repairs."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any, cast
 
-from dledger.errors import DLedgerError, PeerRefusedError, ReplicaSupersededError
-from dledger.group_origin import GroupOrigin
+from dledger.errors import DLedgerError, PeerRefusedError, ReplicaSupersededError, ReplicationError
+from dledger.group_origin import GroupOrigin, LogPosition
 from dledger.raft.interfaces import Identity, LogStorage, RaftTransport
 from dledger.raft.member_configuration import Configuration
 from dledger.raft.membership import Membership
@@ -119,3 +119,29 @@ class RepairOnlyNode:
 
     def on_peer_down(self, peer_id: str, *, reset: bool) -> None:
         """Do nothing: requests are repeated until a peer responds."""
+
+
+class SupersededNode(RepairOnlyNode):
+    """A `RepairOnlyNode` that connects to the generation which has superseded its log.
+
+    Build it from `without_supersession`, and call `on_origin` before `start`.
+    """
+
+    @property
+    def identity(self) -> Identity:
+        """This replica's identity."""
+        return super().identity._replace(is_superseded=True)
+
+    def admit(self, peer: Identity) -> None:
+        """Check whether a peer may connect, but never tell it to stop.
+
+        The stored members may include changes that the forced switch has dropped.
+        """
+        try:
+            super().admit(peer)
+        except ReplicationError as error:
+            raise PeerRefusedError(f"{self.identity.replica_id} has yet to rejoin") from error
+
+    def on_origin(self, origin: GroupOrigin) -> None:
+        """Enter a later generation, in memory only, as a replica with an empty log would."""
+        self._membership.follow(origin, LogPosition(0, 0, 0))

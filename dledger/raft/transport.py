@@ -81,6 +81,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
     origin: GroupOrigin | None = None
     last_term: int = 0
     to_directory: Annotated[str, msgspec.Meta(max_length=DIRECTORY_ID_CHARS_MAX)] = ""
+    is_superseded: bool = False
 
     def encode(self) -> bytes:
         """Return the encoded hello with its length prefix."""
@@ -101,6 +102,7 @@ class Hello(msgspec.Struct, frozen=True, kw_only=True):
             self.to_incarnation,
             self.last_term,
             self.to_directory,
+            is_superseded=self.is_superseded,
         )
 
     def check(self, cluster: str, group: str, receiver: str) -> None:
@@ -399,6 +401,7 @@ class TcpTransport:
             origin=own.origin,
             last_term=own.last_term,
             to_directory=met_directory if met_incarnation == incarnation else "",
+            is_superseded=own.is_superseded,
         )
         return hello.encode()
 

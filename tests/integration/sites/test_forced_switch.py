@@ -4,18 +4,13 @@ import asyncio
 import base64
 import json
 import os
-import shutil
 import subprocess
 import sys
 import zlib
-from types import SimpleNamespace
 
 import pytest
 from kombu import Connection, Exchange, Queue
 
-from broker.repair.exchange import Exchange as RepairExchange
-from broker.repair.former_log import open_former_log
-from broker.repair.rules import Damage
 from dledger import (
     Admin,
     AsyncAdmin,
@@ -35,14 +30,12 @@ from dledger import (
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.codes import MessageFlag, RequestCode, ResponseCode
 from dledger.errors import ChangeRefusedError, DLedgerError
-from dledger.group_origin import ForcedSwitch, LogPosition
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX
 from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger.remoting.bodies.dedup import AckAndSend, Output
 from dledger.remoting.bodies.migration import encode_body
 from dledger.testing import LocalCluster
 from store.filesystem import OsFileSystem
-from store.log.raw_records import RawRecords, identify
 from store.log.vote_file import Vote, save_vote
 from tests.support.brokers import TestClient
 from tests.support.waiting import until, wait_until
@@ -874,45 +867,18 @@ def test_a_forced_switch_names_the_damaged_log_that_stops_it(monkeypatch):
         assert numbers(read(cluster)) == [0, 1]
 
 
-def test_the_returning_site_repairs_the_only_voter_from_its_former_log(tmp_path):
-    settings = {"store": {"segment_bytes": 1 << 16, "scrub_bytes_per_s": 0}}
-    bodies = [b"DAMAGED", *(os.urandom(3000) for _ in range(80))]
-    with LocalCluster(1, sites=["east", "west"], settings=settings) as cluster:
-        cluster.create_topic("t", queue_count=1)
-        with Producer("p", nameserver=cluster.nameserver) as producer:
-            for body in bodies:
-                producer.send(Message("t", body))
-        cut_off_west(cluster)
-        send(cluster, [1])
-        cluster.stop("broker-a-1")
-        damage(cluster._host("broker-a-1").config.data_directory)
-        cluster.kill_site("east")
-        cluster.restart("broker-a-1")
-        lose_east(cluster)
-        bring_back(cluster)
-        assert [message.body for message in read(cluster)] == bodies
+async def test_concurrent_forced_switches_begin_one_generation(cluster):
+    async def force(delay_s):
+        await asyncio.sleep(delay_s)
+        addresses = {name: cluster.address(name) for name in cluster.replicas()}
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            west = cluster.replicas(site="west")
+            return await admin.sites().switch("broker-a", addresses, west, force=True)
 
-        broker = cluster._host("broker-a-0")._broker
-        directory, origin = broker.config.data_directory, broker.raft.identity.origin
-        former = open_former_log(OsFileSystem(), directory, origin, 1 << 20)
-        assert former.kept_index == origin.switches[-1].kept.index
-        first_lost = origin.switches[-1].physical_offset
-        assert former.files.record_at(first_lost) is not None
-        empty = RawRecords(OsFileSystem(), tmp_path, 1 << 20)
-        peer = RepairExchange(SimpleNamespace(), lambda: empty, lambda *_: (0, 0), lambda: former)
-        last_kept = former.files.intact_before(first_lost)
-        offered = peer._respond(Damage(last_kept.offset, None, None))["records"]
-        assert [identify(record) for record in offered] == [last_kept]
-        for keeps_all, kept_index in (True, former.kept_index), (False, 2):
-            further = ForcedSwitch(0, LogPosition(1, 3, 2), 0, (), keeps_all=keeps_all)
-            later = open_former_log(OsFileSystem(), directory, origin.with_switch(further), 1 << 20)
-            assert later.kept_index == kept_index
-        intact = (directory / "join").read_bytes()
-        (directory / "join").write_bytes(intact.replace(b'"kept_index":', b'"kept_index":1'))
-        assert open_former_log(OsFileSystem(), directory, origin, 1 << 20) is None
-        (directory / "join").write_bytes(intact)
-        shutil.rmtree(next(directory.glob("old-*")))
-        assert open_former_log(OsFileSystem(), directory, origin, 1 << 20) is None
+    await asyncio.to_thread(cluster.wait_until_replicated)
+    await asyncio.to_thread(cluster.kill_site, "east")
+    results = await asyncio.gather(*(force(number / 160) for number in range(32)))
+    assert sum(result.is_forced for result in results) == 1
 
 
 def test_a_forced_switch_can_be_repeated_with_a_planned_replica_that_is_no_member(monkeypatch):

@@ -27,6 +27,7 @@ from dledger.raft.member_configuration import (
     encode_entry,
 )
 from dledger.raft.membership import Membership
+from dledger.raft.repair_only_node import SupersededNode
 from tests.support.memory_log import MemoryLog
 from tests.support.one_replica import group_of
 
@@ -386,3 +387,21 @@ def test_peers_below_the_feature_level_are_rejected() -> None:
 def test_zero_sizes_and_durations_are_rejected(name: str) -> None:
     with pytest.raises(ConfigError, match=name):
         RaftConfig(**{name: 0})
+
+
+def test_the_lost_incarnation_of_a_superseded_replica_can_be_assigned_again() -> None:
+    found = membership(log_with(0, 1))
+    found.admit(Identity("c", 0, "directory-c", "h:3", is_superseded=True))
+    lost = Identity("b", THREE.next_incarnation, "lost", "h:2", is_superseded=True)
+    with pytest.raises(PeerRefusedError, match="unknown replica"):
+        found.admit(lost)
+    found.admit(lost._replace(directory_id="new", is_superseded=False))
+
+
+def test_a_superseded_replica_tells_no_peer_to_stop() -> None:
+    log = log_with(0, 1)
+    membership(log).install(THREE.without("c").with_index(4, 1))
+    settings = {"bootstrap": THREE, "configured": THREE, "transport": None, "level": 0}
+    node = SupersededNode(replica_id="a", members=log.members, **settings)
+    with pytest.raises(PeerRefusedError, match="has yet to rejoin"):
+        node.admit(Identity("c", 0, "directory-c"))
