@@ -150,6 +150,7 @@ class SyncSites:
         self._loop = loop
         self._inner = inner
 
+    generations = blocking(Sites.generations)
     states = blocking(Sites.states)
     switch = blocking(Sites.switch)
     trust_offsets = blocking(Sites.trust_offsets)

@@ -881,6 +881,14 @@ async def test_concurrent_forced_switches_begin_one_generation(cluster):
     assert sum(result.is_forced for result in results) == 1
 
 
+def test_the_generation_shows_the_time_of_a_forced_switch(cluster):
+    cluster.wait_until_replicated()
+    with Admin(nameserver=cluster.nameserver) as admin:
+        assert admin.sites().generations() == {"broker-a": (0, 0)}
+        kept_ms = lose_east(cluster).kept.time_ms or 0
+        wait_until(lambda: admin.sites().generations()["broker-a"][1] > kept_ms)
+
+
 def test_a_forced_switch_can_be_repeated_with_a_planned_replica_that_is_no_member(monkeypatch):
     monkeypatch.setattr("dledger.client.admin.sites._PATIENCE_S", 5.0)
     with LocalCluster(1, sites=["east", "west"]) as cluster:
