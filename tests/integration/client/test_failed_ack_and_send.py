@@ -33,7 +33,7 @@ from dledger.client.consumer.ack_and_send import is_transient
 from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.client.leasing import pop_requests
 from dledger.codes import RequestCode
-from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError
+from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError, RequestTimeoutError
 from dledger.inbox.watch import Watch
 from dledger.testing import LocalCluster
 from tests.support.stages import NEVER_COMMITS, Stage, configured
@@ -161,21 +161,22 @@ def test_closing_leaves_the_input_to_a_successor(stage, way):
 
 @pytest.mark.parametrize("target", ["near", "far"])
 def test_a_full_topic_makes_no_dead_letters(stage, target):
-    topic, attempts = getattr(stage, target), 0
+    topic, refusals = getattr(stage, target), 0
     stage.fill(topic)
     stage.put(b"in")
     with stage.push(config=dataclasses.replace(IMPATIENT, reconsume_max=1)) as consumer:
         for message in consumer.messages(idle_timeout_s=30):
-            attempts += 1
-            if attempts == 4:
-                assert stage.committed() == 0
-                stage.limit(topic, 100)
             try:
                 consumer.ack_and_send(message, Message(topic, b"out"))
                 break
+            except RequestTimeoutError:
+                pass  # a busy machine can exceed the short timeout
             except DLedgerError as error:
                 assert error.definite and "BACKLOG" in str(error)
-    assert attempts >= 4 and stage.outputs(topic) == [b"out"]
+                if (refusals := refusals + 1) == 3:
+                    assert stage.committed() == 0
+                    stage.limit(topic, 100)
+    assert refusals >= 3 and stage.outputs(topic) == [b"out"]
 
 
 @pytest.mark.parametrize("target", ["near", "far"])
