@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from broker.disk.join_marker import aside_directory, read_joining
-from dledger.group_origin import GroupOrigin
+from dledger.group_origin import GroupOrigin, LogPosition
 from store.filesystem import FileSystem
 from store.log.config import StoreConfig
 from store.log.raw_records import RawRecords, RecordId
@@ -29,6 +29,19 @@ class FormerLog(NamedTuple):
         # Only a leader of the new generation can have created an entry of a later term.
         kept = self.origin.kept
         return kept is not None and later.term > kept.term and self.kept_index <= kept.index
+
+
+def as_former_log(
+    files: RawRecords, position: LogPosition, origin: GroupOrigin | None
+) -> FormerLog | None:
+    """Return a replica's own log if it has no entry since the latest forced switch, or else None.
+
+    The replica has followed that switch, so only uncommitted entries of an earlier term can differ.
+    """
+    if origin is None or (kept := origin.kept) is None or position.term > kept.term:
+        return None
+    sure = kept.index if position.term == kept.term else position.commit_index
+    return FormerLog(files, min(sure, position.index), origin)
 
 
 def open_former_log(

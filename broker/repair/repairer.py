@@ -16,7 +16,7 @@ from typing import Final
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.snapshot_scheduler import Snapshotter
 from broker.repair.exchange import GIVE_UP_AFTER_S, RETRY_S, Exchange, Outcome, write_entries
-from broker.repair.former_log import FormerLog
+from broker.repair.former_log import FormerLog, as_former_log
 from broker.repair.rules import Damage, Offer, proven_entries
 from broker.replicated.feature_levels import Level
 from broker.runtime.background_reads import is_background_read
@@ -71,12 +71,8 @@ class Repairer:
         self._health = health
         self._on_fatal = on_fatal
         self._retained_offset = retained_offset
-        self._exchange = Exchange(
-            raft,
-            log.raw_records,
-            self._standing,
-            lambda: former_log(raft.identity.origin),
-        )
+        self._open_former_log = former_log
+        self._exchange = Exchange(raft, log.raw_records, self._standing, self._former_log)
         self._pending: dict[int, _Pending] = {}  # by physical offset
         self._reported = asyncio.Event()
         log.on_damage = self._on_failed_read
@@ -222,6 +218,11 @@ class Repairer:
     def _report_more(self, pending: _Pending, offset: int) -> None:
         error = pending.error
         self.report(CorruptRecordError(error.path, offset, error.reason), is_needed=False)
+
+    def _former_log(self) -> FormerLog | None:
+        raft, origin = self._raft, self._raft.identity.origin
+        moved_aside = self._open_former_log(origin)
+        return moved_aside or as_former_log(self._log.raw_records(), raft.position, origin)
 
     def _standing(self, damage: Damage, has_record: bool) -> tuple[int, int]:
         """Return this replica's commit index and `Offer.leader_term`."""

@@ -86,3 +86,20 @@ def test_a_waiting_replica_repairs_the_only_voter_at_its_start(ends_at_switch):
         bring_back(cluster)
         assert numbers(read(cluster)) == [0, 1, 2, 4]
         assert [line["body"] for line in exported(cluster)] == ["3"]
+
+
+def test_a_replica_without_lost_entries_proves_the_last_kept_one_to_the_only_voter():
+    with LocalCluster(1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, range(3))
+        cluster.wait_until_replicated()
+        lose_east(cluster)
+        send(cluster, [3])
+        west = cluster._host("broker-a-1")
+        switched_at = west._broker.raft.identity.origin.switches[-1].physical_offset
+        cluster.stop("broker-a-1")
+        files = RawRecords(OsFileSystem(), west.config.data_directory / "log", 1 << 20)
+        last_kept = files.intact_before(switched_at)
+        files.write(last_kept.offset, bytes(switched_at - last_kept.offset))
+        bring_back(cluster)
+        assert numbers(read(cluster)) == [0, 1, 2, 3]
