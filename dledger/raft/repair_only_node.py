@@ -127,6 +127,13 @@ class SupersededNode(RepairOnlyNode):
     Build it from `without_supersession`, and call `on_origin` before `start`.
     """
 
+    _is_started = False
+
+    async def start(self) -> None:
+        """Start the transport."""
+        await super().start()
+        self._is_started = True
+
     @property
     def identity(self) -> Identity:
         """This replica's identity."""
@@ -143,5 +150,10 @@ class SupersededNode(RepairOnlyNode):
             raise PeerRefusedError(f"{self.identity.replica_id} has yet to rejoin") from error
 
     def on_origin(self, origin: GroupOrigin) -> None:
-        """Enter a later generation, in memory only, as a replica with an empty log would."""
-        self._membership.follow(origin, LogPosition(0, 0, 0))
+        """Enter a later generation, in memory only, as a replica with an empty log would.
+
+        That closes all connections: it may have kept entries that the previous one has replaced.
+        """
+        if self._membership.follow(origin, LogPosition(0, 0, 0)) and self._is_started:
+            self._transport.set_peers({})
+            self._transport.set_peers(self._membership.endpoints())

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 
@@ -16,6 +18,7 @@ from dledger.errors import (
     ReplicaReplacedError,
     StoreError,
 )
+from dledger.group_origin import ForcedSwitch, GroupOrigin, LogPosition
 from dledger.raft.config import RaftConfig
 from dledger.raft.interfaces import Identity
 from dledger.raft.member_configuration import (
@@ -28,6 +31,7 @@ from dledger.raft.member_configuration import (
 )
 from dledger.raft.membership import Membership
 from dledger.raft.repair_only_node import SupersededNode
+from dledger.raft.transport import TcpTransport
 from tests.support.memory_log import MemoryLog
 from tests.support.one_replica import group_of
 
@@ -405,3 +409,20 @@ def test_a_superseded_replica_tells_no_peer_to_stop() -> None:
     node = SupersededNode(replica_id="a", members=log.members, **settings)
     with pytest.raises(PeerRefusedError, match="has yet to rejoin"):
         node.admit(Identity("c", 0, "directory-c"))
+
+
+async def test_a_superseded_replica_disconnects_when_it_learns_of_a_further_switch() -> None:
+    def switched_at(at_ms: int) -> GroupOrigin:
+        switch = ForcedSwitch(at_ms, LogPosition(1, 1, 1), 0, ("directory-a",))
+        return GroupOrigin(switches=(switch,))
+
+    log, transport = log_with(0, 1), Mock(TcpTransport)
+    membership(log)
+    settings = {"bootstrap": THREE, "configured": THREE, "transport": transport, "level": 0}
+    node = SupersededNode(replica_id="a", members=log.members, **settings)
+    node.on_origin(switched_at(1))
+    await node.start()
+    node.on_origin(switched_at(1))
+    transport.set_peers.assert_not_called()
+    node.on_origin(switched_at(2))
+    assert [list(call.args[0]) for call in transport.set_peers.call_args_list] == [[], ["b", "c"]]
