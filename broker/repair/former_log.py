@@ -26,9 +26,9 @@ class FormerLog(NamedTuple):
         """Return whether a peer that has a record also had the kept entries before it."""
         if self.files.holds(later):
             return True
-        # Only a leader of the new generation can have created an entry of a later term.
-        kept = self.origin.kept
-        return kept is not None and later.term > kept.term and self.kept_index <= kept.index
+        # Only a leader after a switch can have created an entry of a later term than that has kept.
+        ends = _kept_ends(self.origin)
+        return any(later.term > end.term and self.kept_index <= end.index for end in ends)
 
 
 def as_former_log(
@@ -36,12 +36,18 @@ def as_former_log(
 ) -> FormerLog | None:
     """Return a replica's own log if it has no entry since the latest forced switch, or else None.
 
-    The replica has followed that switch, so only uncommitted entries of an earlier term can differ.
+    The replica has followed the switches, so a log that ends in a kept term is a part of the kept
+    one. Otherwise its uncommitted entries can differ.
     """
-    if origin is None or (kept := origin.kept) is None or position.term > kept.term:
+    if origin is None or position.term > origin.kept_term:
         return None
-    sure = kept.index if position.term == kept.term else position.commit_index
+    end = next((it for it in reversed(_kept_ends(origin)) if it.term <= position.term), None)
+    sure = end.index if end and end.term == position.term else position.commit_index
     return FormerLog(files, min(sure, position.index), origin)
+
+
+def _kept_ends(origin: GroupOrigin) -> list[LogPosition]:
+    return [switch.kept for switch in origin.switches if not switch.keeps_all]
 
 
 def open_former_log(

@@ -24,6 +24,7 @@ from tests.integration.sites.test_forced_switch import (
     read,
     send,
 )
+from tests.support.waiting import wait_until
 
 
 def test_the_returning_site_repairs_the_only_voter_from_its_former_log(tmp_path):
@@ -88,18 +89,28 @@ def test_a_waiting_replica_repairs_the_only_voter_at_its_start(ends_at_switch):
         assert [line["body"] for line in exported(cluster)] == ["3"]
 
 
-def test_a_replica_without_lost_entries_proves_the_last_kept_one_to_the_only_voter():
-    with LocalCluster(1, sites=["east", "west"]) as cluster:
+@pytest.mark.parametrize("standby_sites", [["west"], ["west", "south"]], ids=len)
+def test_a_replica_without_lost_entries_proves_the_last_kept_one_to_the_only_voter(standby_sites):
+    with LocalCluster(1, sites=["east", *standby_sites]) as cluster:
+
+        def term_of(name):
+            return cluster._host(name)._broker.raft.position.term
+
         cluster.create_topic("t", queue_count=1)
         send(cluster, range(3))
         cluster.wait_until_replicated()
         lose_east(cluster)
+        if "south" in standby_sites:
+            wait_until(lambda: term_of("broker-a-2") == term_of("broker-a-1"))
+            cluster.kill_site("west")
+            cluster.switch_site("south", force=True)
         send(cluster, [3])
-        west = cluster._host("broker-a-1")
-        switched_at = west._broker.raft.identity.origin.switches[-1].physical_offset
-        cluster.stop("broker-a-1")
-        files = RawRecords(OsFileSystem(), west.config.data_directory / "log", 1 << 20)
+        voter = cluster._host(cluster.leader())
+        switched_at = voter._broker.raft.identity.origin.switches[0].physical_offset
+        voter.stop()
+        files = RawRecords(OsFileSystem(), voter.config.data_directory / "log", 1 << 20)
         last_kept = files.intact_before(switched_at)
         files.write(last_kept.offset, bytes(switched_at - last_kept.offset))
-        bring_back(cluster)
+        cluster.restart(voter.config.replica_id, "broker-a-0")
+        cluster.wait_until_serving()
         assert numbers(read(cluster)) == [0, 1, 2, 3]
