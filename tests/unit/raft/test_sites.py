@@ -171,6 +171,20 @@ def test_former_voters_that_follow_a_forced_switch_elect_nobody_among_themselves
     run_virtual(main())
 
 
+def test_the_time_without_a_leader_begins_again_at_a_forced_switch():
+    async def main():
+        group = await started()
+        for name in (*EAST, "r4", "r5"):
+            group.crash(name)
+        await asyncio.sleep(10)
+        assert group.nodes["r3"].leaderless_s > 9
+        force(group, "r3", WEST)
+        assert group.nodes["r3"].leaderless_s < 1
+        await group.stop()
+
+    run_virtual(main())
+
+
 def test_a_superseded_replica_stays_fenced_without_its_peers():
     async def main():
         group = await started()
