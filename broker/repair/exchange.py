@@ -42,7 +42,11 @@ class Outcome(Enum):
 
 
 class Exchange:
-    """One replica's side of the repair protocol. It has one request in flight at most."""
+    """One replica's side of the repair protocol. It has one request in flight at most.
+
+    Attributes:
+        offer_count: The number of its responses that had records.
+    """
 
     def __init__(
         self,
@@ -51,6 +55,7 @@ class Exchange:
         standing: Standing,
         former_log: Callable[[], FormerLog | None] = lambda: None,
     ) -> None:
+        self.offer_count = 0
         self._link = link
         self._open_records = open_records
         self._standing = standing
@@ -102,7 +107,9 @@ class Exchange:
         if message["type"] == "repair_request":
             # Without a response, the peer takes this replica for unreachable and asks again.
             with contextlib.suppress(OSError, StoreError):
-                self._link.send(peer_id, self._respond(damage))
+                response = self._respond(damage)
+                self.offer_count += bool(response["records"])
+                self._link.send(peer_id, response)
         elif damage == self._asked:
             self._responses[peer_id] = message
             self._responded.set()

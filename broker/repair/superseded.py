@@ -18,7 +18,8 @@ from dledger.raft.membership import Superseded, without_supersession
 from dledger.raft.repair_only_node import RepairOnlyNode, SupersededNode
 from store.log.commit_log import CommitLog
 
-_SERVE_S: Final = 3.0
+_SERVE_S: Final = 3.0  # longer than a peer waits before it repeats a request
+_PERIODS_MAX: Final = 40
 
 
 async def serve_repairs(
@@ -28,7 +29,8 @@ async def serve_repairs(
 ) -> None:
     """Offer the kept entries to the new generation for a few seconds, and then disconnect.
 
-    A leader admits no replica again while it is connected to it.
+    A leader admits no replica again while it is connected to it. The connections stay for longer
+    while a peer asks for records that this replica has: on a slow link, one can take that long.
     """
     assert log.members is not None
     node = make_node(without_supersession(log.members), SupersededNode)
@@ -39,10 +41,14 @@ async def serve_repairs(
         kept_index = first_lost_index(log, latest.switches) - 1
         return FormerLog(log.raw_records(), kept_index, latest.successor)
 
-    Exchange(node, lambda: None, lambda _damage, _has_record: (0, 0), former_log)
+    exchange = Exchange(node, lambda: None, lambda _damage, _has_record: (0, 0), former_log)
     try:
         with contextlib.suppress(OSError):  # the start after rejoining reports a port in use
             await node.start()
-        await asyncio.sleep(_SERVE_S)
+        for _ in range(_PERIODS_MAX):
+            count = exchange.offer_count
+            await asyncio.sleep(_SERVE_S)
+            if exchange.offer_count == count:
+                break
     finally:
         await node.stop()
