@@ -142,14 +142,9 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         return Generation(self.restored_ms, self.switched_ms, self.restore_id, self.directories)
 
     @property
-    def kept(self) -> LogPosition | None:
-        """The end of the log at the latest forced switch that chose new voters, or None."""
-        return next((it.kept for it in reversed(self.switches) if not it.keeps_all), None)
-
-    @property
     def kept_term(self) -> int:
-        """The term of `kept`, or -1."""
-        return -1 if (kept := self.kept) is None else kept.term
+        """The last term before the latest forced switch that chose new voters, or -1."""
+        return next((it.kept.term for it in reversed(self.switches) if not it.keeps_all), -1)
 
     def is_ahead_of(self, other: GroupOrigin) -> bool:
         """Return whether a replica of another origin has missed a switch, a restore or its time."""

@@ -5,6 +5,7 @@ Until the replica has copied the new leader's log, it may hold the only intact c
 
 from __future__ import annotations
 
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,8 +28,9 @@ class FormerLog(NamedTuple):
         if self.files.holds(later):
             return True
         # Only a leader after a switch can have created an entry of a later term than that has kept.
-        ends = _kept_ends(self.origin)
-        return any(later.term > end.term and self.kept_index <= end.index for end in ends)
+        # A further switch that kept less may have replaced the entries that this proves.
+        ends = takewhile(lambda end: self.kept_index <= end.index, _kept_ends(self.origin))
+        return any(later.term > end.term for end in ends)
 
 
 def as_former_log(
@@ -41,13 +43,14 @@ def as_former_log(
     """
     if origin is None or position.term > origin.kept_term:
         return None
-    end = next((it for it in reversed(_kept_ends(origin)) if it.term <= position.term), None)
+    end = next((it for it in _kept_ends(origin) if it.term <= position.term), None)
     sure = end.index if end and end.term == position.term else position.commit_index
     return FormerLog(files, min(sure, position.index), origin)
 
 
 def _kept_ends(origin: GroupOrigin) -> list[LogPosition]:
-    return [switch.kept for switch in origin.switches if not switch.keeps_all]
+    """Return the end of the log at each forced switch that chose new voters, newest first."""
+    return [switch.kept for switch in reversed(origin.switches) if not switch.keeps_all]
 
 
 def open_former_log(

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from broker.repair.exchange import Exchange as RepairExchange
-from broker.repair.former_log import open_former_log
+from broker.repair.former_log import FormerLog, open_former_log
 from broker.repair.rules import Damage
 from dledger import Message, Producer
-from dledger.group_origin import ForcedSwitch, LogPosition
+from dledger.group_origin import ForcedSwitch, GroupOrigin, LogPosition
 from dledger.testing import LocalCluster
 from store.filesystem import OsFileSystem
-from store.log.raw_records import RawRecords, identify
+from store.log.raw_records import RawRecords, RecordId, identify
 from tests.integration.sites.test_forced_switch import (
     bring_back,
     cut_off_west,
@@ -114,3 +114,14 @@ def test_a_replica_without_lost_entries_proves_the_last_kept_one_to_the_only_vot
         cluster.restart(voter.config.replica_id, "broker-a-0")
         cluster.wait_until_serving()
         assert numbers(read(cluster)) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("second_end", "is_proven"), [((4, 110, 105), True), ((3, 80, 80), False)])
+def test_a_switch_proves_no_entries_that_a_further_one_has_replaced(
+    second_end, is_proven, tmp_path
+):
+    ends = (3, 100, 70), second_end, (7, 120, 85)
+    switches = tuple(ForcedSwitch(0, LogPosition(*end), 0, ()) for end in ends)
+    files = RawRecords(OsFileSystem(), tmp_path, 1 << 20)
+    former = FormerLog(files, 90, GroupOrigin(switches=switches))
+    assert former.precedes(RecordId(offset=1000, index=101, term=4)) is is_proven
