@@ -201,6 +201,24 @@ def _is_derived_from(log: CommitLog, file: IdFile) -> bool:
         return False
 
 
+def open_state(
+    config: BrokerConfig,
+    boot_id: Callable[[], str] | None = None,
+    snapshots: Snapshots | None = None,
+) -> StateStore:
+    """Open a stopped replica's state without its log. Close it with `clean=False`.
+
+    Raises:
+        StoreError: The state cannot be opened.
+    """
+    return StateStore.open(
+        config.data_directory / "state",
+        map_bytes=config.store.map_bytes,
+        boot_id=boot_id,
+        restore=(snapshots or Snapshots(config.data_directory / "snapshots")).restore_into,
+    )
+
+
 def read_retained_offset(
     config: BrokerConfig, boot_id: Callable[[], str] | None, snapshots: Snapshots | None = None
 ) -> int:
@@ -209,12 +227,7 @@ def read_retained_offset(
     Raises:
         StoreError: The state cannot be opened.
     """
-    store = StateStore.open(
-        config.data_directory / "state",
-        map_bytes=config.store.map_bytes,
-        boot_id=boot_id,
-        restore=(snapshots or Snapshots(config.data_directory / "snapshots")).restore_into,
-    )
+    store = open_state(config, boot_id, snapshots)
     try:
         return store.retained_offset
     finally:

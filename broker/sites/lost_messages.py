@@ -16,10 +16,9 @@ import sys
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from broker.config import BrokerConfig, parse_levels
-from broker.interfaces import LogView
 from broker.messages.delays import DelayRules
 from broker.replicated.attached_commands import DecodedAttachedCommand, decode_attached
 from broker.replicated.command_types import CommandType
@@ -52,6 +51,23 @@ _STEP_BYTES: Final = 4 << 20
 _STEP_OUTPUTS: Final = 100
 
 
+class EntryReader(Protocol):
+    """The part of `LogView` that an export needs."""
+
+    @property
+    def first_index(self) -> int: ...  # noqa: D102
+
+    @property
+    def last_index(self) -> int: ...  # noqa: D102
+
+    @property
+    def offset_min(self) -> int: ...  # noqa: D102
+
+    def read_entries(  # noqa: D102
+        self, first: int, count_max: int, bytes_max: int
+    ) -> Sequence[LogEntry]: ...
+
+
 class LostMessage(NamedTuple):
     """A message that the new generation may lack.
 
@@ -68,7 +84,7 @@ class LostMessage(NamedTuple):
     dedup_id: str = ""
 
 
-def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
+def first_lost_index(log: EntryReader, switches: Iterable[ForcedSwitch]) -> int:
     """Return the first index of a log that is not sure to have survived some forced switches."""
     indexes = range(log.first_index, log.last_index + 1)
 
@@ -87,7 +103,7 @@ def first_lost_index(log: LogView, switches: Iterable[ForcedSwitch]) -> int:
 
 
 def _intact(
-    log: LogView, index: int, count_max: int, damaged: set[int]
+    log: EntryReader, index: int, count_max: int, damaged: set[int]
 ) -> Iterator[Sequence[LogEntry]]:
     """Yield the intact entries from an index on, in batches. Add the others to `damaged`."""
     count = count_max
@@ -113,7 +129,11 @@ class LostMessages:
     """
 
     def __init__(
-        self, log: LogView, store: StateStore, switches: list[ForcedSwitch], config: BrokerConfig
+        self,
+        log: EntryReader,
+        store: StateStore,
+        switches: list[ForcedSwitch],
+        config: BrokerConfig,
     ) -> None:
         """`store` may have any state from which the log can be replayed."""
         self._log = log

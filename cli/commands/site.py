@@ -198,7 +198,7 @@ def export(
     """Export the messages that a stopped replica has stored after a forced switch.
 
     You need this only if its broker group was restored from data without that switch. Otherwise
-    replicas export their lost messages by themselves.
+    replicas export their lost messages by themselves. Damaged log entries are left out.
     """
     from cli.cluster.plan_host import select_entry
     from cli.operations.site_export import export_since_switch
@@ -213,7 +213,7 @@ def export(
         print_line(f"messages exported to {done.directory}: {done.message_count}")
     if done.damaged_count:
         raise CommandError(
-            "the export lacks the messages of damaged log entries: export the other replicas too",
+            "the export lacks the messages of damaged log entries: export any other replicas too",
             ExitCode.UNKNOWN,
         )
 

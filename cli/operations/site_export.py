@@ -1,4 +1,4 @@
-"""The export of a stopped replica whose forced switch a restore has overruled.
+"""The export of a stopped replica whose forced switch a restore has overruled, or will overrule.
 
 A restored broker group knows nothing of the former one's switches, so this needs an operator.
 """
@@ -7,20 +7,26 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from broker.backup.files import moment_text
 from broker.config import BrokerConfig
-from broker.disk.stores import open_stores
+from broker.disk.stores import open_state, open_stores
 from broker.sites.export import export, export_directory
 from broker.sites.lost_messages import LostMessages
+from broker.sites.salvaged_log import SalvagedLog
 from cli.errors import CommandError, UsageError
 from dledger.clock import SystemClock
+from dledger.errors import CorruptRecordError
 from dledger.group_origin import ForcedSwitch, GroupOrigin
 from dledger.raft.membership import stored_identity
 from store.filesystem import OsFileSystem
+from store.log.commit_log import LOCK_NAME
+from store.log.members_file import load_members
+from store.state.lmdb_env import store_errors
 
 
 class Export(NamedTuple):
@@ -48,17 +54,37 @@ async def export_since_switch(config: BrokerConfig, since_ms: int) -> Export:
         raise UsageError(f"{data} holds no replica's data")
     clock = SystemClock()
     with ExitStack() as stack:
-        stores = open_stores(config, OsFileSystem(), clock)
-        stack.callback(stores.close, clean=False)
-        origin = stored_identity(members).origin if (members := stores.log.members) else None
-        switches = _switches_since(origin or GroupOrigin(), since_ms)
-        lost = LostMessages(stores.log, stores.store, switches, config)
+        try:
+            stores = open_stores(config, OsFileSystem(), clock)
+        except CorruptRecordError as error:
+            lost = stack.enter_context(_salvaged(config, since_ms, error))
+        else:
+            stack.callback(stores.close, clean=False)
+            switches = _switches_since(stores.log.members, since_ms)
+            lost = LostMessages(stores.log, stores.store, switches, config)
         directory = export_directory(data, now_ms := clock.wall_ms())
         return Export(directory, await export(lost, directory, now_ms), len(lost.damaged))
 
 
-def _switches_since(origin: GroupOrigin, since_ms: int) -> list[ForcedSwitch]:
+@contextmanager
+def _salvaged(
+    config: BrokerConfig, since_ms: int, damage: CorruptRecordError
+) -> Iterator[LostMessages]:
+    """Lock a log that cannot be opened, and yield a reader of its intact messages."""
+    fs, directory = OsFileSystem(), config.data_directory / "log"
+    with store_errors(directory), ExitStack() as stack:
+        stack.callback(fs.lock(directory / LOCK_NAME).release)
+        switches = _switches_since(load_members(fs, directory), since_ms)
+        first = min(switches, key=lambda switch: switch.physical_offset)
+        log = SalvagedLog(fs, directory, first, damage.physical_offset)
+        state = open_state(config)
+        stack.callback(state.close, clean=False)
+        yield LostMessages(log, state, switches, config)
+
+
+def _switches_since(members: bytes | None, since_ms: int) -> list[ForcedSwitch]:
     """Return the switches since a time, each cut to the entries that the former site surely had."""
+    origin = (stored_identity(members).origin if members else None) or GroupOrigin()
     known = [switch for switch in origin.switches if not switch.keeps_all]
     if found := [switch.committed_part() for switch in known if switch.at_ms >= since_ms]:
         return found
