@@ -167,7 +167,7 @@ async def collect_status(
         return status
     replicas = await _observe_all(remoting, _replica_groups(known, planned), clock)
     if site_plan is not None:
-        replicas += await _observe_unregistered(remoting, site_plan, replicas, clock)
+        replicas = await _with_standbys(remoting, site_plan, replicas, clock)
         sites = {each.address: each.site for each in site_plan.nameservers}
         status = replace(status, nameserver_sites=sites)
     status = replace(status, replicas=replicas)
@@ -290,10 +290,14 @@ def _replica_groups(
 
 
 async def _observe_all(
-    remoting: RemotingClient, groups_by_address: dict[str, str], clock: Clock
+    remoting: RemotingClient,
+    groups_by_address: dict[str, str],
+    clock: Clock,
+    silent: Sequence[Observation] = (),
 ) -> list[Observation]:
-    """Query the given replicas and any further members that they report."""
-    observed: dict[str, Observation] = {}
+    """Query the given replicas and any further members that they report, except `silent` ones."""
+    observed = {each.address: each for each in silent}
+    groups_by_address.update({each.address: each.group for each in silent})
     while missing := {a: group for a, group in groups_by_address.items() if a not in observed}:
         found = await asyncio.gather(*(_observe(remoting, g, a, clock) for a, g in missing.items()))
         for observation in found:
@@ -309,15 +313,20 @@ async def _observe_all(
     return [replace(each, site=sites.get((each.group, each.name), "")) for each in found]
 
 
-async def _observe_unregistered(
+async def _with_standbys(
     remoting: RemotingClient, plan: ClusterPlan, known: Sequence[Observation], clock: Clock
 ) -> list[Observation]:
-    """Query the broker groups that no nameserver knows, because only their standbys may be left."""
-    groups = {each.group for each in known}
+    """Query the broker groups of which only standbys may be left, and add those that have some.
+
+    No nameserver knows a standby, and one lists silent voters until their registrations expire.
+    """
+    groups = {each.group for each in known if each.is_responding}
     others = {it.address: it.broker_name for it in plan.replicas() if it.broker_name not in groups}
-    found = await _observe_all(remoting, others, clock)
+    silent = [each for each in known if each.group not in groups]
+    found = await _observe_all(remoting, others, clock, silent)
     running = {each.group for each in found if each.roles.standbys}
-    return [each for each in found if each.group in running]
+    added = {each.address: each for each in found if each.group in running}
+    return [*(each for each in known if each.address not in added), *added.values()]
 
 
 async def _observe(remoting: RemotingClient, group: str, address: str, clock: Clock) -> Observation:

@@ -194,6 +194,18 @@ def test_status_and_doctor_follow_the_standbys(
     wait_until(lambda: "broker-b: its standbys in west respond" in str(findings("warning")))
 
 
+def test_doctor_finds_the_standbys_while_the_nameserver_still_lists_the_silent_voters(
+    pairs: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A site that loses power or its network closes no connection."""
+    monkeypatch.chdir(tmp_path)
+    write_plan(pairs, tmp_path / "dledger.toml", {"west": pairs.nameserver})
+    pairs.pause("broker-a-0")
+    texts = [each["text"] for each in as_json("doctor", code=4)["findings"]]
+    assert any("broker-a: its standbys in west respond" in text for text in texts)
+    assert any(text.endswith("0 of 1 replicas answer, silent: broker-a-0") for text in texts), texts
+
+
 def test_a_rebuilt_replica_keeps_the_role_that_a_switch_gave_it(tmp_path: Path) -> None:
     with LocalCluster(1, sites=["east", "west"]) as cluster:
         plan = write_plan(cluster, tmp_path / "plan.toml", {"west": cluster.nameserver})
