@@ -18,7 +18,8 @@ from store.log.record import LogEntry, decode_records
 class SalvagedLog:
     """An `EntryReader` of the entries after a forced switch. Every method can raise `OSError`.
 
-    Damage at either end counts as one entry, because the true number is unknown.
+    Damage at either end counts as one entry, because the true number is unknown. So does an end
+    that no durable mark confirms.
     """
 
     def __init__(
@@ -35,7 +36,8 @@ class SalvagedLog:
             is_whole = self._offsets[0] == self.offset_min <= damaged_offset
             self.first_index = self._indexes[0] - (not is_whole)
         last_intact = self._indexes[-1] if self._indexes else switch.kept.index
-        lacks_end = max(DurableMark.peek(fs, directory) or 0, damaged_offset + 1) > end
+        synced = DurableMark.peek(fs, directory)
+        lacks_end = synced is None or max(synced, damaged_offset + 1) > end
         self.last_index = last_intact + lacks_end
 
     def read_entries(self, first: int, count_max: int, bytes_max: int) -> list[LogEntry]:

@@ -24,7 +24,7 @@ from dledger.errors import CorruptRecordError
 from dledger.group_origin import ForcedSwitch, GroupOrigin
 from dledger.raft.membership import stored_identity
 from store.filesystem import OsFileSystem
-from store.log.commit_log import LOCK_NAME
+from store.log.commit_log import LOCK_NAME, MarkLostError
 from store.log.members_file import load_members
 from store.state.lmdb_env import store_errors
 
@@ -57,7 +57,9 @@ async def export_since_switch(config: BrokerConfig, since_ms: int) -> Export:
         try:
             stores = open_stores(config, OsFileSystem(), clock)
         except CorruptRecordError as error:
-            lost = stack.enter_context(_salvaged(config, since_ms, error))
+            lost = stack.enter_context(_salvaged(config, since_ms, error.physical_offset))
+        except MarkLostError:
+            lost = stack.enter_context(_salvaged(config, since_ms, 0))
         else:
             stack.callback(stores.close, clean=False)
             switches = _switches_since(stores.log.members, since_ms)
@@ -67,16 +69,14 @@ async def export_since_switch(config: BrokerConfig, since_ms: int) -> Export:
 
 
 @contextmanager
-def _salvaged(
-    config: BrokerConfig, since_ms: int, damage: CorruptRecordError
-) -> Iterator[LostMessages]:
+def _salvaged(config: BrokerConfig, since_ms: int, damaged_offset: int) -> Iterator[LostMessages]:
     """Lock a log that cannot be opened, and yield a reader of its intact messages."""
     fs, directory = OsFileSystem(), config.data_directory / "log"
     with store_errors(directory), ExitStack() as stack:
         stack.callback(fs.lock(directory / LOCK_NAME).release)
         switches = _switches_since(load_members(fs, directory), since_ms)
         first = min(switches, key=lambda switch: switch.physical_offset)
-        log = SalvagedLog(fs, directory, first, damage.physical_offset)
+        log = SalvagedLog(fs, directory, first, damaged_offset)
         state = open_state(config)
         stack.callback(state.close, clean=False)
         yield LostMessages(log, state, switches, config)

@@ -68,6 +68,10 @@ from store.log.vote_file import Vote, load_vote, recover_vote, repair_vote, save
 logger = logging.getLogger(__name__)
 
 
+class MarkLostError(StoreError):
+    """A Raft member's log has lost its durable mark, so its end is unknown."""
+
+
 class LogHealth:
     """Classifier of disk errors: a resource shortage is transient, anything else is fatal."""
 
@@ -412,7 +416,7 @@ class CommitLog:
                 changed.
             DiskFullError: There is no space for the metadata files.
             DiskFailureError: The disk failed, or the directory is unusable.
-            StoreError: A Raft member's log has lost its durable mark, so its end is unknown.
+            MarkLostError: A Raft member's log has lost its durable mark, so its end is unknown.
 
         Durability: every entry in the returned log is synced.
 
@@ -437,7 +441,7 @@ class CommitLog:
                 stored = load_vote(fs, directory)
                 members = load_members(fs, directory)
                 if members is not None and mark.offset is None:
-                    raise StoreError(
+                    raise MarkLostError(
                         f"{directory} has lost durable.mark, so it may lack acknowledged messages: "
                         "this replica must be rebuilt, or see the runbook "
                         '"A majority is permanently lost" if no other replica can lead'

@@ -279,6 +279,23 @@ def test_a_log_that_cannot_be_opened_exports_its_intact_messages(tmp_path: Path,
         assert path.with_name("INCOMPLETE").exists() == (found != bodies) == (fault != "kept")
 
 
+def test_a_log_without_its_durable_mark_is_exported_as_incomplete(tmp_path: Path) -> None:
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        plan = write_plan(cluster, tmp_path / "plan.toml", {"west": cluster.nameserver})
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        cut_off_west(cluster)
+        lose_east(cluster)
+        send(cluster, [1, 2])
+        cluster.stop("broker-a-1")
+        (cluster._host("broker-a-1").config.data_directory / "log" / "durable.mark").unlink()
+
+        run_command("site", "export", "--cluster", plan, "broker-a-1", "--since", PAST, code=3)
+        [path] = cluster.exported_files("t")
+        assert [json.loads(line)["body"] for line in path.read_text().splitlines()] == ["1", "2"]
+        assert path.with_name("INCOMPLETE").exists()
+
+
 def test_the_list_of_consumer_groups_does_not_wait_for_the_standbys_once_per_group(
     pairs: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
