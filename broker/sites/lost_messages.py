@@ -6,7 +6,8 @@ new generation. Other retries and dead letters may have their originals in anoth
 If retention has deleted a lost original, a copy of it takes its place, as do the outputs of
 ack-and-send that still wait for another broker group.
 
-Damaged entries are left out: the new generation lacks them, so no peer can repair them.
+Damaged entries are left out: the new generation lacks them, so no peer can repair them. Intact
+copies of their messages take their place too.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from broker.replicated.transaction_table import (
     kept_message,
     transactions_before,
 )
+from broker.sites.damage_gaps import DamageGaps
 from broker.sites.waiting_outputs import WaitingOutputs
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger.errors import CorruptRecordError, DLedgerError
@@ -145,6 +147,7 @@ class LostMessages:
         self.damaged: set[int] = set()
         # Retention may have deleted lost entries, after moving the messages that had to stay.
         self._deleted = range(min(map(self._first_lost_offset, switches)), log.offset_min)
+        self._gaps = DamageGaps(max(self.first_index, log.first_index), self._deleted.start)
         self._moved: set[int] = set()
         self._first_read: dict[tuple[str, int], int] = {}  # queue offsets, by topic and queue ID
         self._prepared: dict[int, LostMessage] = {}  # by the queue offset of the half message
@@ -159,7 +162,7 @@ class LostMessages:
             yield from self._preserved_batches()
             yield from self._moved_batches()
         for entries in self._entries(self.first_index):
-            yield [lost for entry in entries for lost in self._in_entry(entry.body)]
+            yield [lost for entry in entries for lost in self._in_entry(entry)]
         if self._deleted:
             yield from self._output_batches()
         yield list(self._prepared.values())
@@ -178,7 +181,7 @@ class LostMessages:
         rows, start, end = self._rows, 0, self._deleted.stop
         while halves := transactions_before(rows, end, start=start, limit=_STEP_ENTRIES):
             copies = filter(None, (kept_message(rows, half_offset) for half_offset, _ in halves))
-            yield [lost for stored in copies for lost in self._if_deleted(stored, 0)]
+            yield [lost for stored in copies for lost in self._if_missing(stored, 0)]
             start = halves[-1][0] + 1
 
     def _moved_batches(self) -> Iterator[list[LostMessage]]:
@@ -221,7 +224,9 @@ class LostMessages:
         )
         return 0 if schedule is None else schedule.deliver_ms
 
-    def _in_entry(self, body: Buffer) -> Iterator[LostMessage]:
+    def _in_entry(self, entry: LogEntry) -> Iterator[LostMessage]:
+        self._gaps.record_entry(entry)
+        body = entry.body
         match body[0]:
             case CommandType.MESSAGES:
                 yield from self._stored(body, {})
@@ -232,12 +237,16 @@ class LostMessages:
                 self._end(map(attached_end_offset, attachments))
             case CommandType.END_HALF_MESSAGES:
                 self._end(half_offset for half_offset, _ in decode_entry(body).ends)
+            case CommandType.MOVE_MESSAGES if self.damaged:
+                for _, moved in decode_move(body):
+                    if stored_physical_offset(moved.stored) not in self._deleted:
+                        yield from self._if_missing(moved.stored, 0)
             case CommandType.MOVE_TIMERS:
                 for key, stored, _ in decode_timer_move(body):
-                    yield from self._if_deleted(stored, TIMER_KEY.unpack(key)[0])
+                    yield from self._if_missing(stored, TIMER_KEY.unpack(key)[0])
             case CommandType.PRESERVE_HALF_MESSAGES:
                 for _, half in decode_entry(body).messages:
-                    yield from self._if_deleted(half, 0)
+                    yield from self._if_missing(half, 0)
             case CommandType.DELIVER_TIMERS:
                 # The command does not say which of its messages belongs to which timer.
                 originals = (TIMER_KEY.unpack(key)[1] for key in timer_keys_of(body))
@@ -249,10 +258,12 @@ class LostMessages:
         if (ack := ack_of_copies(attached)) is None:
             return 0
         originals = list(offsets_of(ack.key.start, unpack_bits(ack.bits)))
-        first_read = self._first_read.get((ack.topic, ack.queue_id), math.inf)
+        queue = ack.topic, ack.queue_id
+        first_read = self._first_read.get(queue, math.inf)
         # A queue offset does not show whether an original that was not read is kept or deleted.
         may_be_deleted = self._deleted and any(offset < first_read for offset in originals)
-        return 0 if may_be_deleted else len(originals)
+        may_be_damaged = any(self._gaps.may_have_message(queue, offset) for offset in originals)
+        return 0 if may_be_deleted or may_be_damaged else len(originals)
 
     def _stored(self, body: Buffer, copies: dict[int, int]) -> Iterator[LostMessage]:
         """Yield the messages of a MESSAGES command, but not `copies`: counts by physical offset."""
@@ -267,14 +278,17 @@ class LostMessages:
                         if not lost.due_ms:
                             queue = lost.message.topic, lost.message.queue_id
                             self._first_read.setdefault(queue, lost.message.queue_offset)
+                            self._gaps.record_message(queue, lost.message.queue_offset)
                         yield lost
                 at += size
 
     def _is_missing(self, original: int) -> bool:
-        """Return whether a lost message was deleted, and no copy of it has been read so far."""
-        return original in self._deleted and original not in self._moved
+        """Return whether a lost message is deleted or damaged, and no copy has been read yet."""
+        return (
+            original in self._deleted or self._gaps.has_offset(original)
+        ) and original not in self._moved
 
-    def _if_deleted(self, stored: Buffer, due_ms: int) -> Iterator[LostMessage]:
+    def _if_missing(self, stored: Buffer, due_ms: int) -> Iterator[LostMessage]:
         original = stored_physical_offset(stored)
         if self._is_missing(original):
             self._moved.add(original)

@@ -18,6 +18,7 @@ from broker.disk.join_marker import Joining
 from broker.disk.stores import Stores
 from broker.sites.export import export, export_directory
 from broker.sites.lost_messages import LostMessages, first_lost_index
+from broker.sites.salvaged_log import SalvagingReader
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import CorruptRecordError, DLedgerError, ReplicaRemovedError
 from dledger.raft.membership import HOW_TO_REBUILD, Superseded
@@ -27,6 +28,7 @@ from dledger.remoting.bodies.routes import decode_cluster_info
 from dledger.remoting.bodies.sites import RejoinReplica, ReplicaState
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
+from store.state.lmdb_env import store_errors
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +50,8 @@ async def export_lost(
         return
     log = stores.log
     try:
-        lost = LostMessages(log, stores.store, superseded.switches, config)
+        with store_errors(config.data_directory):
+            lost = LostMessages(SalvagingReader(log), stores.store, superseded.switches, config)
         count = await export(lost, directory, now_ms)
     except CorruptRecordError:
         warn_of_missing_export()

@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from broker.backup.files import moment_text
 from broker.config import BrokerConfig
-from broker.disk.stores import open_state, open_stores
+from broker.disk.stores import StateAheadError, StateBehindError, open_state, open_stores
 from broker.sites.export import export, export_directory
 from broker.sites.lost_messages import LostMessages
-from broker.sites.salvaged_log import SalvagedLog
+from broker.sites.salvaged_log import SalvagedLog, SalvagingReader
 from cli.errors import CommandError, UsageError
 from dledger.clock import SystemClock
 from dledger.errors import CorruptRecordError
@@ -58,18 +58,20 @@ async def export_since_switch(config: BrokerConfig, since_ms: int) -> Export:
             stores = open_stores(config, OsFileSystem(), clock)
         except CorruptRecordError as error:
             lost = stack.enter_context(_salvaged(config, since_ms, error.physical_offset))
-        except MarkLostError:
-            lost = stack.enter_context(_salvaged(config, since_ms, 0))
+        except (MarkLostError, StateAheadError, StateBehindError):
+            lost = stack.enter_context(_salvaged(config, since_ms, None))
         else:
             stack.callback(stores.close, clean=False)
             switches = _switches_since(stores.log.members, since_ms)
-            lost = LostMessages(stores.log, stores.store, switches, config)
+            lost = LostMessages(SalvagingReader(stores.log), stores.store, switches, config)
         directory = export_directory(data, now_ms := clock.wall_ms())
         return Export(directory, await export(lost, directory, now_ms), len(lost.damaged))
 
 
 @contextmanager
-def _salvaged(config: BrokerConfig, since_ms: int, damaged_offset: int) -> Iterator[LostMessages]:
+def _salvaged(
+    config: BrokerConfig, since_ms: int, damaged_offset: int | None
+) -> Iterator[LostMessages]:
     """Lock a log that cannot be opened, and yield a reader of its intact messages."""
     fs, directory = OsFileSystem(), config.data_directory / "log"
     with store_errors(directory), ExitStack() as stack:

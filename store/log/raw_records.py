@@ -50,6 +50,10 @@ class RawRecords:
         """Return whether a segment begins at or before an offset."""
         return bool(self._bases) and self._bases[0] <= offset
 
+    def base_of(self, offset: int) -> int:
+        """Return the base of the segment that covers an offset."""
+        return self._bases[bisect_right(self._bases, offset) - 1]
+
     def next_base(self, offset: int) -> int | None:
         """Return the base of the first segment that begins after an offset, or None."""
         position = bisect_right(self._bases, offset)
@@ -83,7 +87,7 @@ class RawRecords:
         """Return the record that ends at an offset, or None if it is damaged or missing."""
         if not self.covers(offset - 1):
             return None
-        start = max(self._base_of(offset - 1), offset - self.record_bytes_max)
+        start = max(self.base_of(offset - 1), offset - self.record_bytes_max)
         data = self.read(start, offset - start)
         at = len(data)
         while (at := data.rfind(MAGIC_BYTES, 0, at)) >= 0:
@@ -123,7 +127,7 @@ class RawRecords:
         Durability: synced on return.
         """
         if self.covers(offset):
-            position = offset - self._base_of(offset)
+            position = offset - self.base_of(offset)
             if not position or self.read(offset, 1):
                 return
             if position + size_bytes <= max(_EXTENDED_BYTES_MIN, self._largest_bytes()):
@@ -149,7 +153,7 @@ class RawRecords:
 
     def remove_before(self, start: int) -> None:
         """Durably delete everything before a record. The log must be closed."""
-        fs, directory, base = self._fs, self._directory, self._base_of(start)
+        fs, directory, base = self._fs, self._directory, self.base_of(start)
         if base < start:
             with self._opened(start) as (file, _):
                 end = self.next_base(start) or base + fs.size(file)
@@ -181,13 +185,10 @@ class RawRecords:
                 sizes.append(self._fs.size(file))
         return max(sizes)
 
-    def _base_of(self, offset: int) -> int:
-        return self._bases[bisect_right(self._bases, offset) - 1]
-
     @contextlib.contextmanager
     def _opened(self, offset: int) -> Iterator[tuple[int, int]]:
         """Open the segment that covers an offset. Yield the file and the position in it."""
-        base = self._base_of(offset)
+        base = self.base_of(offset)
         file = self._fs.open(self._directory / segment_name(base))
         try:
             yield file, offset - base

@@ -1,10 +1,16 @@
 """The export of replicas whose lost entries are damaged."""
 
+import asyncio
 import json
 
+import pytest
+from kombu import Connection, Exchange, Queue
+
+from cli.operations.site_export import export_since_switch
 from dledger import Message, Producer, ProducerConfig
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.testing import LocalCluster
-from tests.integration.sites.test_forced_switch import bring_back, cut_off_west, lose_east
+from tests.integration.sites.test_forced_switch import bring_back, cut_off_west, lose_east, read
 from tests.support.waiting import wait_until
 
 COUNT = 40
@@ -22,7 +28,16 @@ def damage(directory, number):
                 file.write(b"=")
 
 
-def test_replicas_with_different_damage_export_every_message_between_them():
+def damage_index(directory):
+    """Damage the offsets in the oldest segment's index file. Opening the log does not read them."""
+    path = directory / "log" / f"{0:020d}.index"
+    data = bytearray(path.read_bytes())
+    data[-6] ^= 1
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize("has_indexes", [True, False])
+def test_replicas_with_different_damage_export_every_message_between_them(has_indexes):
     settings = {"store": {"segment_bytes": 1 << 18}}
     with LocalCluster(sites=["east", "west"], settings=settings) as cluster:
         cluster.create_topic("t", queue_count=1)
@@ -38,6 +53,8 @@ def test_replicas_with_different_damage_export_every_message_between_them():
         lose_east(cluster)
         for number, host in enumerate(hosts):
             damage(host.config.data_directory, number)
+            if not has_indexes:
+                damage_index(host.config.data_directory)
         bring_back(cluster)
         files = cluster.exported_files("t")
         assert len(files) == len(hosts)
@@ -45,3 +62,38 @@ def test_replicas_with_different_damage_export_every_message_between_them():
             found = [json.loads(line)["body"] for line in path.read_text().splitlines()]
             assert found == [body(number) for number in range(COUNT) if number != skipped]
             assert path.with_name("INCOMPLETE").exists()
+
+
+def test_intact_copies_stand_in_for_damaged_originals():
+    shop = Exchange("shop", "topic")
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        for topic in "t", "mail":
+            cluster.create_topic(topic, queue_count=1)
+        cut_off_west(cluster)
+        lose_east(cluster)
+        with Producer("p", nameserver=cluster.nameserver) as producer:
+            producer.send(Message("t", b"<reminder>"), delay=60)
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            Queue("mail", shop, "invoice")(connection).declare()
+            for count, task in enumerate(("<first>", "<second>", "<third>"), 1):
+                connection.Producer().publish(task, "invoice", exchange=shop)
+                wait_until(lambda count=count: len(read(cluster, "mail")) == count)
+        CLUSTER_CLIENTS.close()
+        cluster.advance(seconds=61)
+        wait_until(lambda: read(cluster))
+        cluster.stop("broker-a-1")
+        config = cluster._host("broker-a-1").config
+        segment = config.data_directory / "log" / f"{0:020d}"
+        with segment.open("r+b") as file:
+            data = file.read(1 << 20)
+            for text in b"<reminder>", b"<second>":
+                file.seek(data.index(text))
+                file.write(b"=")
+        done = asyncio.run(export_since_switch(config, 0))
+
+        def bodies(topic):
+            lines = (done.directory / f"{topic}.jsonl").read_text().splitlines()
+            return [json.loads(line)["body"].splitlines()[-1] for line in lines]
+
+        assert bodies("t") == ["<reminder>"]
+        assert (bodies("shop%exchange"), bodies("mail")) == (["<first>", "<third>"], ["<second>"])

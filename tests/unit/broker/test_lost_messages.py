@@ -36,7 +36,7 @@ from dledger.raft.membership import Superseded
 from dledger.remoting.bodies.dedup import Output, OutputSet
 from dledger.remoting.bodies.membership import GroupConfiguration
 from dledger.remoting.bodies.migration import encode_body
-from store.log.record import LogEntry
+from store.log.record import HEADER_BYTES, LogEntry
 from store.state.keys import UNIT
 from store.state.timer_rows import timer_key
 
@@ -49,7 +49,7 @@ CONFIG = SimpleNamespace(broker_name="broker-a", timers=TimersSection())
 class Log:
     def __init__(self, entries, first_index=1, offset_min=0):
         self._entries = [
-            LogEntry(index, term, body, b"")
+            LogEntry(index, term, body, bytes(HEADER_BYTES))
             for index, (term, body) in enumerate(entries, first_index)
         ]
         self.first_index, self.last_index = first_index, self._entries[-1].index
