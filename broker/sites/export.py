@@ -19,6 +19,8 @@ import logging
 import shutil
 import time
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -63,9 +65,7 @@ async def export(lost: LostMessages, directory: Path, now_ms: int) -> int:
     """
     loop, unfinished = asyncio.get_running_loop(), directory.with_name("exporting")
     count, report_at = 0, loop.time() + _PROGRESS_S
-    with store_errors(directory.parent):
-        shutil.rmtree(unfinished, ignore_errors=True)
-        make_folder(unfinished)
+    with store_errors(unfinished), _scratch_folder(unfinished):
         for batch in lost.batches():
             _append(unfinished, batch, now_ms)
             count += len(batch)
@@ -82,6 +82,17 @@ async def export(lost: LostMessages, directory: Path, now_ms: int) -> int:
         unfinished.rename(directory)
         sync_directory(directory.parent)
     return count
+
+
+@contextmanager
+def _scratch_folder(path: Path) -> Iterator[None]:
+    """Create an empty folder, and delete what is left of it, since others may share the disk."""
+    shutil.rmtree(path, ignore_errors=True)
+    make_folder(path)
+    try:
+        yield
+    finally:
+        shutil.rmtree(path, ignore_errors=True)
 
 
 def _append(directory: Path, batch: list[LostMessage], now_ms: int) -> None:

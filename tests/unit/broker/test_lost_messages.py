@@ -1,6 +1,7 @@
 """The part of a log that a forced switch has lost, and the messages in it."""
 
 import asyncio
+import errno
 import json
 from types import SimpleNamespace
 
@@ -29,7 +30,7 @@ from broker.replicated.timer_commands import deliver_prefix
 from broker.sites.export import export
 from broker.sites.lost_messages import LostMessage, LostMessages, first_lost_index
 from cli.streams.message_parser import MessageParser
-from dledger.errors import Corruption, CorruptRecordError
+from dledger.errors import Corruption, CorruptRecordError, DiskFullError
 from dledger.group_origin import ForcedSwitch, GroupOrigin, LogPosition
 from dledger.message import ReceivedMessage, encode_stored
 from dledger.raft.membership import Superseded
@@ -239,3 +240,14 @@ def test_topics_with_the_longest_names_get_files_of_their_own(tmp_path):
     )
     files = (tmp_path / "exported" / "failed").iterdir()
     assert sorted(json.loads(path.read_text())["topic"] for path in files) == topics
+
+
+def test_an_export_that_fills_the_disk_frees_it_again(tmp_path):
+    def batches():
+        yield [LostMessage(ReceivedMessage(topic="t", body=b""))]
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(DiskFullError) as caught:
+        asyncio.run(export(SimpleNamespace(batches=batches), tmp_path / "exported", 0))
+    assert not list(tmp_path.iterdir())
+    assert str(tmp_path / "exporting") in str(caught.value)
