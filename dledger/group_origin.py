@@ -142,9 +142,14 @@ class GroupOrigin(msgspec.Struct, frozen=True, rename="camel"):
         return Generation(self.restored_ms, self.switched_ms, self.restore_id, self.directories)
 
     @property
+    def kept_ends(self) -> list[LogPosition]:
+        """The end of the log at each forced switch that chose new voters, newest first."""
+        return [switch.kept for switch in reversed(self.switches) if not switch.keeps_all]
+
+    @property
     def kept_term(self) -> int:
         """The last term before the latest forced switch that chose new voters, or -1."""
-        return next((it.kept.term for it in reversed(self.switches) if not it.keeps_all), -1)
+        return next((end.term for end in self.kept_ends), -1)
 
     def is_ahead_of(self, other: GroupOrigin) -> bool:
         """Return whether a replica of another origin has missed a switch, a restore or its time."""

@@ -29,7 +29,7 @@ class FormerLog(NamedTuple):
             return True
         # Only a leader after a switch can have created an entry of a later term than that has kept.
         # A further switch that kept less may have replaced the entries that this proves.
-        ends = takewhile(lambda end: self.kept_index <= end.index, _kept_ends(self.origin))
+        ends = takewhile(lambda end: self.kept_index <= end.index, self.origin.kept_ends)
         return any(later.term > end.term for end in ends)
 
 
@@ -43,14 +43,9 @@ def as_former_log(
     """
     if origin is None or position.term > origin.kept_term:
         return None
-    end = next((it for it in _kept_ends(origin) if it.term <= position.term), None)
+    end = next((it for it in origin.kept_ends if it.term <= position.term), None)
     sure = end.index if end and end.term == position.term else position.commit_index
     return FormerLog(files, min(sure, position.index), origin)
-
-
-def _kept_ends(origin: GroupOrigin) -> list[LogPosition]:
-    """Return the end of the log at each forced switch that chose new voters, newest first."""
-    return [switch.kept for switch in reversed(origin.switches) if not switch.keeps_all]
 
 
 def open_former_log(
