@@ -68,7 +68,10 @@ CHECKS: Final[Mapping[str, Check]] = {
     ),
     Kind.STANDBY: Check(
         "a former leader has missed a forced switch",
-        f"a standby is disconnected, or more than {STANDBY_LAG_MAX_S} s behind",
+        (
+            f"a standby is disconnected, or more than {STANDBY_LAG_MAX_S} s behind; another "
+            "replica has missed a forced switch"
+        ),
     ),
     Kind.SITES: Check("", "the cluster would not survive the loss of a site"),
     Kind.DISK: Check(

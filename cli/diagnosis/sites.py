@@ -7,6 +7,7 @@ from typing import Final
 
 from cli.diagnosis.checks import STANDBY_LAG_MAX_S, Observation, best_informed
 from dledger.findings import Finding, Kind, Level
+from dledger.raft.membership import HOW_TO_REBUILD
 
 _FORCE_PAGE: Final = "docs/operations/sites.md#force-a-switch"
 
@@ -72,12 +73,9 @@ def site_findings(
 
 def _standbys(group: _Group) -> Iterator[Finding]:
     found = [
-        (
-            Level.PROBLEM,
-            f"{each.name} has missed a forced switch: what it acknowledges as leader is lost",
-        )
+        _missed_switch(each)
         for each in group.members
-        if each.serves and each.roles.switched_ms < group.roles.switched_ms
+        if each.table and each.roles.switched_ms < group.roles.switched_ms
     ]
     lags = group.roles.lags
     for name, lag in lags.items():
@@ -92,6 +90,13 @@ def _standbys(group: _Group) -> Iterator[Finding]:
         found.append((Level.GOOD, f"all standbys are connected; largest lag: {worst.amount}"))
     for level, text in found:
         yield Finding(kind=Kind.STANDBY, level=level, text=f"{group.name}: {text}")
+
+
+def _missed_switch(replica: Observation) -> tuple[Level, str]:
+    text = f"{replica.name} has missed a forced switch"
+    if replica.serves:
+        return Level.PROBLEM, f"{text}: what it acknowledges as leader is lost"
+    return Level.WARNING, f"{text}: if it does not rejoin by itself, {HOW_TO_REBUILD}"
 
 
 def _switches(groups: Sequence[_Group]) -> Iterator[Finding]:

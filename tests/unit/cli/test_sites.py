@@ -159,6 +159,17 @@ def test_lag_a_switch_and_a_former_leader_are_reported() -> None:
     assert "a1 has missed a forced switch" in warnings([former, current])
 
 
+def test_a_follower_that_has_missed_a_forced_switch_may_need_a_rebuild() -> None:
+    late = observed("a1", "b1 b2", raftSwitchedMs="0")[2]
+    leader = observed("b1", "a1", raftSwitchedMs="5")[0]
+    silent = Observation(group="g", address="a1", table=None)
+    found = site_findings([leader, late, silent], {}, [])
+    [finding] = [each for each in found if "missed a forced switch" in each.text]
+    assert finding.level is Level.WARNING
+    assert finding.text.startswith("g: b2 ")
+    assert "dledger replica rebuild" in finding.text
+
+
 def status_of(name: str, role: str | None = "follower", **more: object) -> ReplicaStatus:
     fields = {"address": name, "raft_address": name, "pid": None, "alive": role is not None}
     return ReplicaStatus(id=name, role=role, **fields, **more)
