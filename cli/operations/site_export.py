@@ -8,22 +8,22 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from broker.backup.files import moment_text
 from broker.config import BrokerConfig
 from broker.disk.stores import StateAheadError, StateBehindError, open_state, open_stores
+from broker.sites.bad_sectors import CheckingFileSystem, ZeroFillingFileSystem
 from broker.sites.export import export, export_directory
 from broker.sites.lost_messages import LostMessages
 from broker.sites.salvaged_log import SalvagedLog, SalvagingReader
 from cli.errors import CommandError, UsageError
 from dledger.clock import SystemClock
-from dledger.errors import CorruptRecordError
+from dledger.errors import CorruptRecordError, DiskFailureError
 from dledger.group_origin import ForcedSwitch, GroupOrigin
 from dledger.raft.membership import stored_identity
-from store.filesystem import OsFileSystem
 from store.log.commit_log import LOCK_NAME, MarkLostError
 from store.log.members_file import load_members
 from store.state.lmdb_env import store_errors
@@ -52,29 +52,39 @@ async def export_since_switch(config: BrokerConfig, since_ms: int) -> Export:
         raise UsageError(f"run this as the user who owns {data} and runs the servers")
     if not (data / "log").is_dir():
         raise UsageError(f"{data} holds no replica's data")
-    clock = SystemClock()
-    with ExitStack() as stack:
-        try:
-            stores = open_stores(config, OsFileSystem(), clock)
-        except CorruptRecordError as error:
-            lost = stack.enter_context(_salvaged(config, since_ms, error.physical_offset))
-        except (MarkLostError, StateAheadError, StateBehindError):
-            lost = stack.enter_context(_salvaged(config, since_ms, None))
-        else:
-            stack.callback(stores.close, clean=False)
-            switches = _switches_since(stores.log.members, since_ms)
-            lost = LostMessages(SalvagingReader(stores.log), stores.store, switches, config)
-        directory = export_directory(data, now_ms := clock.wall_ms())
+    try:
+        return await _export(config, _opened(config, since_ms))
+    except CorruptRecordError as error:
+        damaged_offset: int | None = error.physical_offset
+    except (DiskFailureError, MarkLostError, StateAheadError, StateBehindError):
+        damaged_offset = None
+    return await _export(config, _salvaged(config, since_ms, damaged_offset))
+
+
+async def _export(config: BrokerConfig, source: AbstractContextManager[LostMessages]) -> Export:
+    with store_errors(config.data_directory / "log"), source as lost:
+        directory = export_directory(config.data_directory, now_ms := SystemClock().wall_ms())
         return Export(directory, await export(lost, directory, now_ms), len(lost.damaged))
+
+
+@contextmanager
+def _opened(config: BrokerConfig, since_ms: int) -> Iterator[LostMessages]:
+    """Open the log and the state, and yield a reader of the messages."""
+    stores = open_stores(config, CheckingFileSystem(), SystemClock())
+    try:
+        switches = _switches_since(stores.log.members, since_ms)
+        yield LostMessages(SalvagingReader(stores.log), stores.store, switches, config)
+    finally:
+        stores.close(clean=False)
 
 
 @contextmanager
 def _salvaged(
     config: BrokerConfig, since_ms: int, damaged_offset: int | None
 ) -> Iterator[LostMessages]:
-    """Lock a log that cannot be opened, and yield a reader of its intact messages."""
-    fs, directory = OsFileSystem(), config.data_directory / "log"
-    with store_errors(directory), ExitStack() as stack:
+    """Lock a log that cannot be opened or read, and yield a reader of its intact messages."""
+    fs, directory = ZeroFillingFileSystem(), config.data_directory / "log"
+    with ExitStack() as stack:
         stack.callback(fs.lock(directory / LOCK_NAME).release)
         switches = _switches_since(load_members(fs, directory), since_ms)
         first = min(switches, key=lambda switch: switch.physical_offset)

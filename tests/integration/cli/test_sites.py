@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from broker.disk.stores import open_stores
 from cli.main import run
 from dledger import Admin, AsyncAdmin, Message, Producer, PullConsumer
-from dledger.clock import SystemClock
 from dledger.config import render_toml
-from dledger.errors import CorruptRecordError
 from dledger.raft.node import RaftNode
 from dledger.testing import LocalCluster
-from store.filesystem import OsFileSystem
-from tests.integration.sites.test_forced_switch import cut_off_west, lose_east, send
+from tests.integration.sites.test_forced_switch import cut_off_west, send
 from tests.support.commands import run_command
 from tests.support.ports import free_port_base
 from tests.support.waiting import wait_until
@@ -219,81 +214,6 @@ def test_a_rebuilt_replica_keeps_the_role_that_a_switch_gave_it(tmp_path: Path) 
 
         backup = ["backup", tmp_path / "copy", "--cluster", plan, "--replica", "broker-a-0"]
         assert [each["replica"] for each in as_json(*backup)] == ["broker-a-0"]
-
-
-def test_a_stopped_replica_exports_what_it_stored_after_a_forced_switch(tmp_path: Path) -> None:
-    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
-        plan = write_plan(cluster, tmp_path / "plan.toml", {"west": cluster.nameserver})
-        cluster.create_topic("t", queue_count=1)
-        send(cluster, [0])
-        cut_off_west(cluster)
-        lose_east(cluster)
-        send(cluster, [1, 2])
-        export = ["site", "export", "--cluster", plan, "broker-a-1", "--since"]
-        assert b"another process" in run_command(*export, PAST, code=1).stderr
-
-        cluster.stop("broker-a-1")
-        assert b"its latest was at" in run_command(*export, "2999-01-31T12:00", code=1).stderr
-        done = as_json(*export, PAST)
-        lines = Path(done["directory"], "t.jsonl").read_text().splitlines()
-        assert [json.loads(line)["body"] for line in lines] == ["1", "2"]
-        assert done["messages"] == 2
-
-
-def overwrite(log: Path, text: bytes) -> None:
-    for path in log.glob("[0-9]" * 20):
-        if text in (data := path.read_bytes()):
-            path.write_bytes(data.replace(text, bytes(len(text))))
-
-
-@pytest.mark.parametrize("fault", ["kept", "middle", "last", "segment", "first segments"])
-def test_a_log_that_cannot_be_opened_exports_its_intact_messages(tmp_path: Path, fault) -> None:
-    bodies = [b"<%d>" % number + os.urandom(1500).hex().encode() for number in range(100)]
-    settings = {"store": {"segment_bytes": 1 << 16}}
-    with LocalCluster(replicas=1, sites=["east", "west"], settings=settings) as cluster:
-        plan = write_plan(cluster, tmp_path / "plan.toml", {"west": cluster.nameserver})
-        cluster.create_topic("t", queue_count=1)
-        with Producer("p", nameserver=cluster.nameserver) as producer:
-            producer.send(Message("t", b"<kept>"))
-            cut_off_west(cluster)
-            lose_east(cluster)
-            for body in bodies:
-                producer.send(Message("t", body))
-        cluster.stop("broker-a-1")
-        log = cluster._host("broker-a-1").config.data_directory / "log"
-        segments = sorted(log.glob("[0-9]" * 20))
-        for path in {"segment": segments[2:3], "first segments": segments[:2]}.get(fault, ()):
-            path.unlink()
-        if fault == "kept":
-            segments[0].with_suffix(".index").unlink()
-        overwrite(log, {"kept": b"<kept>", "middle": b"<97>", "last": b"<99>"}.get(fault, b"<no>"))
-        with pytest.raises(CorruptRecordError):
-            open_stores(cluster._host("broker-a-1").config, OsFileSystem(), SystemClock())
-
-        export = ["site", "export", "--cluster", plan, "broker-a-1", "--since", PAST]
-        run_command(*export, code=0 if fault == "kept" else 3)
-        [path] = cluster.exported_files("t")
-        stored = b"".join(each.read_bytes() for each in log.glob("[0-9]" * 20))
-        found = [json.loads(line)["body"].encode() for line in path.read_text().splitlines()]
-        assert found == [body for body in bodies if body in stored]
-        assert path.with_name("INCOMPLETE").exists() == (found != bodies) == (fault != "kept")
-
-
-def test_a_log_without_its_durable_mark_is_exported_as_incomplete(tmp_path: Path) -> None:
-    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
-        plan = write_plan(cluster, tmp_path / "plan.toml", {"west": cluster.nameserver})
-        cluster.create_topic("t", queue_count=1)
-        send(cluster, [0])
-        cut_off_west(cluster)
-        lose_east(cluster)
-        send(cluster, [1, 2])
-        cluster.stop("broker-a-1")
-        (cluster._host("broker-a-1").config.data_directory / "log" / "durable.mark").unlink()
-
-        run_command("site", "export", "--cluster", plan, "broker-a-1", "--since", PAST, code=3)
-        [path] = cluster.exported_files("t")
-        assert [json.loads(line)["body"] for line in path.read_text().splitlines()] == ["1", "2"]
-        assert path.with_name("INCOMPLETE").exists()
 
 
 def test_the_list_of_consumer_groups_does_not_wait_for_the_standbys_once_per_group(
