@@ -83,10 +83,10 @@ class LiveChecksums:
         self._path = path
         self._sums_path = path.with_name(SUMS_FILE)
         self._sums_file: int | None = None
+        # Mapped after the first commit, so an unreadable sector raises no SIGBUS at startup.
         self._map: mmap.mmap | None = None
         self._file = open_file(path, os.O_RDONLY)
         try:
-            self._remap()
             if known is not None:
                 self.pages = PageChecksums(path, self._read, read_meta(path, self._read), known)
             elif self._sums_path.exists():

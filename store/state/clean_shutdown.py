@@ -17,6 +17,7 @@ Layout: UTF-8 text, one field a line, the last one a CRC-32 of all before it:
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import zlib
@@ -98,11 +99,13 @@ def decode_mark(data: bytes) -> CleanMark | None:
 
 
 def read_mark(path: Path) -> CleanMark | None:
-    """Read the clean-shutdown marker file, or return None if it is missing or damaged."""
+    """Read the clean-shutdown marker file. Return None if it is missing, damaged or unreadable."""
     try:
         with path.open("rb") as file:
             return decode_mark(file.read(_MARK_BYTES_MAX))
-    except FileNotFoundError:
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.EIO):
+            raise
         return None
 
 

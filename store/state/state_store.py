@@ -163,6 +163,7 @@ class StateStore:
             elif mark is None:
                 was_damaged = True
                 _discard(path, "it was found damaged, or its mark is unreadable", restore)
+                (path / MARK_FILE).unlink(missing_ok=True)  # a write to a bad sector must read it
             elif not mark.trusts(cache_id):
                 # The page cache was lost with unsynced commits in it. The file may mix pages of
                 # different transactions, which LMDB cannot detect.

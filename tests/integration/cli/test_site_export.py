@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import mmap
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -139,3 +142,29 @@ def test_an_unreadable_sector_costs_only_its_messages(
     assert bodies == [body for body in BODIES if body not in lost]
     assert not is_complete
     assert {each: each.read_bytes() for each in segments} == segments
+
+
+@pytest.mark.parametrize("name", ["data.mdb", "state.mark"])
+def test_an_unreadable_file_of_the_state_costs_no_message(
+    site: NewSite, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    site.stop()
+    path = site.config.data_directory / "state" / name
+    os.link(path, bad := path.with_name("bad"))  # so that no new file gets its inode
+
+    def failing(function: Any, error: Exception) -> Any:
+        def call(file: Any, *arguments: Any, **options: Any) -> Any:
+            with suppress(FileNotFoundError):
+                if file != -1 and os.path.samefile(file, bad):
+                    raise error
+            return function(file, *arguments, **options)
+
+        return call
+
+    for owner, function in ((os, "pread"), (os, "pwrite"), (Path, "open")):
+        error = OSError(errno.EIO, "Input/output error")
+        monkeypatch.setattr(owner, function, failing(getattr(owner, function), error))
+    monkeypatch.setattr(mmap, "mmap", failing(mmap.mmap, AssertionError("this would raise SIGBUS")))
+    asyncio.run(export_since_switch(site.config, 0))
+
+    assert site.exported() == (BODIES, True)
