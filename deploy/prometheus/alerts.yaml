@@ -65,7 +65,7 @@ groups:
           description: It gets no new messages. Check its process and the network between the sites.
 
       - alert: DledgerStandbyBehind
-        expr: dledger_standby_lag_seconds > 30 and dledger_standby_connected == 1
+        expr: dledger_standby_lag_seconds > 30 and max_over_time(dledger_standby_connected[2m]) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -73,7 +73,7 @@ groups:
           description: A forced switch to it would lose the messages of that time. Check its disk and the bandwidth between the sites.
 
       - alert: DledgerStandbyBacklog
-        expr: dledger_standby_lag_bytes > 2^30 < +Inf and dledger_standby_connected == 1
+        expr: dledger_standby_lag_bytes > 2^30 < +Inf and max_over_time(dledger_standby_connected[2m]) == 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -110,3 +110,30 @@ def test_prometheus_accepts_the_rules():
     rules = str(DEPLOY / "prometheus/alerts.yaml")
     done = subprocess.run(["promtool", "check", "rules", rules], capture_output=True, check=False)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
+@pytest.mark.parametrize(
+    ("connected", "alerts"),
+    [("1 1 1 0 " * 8, ["Behind", "Backlog"]), ("1 " + "0 " * 31, ["Disconnected"])],
+    ids=["unsteady", "disconnected"],
+)
+def test_a_standby_that_falls_behind_raises_an_alert(tmp_path, connected, alerts):
+    series = {"connected": connected, "lag_seconds": "0+15x31", "lag_bytes": "2e9+0x31"}
+    firing = [{"labels": f'{{alertname="DledgerStandby{it}"}}', "value": 1} for it in alerts]
+    expression = 'count by (alertname) (ALERTS{alertstate="firing"})'
+    case = {
+        "interval": "15s",
+        "input_series": [
+            {"series": f"dledger_standby_{name}", "values": values.strip()}
+            for name, values in series.items()
+        ],
+        "promql_expr_test": [{"expr": expression, "eval_time": "7m30s", "exp_samples": firing}],
+    }
+    rules = [str(DEPLOY / "prometheus/alerts.yaml")]
+    path = tmp_path / "test.yaml"
+    path.write_text(
+        json.dumps({"rule_files": rules, "evaluation_interval": "15s", "tests": [case]})
+    )
+    done = subprocess.run(["promtool", "test", "rules", path], capture_output=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
