@@ -372,7 +372,7 @@ class RaftNode(SnapshotHost):
         standbys = self._membership.current.standbys
         self._awaits_standby = bool(standbys) and replica_id not in standbys
         self._engine = engine_class(replica_id, self._membership, config, log, self, clock, random)
-        self._quorum_logger = QuorumLogger(self._engine)
+        self._quorum_logger = QuorumLogger(self._engine, replica_id)
         self.changes = MembershipChanges(self, self._engine, config, clock, self._wait)
         catch_up_index = 0 if snapshots is None else snapshots.catch_up_index
         self._engine.restore(machine.applied_index, catch_up_index)

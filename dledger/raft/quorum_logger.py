@@ -39,8 +39,9 @@ class MonitoredEngine(Protocol):
 class QuorumLogger:
     """A monitor that logs once when a broker group stays leaderless, and once on recovery."""
 
-    def __init__(self, engine: MonitoredEngine) -> None:
+    def __init__(self, engine: MonitoredEngine, replica_id: str) -> None:
         self._engine = engine
+        self._replica_id = replica_id
         self._since: float | None = None
         self._has_warned = False
 
@@ -49,9 +50,10 @@ class QuorumLogger:
         if self._engine.has_leader():
             if self._has_warned and self._since is not None:
                 leader, gone_s = self._engine.raft_leader_id(), now - self._since
-                logger.info(
-                    "the broker group has a majority again after %.1f s: leader=%s", gone_s, leader
-                )
+                what = "the broker group has a majority"
+                if self._replica_id in self._engine.configuration().standbys:
+                    what = "this standby hears from a leader"
+                logger.info("%s again after %.1f s: leader=%s", what, gone_s, leader)
             self._since, self._has_warned = None, False
         elif self._since is None:
             self._since = now
@@ -64,6 +66,15 @@ class QuorumLogger:
                     "this replica has no data, so it elects a leader only after every replica has "
                     "confirmed that the broker group is new; waits for %s",
                     " and ".join(unreached),
+                )
+                return
+            if self._replica_id in configuration.standbys:
+                logger.warning(
+                    "this standby has not heard from a leader for %.1f s; the voters may still "
+                    "serve, so check the network between the sites: voters=%d reachable=%d",
+                    now - self._since,
+                    len(configuration.voters),
+                    len(configuration.voters) - len(unreached),
                 )
                 return
             logger.warning(

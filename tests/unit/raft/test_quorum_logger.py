@@ -14,6 +14,7 @@ from tests.support.one_replica import group_of
 class Engine:
     leader: str | None = None
     entries = 1
+    members = group_of("a", "b", "c")
 
     def has_leader(self) -> bool:
         return self.leader is not None
@@ -25,7 +26,7 @@ class Engine:
         return self.entries > 0
 
     def configuration(self) -> Configuration:
-        return group_of("a", "b", "c")
+        return self.members
 
     def unreachable_voters(self, _configuration: Configuration) -> list[str]:
         return ["b", "c"]
@@ -33,7 +34,7 @@ class Engine:
 
 def test_quorum_loss_and_recovery_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     engine = Engine()
-    watch = QuorumLogger(engine)
+    watch = QuorumLogger(engine, "a")
     with caplog.at_level(logging.INFO):
         for now in (100.0, 100.0 + GRACE_PERIOD_S / 2):
             watch.check(now)
@@ -52,8 +53,22 @@ def test_quorum_loss_and_recovery_are_logged_once(caplog: pytest.LogCaptureFixtu
 def test_an_empty_replica_names_all_that_it_waits_for(caplog: pytest.LogCaptureFixture) -> None:
     engine = Engine()
     engine.entries = 0
-    watch = QuorumLogger(engine)
+    watch = QuorumLogger(engine, "a")
     watch.check(100.0)
     watch.check(100.0 + GRACE_PERIOD_S)
     [said] = caplog.messages
     assert "has no data" in said and "b and c" in said
+
+
+def test_a_standby_does_not_claim_that_the_voters_fail(caplog: pytest.LogCaptureFixture) -> None:
+    engine = Engine()
+    engine.members = engine.members.with_demoted("a")
+    watch = QuorumLogger(engine, "a")
+    with caplog.at_level(logging.INFO):
+        watch.check(100.0)
+        watch.check(100.0 + GRACE_PERIOD_S)
+        engine.leader = "b"
+        watch.check(100.0 + 2 * GRACE_PERIOD_S)
+    lost, back = caplog.messages
+    assert "voters=2 reachable=0" in lost and "again" in back
+    assert "majority" not in lost + back
