@@ -160,8 +160,10 @@ class SiteHandlers:
         member = raft.configuration.member(name)
         if member is None:
             raise NotFoundError(f"{name} was removed from {request.broker_name}")
-        # Another incarnation without a vote can be from an earlier attempt.
-        if member.incarnation != request.incarnation and member.is_voter:
+        # Another incarnation without a vote can be from an earlier attempt, which had this address.
+        is_newer = member.incarnation > request.incarnation
+        is_elsewhere = is_newer and member.address != request.address
+        if is_elsewhere or (member.incarnation != request.incarnation and member.is_voter):
             raise NotFoundError(f"another replica has taken the place of {name}")
         if name == context.config.replica_id or raft.peer_progress().get(name, {}).get("connected"):
             raise ChangeRefusedError(f"another replica is running as {name}")

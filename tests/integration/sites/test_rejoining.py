@@ -1,6 +1,7 @@
 """The return of a former voter whose requests are delayed, whose log is damaged, or that waits."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -12,6 +13,7 @@ from dledger.remoting.bodies.sites import RejoinReplica
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import cut_off_west, exported, lose_east, send
 from tests.support.brokers import TestClient
+from tests.support.ports import free_port_base
 from tests.support.waiting import wait_until
 
 
@@ -94,3 +96,16 @@ def test_the_former_data_is_to_be_kept_until_the_replica_has_caught_up(cluster, 
     cluster.restart("broker-a-0")
     wait_until(lambda: "rejoining after a forced switch" in caplog.text)
     assert "keep the former data until this replica has caught up" in caplog.text
+
+
+def test_a_former_voter_does_not_evict_its_replacement_on_another_host(cluster, caplog):
+    port = free_port_base()
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.remove_replica("broker-a", "broker-a-0")
+        addresses = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
+        replaced = admin.add_replica("broker-a", "broker-a-0", *addresses, standby=True)
+        with suppress(DLedgerError):  # it may learn of the switch only after its start
+            cluster.restart("broker-a-0")
+        wait_until(lambda: "another replica has taken the place" in caplog.text)
+        assert admin.replicas("broker-a").members == replaced.members
+    assert [line["body"] for line in exported(cluster)] == ["pay 100", "later"]
