@@ -276,6 +276,9 @@ def _expires(journal: Journal, group: Group, sent: Sent, passed_s: float) -> boo
     is_leased = group.kind == "simple" and journal.deliveries[group.name, sent.id]
     if is_leased and not journal.find(*_DELIVERING_ANEW, group=group.name, during=_since(sent)):
         return False  # the time to live limits only the wait for the first delivery
+    letter = sent.id, DEAD_LETTERS + group.name
+    if group.kind == "pull" and any((it.id, it.topic) == letter for it in journal.exported):
+        return True  # without a stored offset, a forced switch takes it back only to the kept end
     return not all(journal.values(sent.topic, "dead_letter_expired", sent.begin_s, passed_s))
 
 

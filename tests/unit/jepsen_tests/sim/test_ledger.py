@@ -579,3 +579,18 @@ def test_a_delivery_of_a_lost_message_does_not_count_for_its_new_copy(delivered_
     story.journal.lost_s["m"] = 3.0
     story.deliver(story.store("m", 0, 4.0), delivered_s)
     assert after_a_forced_switch(story) == broken
+
+
+@pytest.mark.parametrize(
+    ("kind", "exported", "broken"),
+    [
+        ("pull", [Exported("m", "%DLQ%g", b"x")], []),
+        ("pull", [], ["delivered"]),
+        ("push", [Exported("m", "%DLQ%g", b"x")], ["delivered"]),
+    ],
+)
+def test_only_an_export_may_have_a_pull_consumers_expired_message(kind, exported, broken):
+    story = Story(kind, policy={"ttl_s": 1.0, "dead_letter_expired": True})
+    story.send("m", offset=0).passed_s["g"] = 6.0
+    story.journal.exported += exported
+    assert after_a_forced_switch(story) == broken
