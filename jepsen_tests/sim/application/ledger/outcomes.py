@@ -259,12 +259,21 @@ def _outcome_of_copy(journal: Journal, group: Group, sent: Sent, copy: Copy) -> 
     if removal.cause == "retired" and copy is not journal.originals(sent)[-1]:
         return Outcome.DELETED  # it was moved, and the group is owed the new copy
     # The offset in a parent does not cover the lite topics that only other groups read.
-    if group.kind != "lite" and removal.offsets.get(group.name, -1) > copy.position.offset:
+    is_passed = removal.offsets.get(group.name, -1) > copy.position.offset
+    if group.kind != "lite" and is_passed and not _may_have_reappeared(journal, group, sent):
         return Outcome.OWED  # the group has skipped it, or waits for its retry
     must_wait = removal.cause == "retired" or is_kept(journal, sent, removal.at_s)
     if must_wait and _is_waited_for(journal, group, sent, removal):
         return Outcome.OWED
     return Outcome.DELETED
+
+
+def _may_have_reappeared(journal: Journal, group: Group, sent: Sent) -> bool:
+    """Return whether a pull consumer may have passed a message whose deletion a switch has lost."""
+    return group.kind == "pull" and any(
+        may_be_past_retention(journal, sent, min(each.end_s, journal.now()))
+        for each in journal.find("force-switch", during=_since(sent))
+    )
 
 
 def _expires(journal: Journal, group: Group, sent: Sent, passed_s: float) -> bool:

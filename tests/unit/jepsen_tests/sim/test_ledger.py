@@ -594,3 +594,13 @@ def test_only_an_export_may_have_a_pull_consumers_expired_message(kind, exported
     story.send("m", offset=0).passed_s["g"] = 6.0
     story.journal.exported += exported
     assert after_a_forced_switch(story) == broken
+
+
+@pytest.mark.parametrize(
+    ("kind", "retention_s", "broken"),
+    [("pull", 2.0, []), ("pull", 10.0, ["delivered"]), ("push", 2.0, ["delivered"])],
+)
+def test_a_pull_consumer_may_pass_what_the_old_site_has_deleted(kind, retention_s, broken):
+    story = Story(kind, policy={"retention_s": retention_s})
+    story.send("m", offset=0).removal = deleted(20.0, offsets={"g": 1})
+    assert after_a_forced_switch(story) == broken
