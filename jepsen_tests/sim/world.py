@@ -211,15 +211,18 @@ class World:
 
     def kill(self, host: Host) -> None:
         """Kill a host's process."""
-        if host.is_running:
-            host.app.close_files()
+        self._close_files(host)
         host.kill()
 
     def power_off(self, host: Host) -> None:
         """Cut a host's power."""
-        if host.is_running:
-            host.app.close_files()
+        self._close_files(host)
         host.power_off()
+
+    def _close_files(self, host: Host) -> None:
+        if host.is_running:
+            host.disk.crash_in = 0  # closing the state is a disk operation too
+            host.app.close_files()
 
     def restart_later(self, host: Host, delay_s: float) -> None:
         """Restart a host's process after a delay."""

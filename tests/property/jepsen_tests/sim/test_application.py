@@ -75,6 +75,10 @@ def test_seeds_with_damage_and_a_forced_switch():
     assert any({"bit-flip", "bit-rot"} & result.faults.keys() for result in results)
 
 
+def test_a_kill_does_not_reach_the_crash_point_of_a_switch():
+    assert not run_seed(Job(layer="application"), 900_531).violations
+
+
 def digests(seeds, hash_seed):
     program = (
         "import sys; from jepsen_tests.sim.explorer import Job, run_seed; "
