@@ -153,6 +153,7 @@ class Census:
             else:
                 copies = self._journal.copies[copy.id]
                 copies[:] = [each for each in copies if each is not copy]
+                self._journal.lost_copies_s[copy.position.topic, copy.id] = self._journal.now()
                 if not copies:
                     self._journal.lost_s[copy.id] = self._journal.now()
                 self._world.trace.note(self._broker_name, f"lost {copy.id} at {copy.position}")

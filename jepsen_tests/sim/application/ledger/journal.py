@@ -267,6 +267,7 @@ class Journal:
         short_disks: When each broker group was seen with disks that allow early deletion.
         exported: The messages of all exports.
         lost_s: When a forced switch last left a message without any copy.
+        lost_copies_s: When a forced switch last lost a copy, by topic and message.
         voided: How many deliveries forced switches have voided, by consumer group and message.
         trimmed_s: When a replica exported from a log in which retention had deleted lost entries.
         done: The steps that have taken effect, besides sends.
@@ -288,6 +289,7 @@ class Journal:
         self.lag_reports: list[LagReport] = []
         self.exported: list[Exported] = []
         self.lost_s: dict[str, float] = {}
+        self.lost_copies_s: dict[tuple[str, str], float] = {}
         self.voided: Counter[tuple[str, str]] = Counter()
         self.trimmed_s: list[float] = []
         self.done: list[Step] = []

@@ -97,6 +97,7 @@ def _may_be_finished(journal: Journal, first: Delivery, at_s: float) -> bool:
     return bool(
         (output is not None and output.begin_s <= at_s)
         or journal.copies_in(DEAD_LETTERS + name, sent.id)
+        or at_s < journal.lost_copies_s.get((DEAD_LETTERS + name, sent.id), 0.0)
         or journal.find(
             *MOVING_OFFSETS, group=name, during=(sent.begin_s, max(at_s, first.begin_s))
         )

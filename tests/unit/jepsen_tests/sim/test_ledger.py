@@ -604,3 +604,14 @@ def test_a_pull_consumer_may_pass_what_the_old_site_has_deleted(kind, retention_
     story = Story(kind, policy={"retention_s": retention_s})
     story.send("m", offset=0).removal = deleted(20.0, offsets={"g": 1})
     assert after_a_forced_switch(story) == broken
+
+
+@pytest.mark.parametrize(("second_s", "broken"), [(2.5, []), (3.5, ["delivery-order"])])
+def test_a_lost_dead_letter_finishes_its_message_only_until_the_switch(second_s, broken):
+    story = Story("ordered")
+    first = story.send("first", offset=0)
+    story.deliver(first, 2.0, processed_s=math.inf)
+    story.journal.lost_copies_s["%DLQ%g", "first"] = 3.0
+    story.deliver(story.send("second", offset=1), second_s)
+    story.deliver(first, 4.0)
+    assert story.broken == broken
