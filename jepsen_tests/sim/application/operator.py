@@ -262,6 +262,9 @@ class Operator:
                 cluster = self._scenario.cluster
                 if cluster.standbys and cluster.disk_bytes and "disk full" in str(error):
                     await self._run(steps.DeleteDeadLetters(at_s=step.at_s, number=step.number))
+                # A consumer whose outputs exceed the limit on ids keeps the topic's backlog full.
+                if cluster.ids_max and "[BACKLOG]" in str(error):
+                    await self._run(steps.RaiseIdLimit(at_s=step.at_s, number=step.number))
                 raise
 
         await self._repeat(replay_or_make_room)
