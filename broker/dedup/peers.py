@@ -13,8 +13,9 @@ other before the later one stores an id. From then on, the peers do not depend o
 that is down is never overlooked. Only `broker-group retire` and `forget` remove a peer.
 
 A restore cuts the logs at different points, so one of two peers may have forgotten the other. Each
-new leader therefore repeats steps 2 and 3: in the background until all have responded, and briefly
-before it stores its first id of the topic. A silent broker group stops sends only if it is a peer.
+new leader therefore repeats steps 2 and 3 in the background until all have responded. Until then,
+it also does so briefly before it stores its first id of the topic. A silent broker group stops
+sends only if it is a peer.
 
 A broker group that is fenced leaves its peers, and its ids are void (`broker.replicated.fence`).
 """
@@ -69,7 +70,7 @@ class TopicPeers(Service):
     def __init__(self, context: BrokerContext, others: OtherGroups) -> None:
         self._context = context
         self._others = others
-        self._joined_terms: dict[int, int] = {}  # by topic ID: the term of the latest `join`
+        self._joined_terms: dict[int, int] = {}  # by topic ID: the term of the latest announcement
 
     def is_alone(self, topics: Iterable[TopicConfig]) -> bool:
         """Return whether these topics have no peers, and need no `join`."""
@@ -177,7 +178,7 @@ class TopicPeers(Service):
         heard = await self._topics_to_announce()
         while heard and raft.is_serving and raft.term == term:
             try:
-                if await self._rejoin_round(heard):
+                if await self._rejoin_round(heard, term):
                     return
             except FATAL_ERRORS:
                 raise
@@ -195,7 +196,7 @@ class TopicPeers(Service):
                 await asyncio.sleep(0)
         return heard
 
-    async def _rejoin_round(self, heard: dict[int, set[str]]) -> bool:
+    async def _rejoin_round(self, heard: dict[int, set[str]], term: int) -> bool:
         """Make the announcements that `heard` lacks, and return whether all got a response."""
         store, silent = self._context.store, set[str]()
         names = await self._others.names()
@@ -208,6 +209,8 @@ class TopicPeers(Service):
                 missing = {*names, *known.names} - done - silent
                 done |= await self._rejoin(topic, missing, TIMEOUT_S)
                 silent |= missing - done
+                if done.issuperset((*names, *known.names)):
+                    self._joined_terms[topic_id] = term
             await asyncio.sleep(0)
         return not silent
 

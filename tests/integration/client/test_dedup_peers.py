@@ -148,6 +148,27 @@ def test_a_new_leader_stores_ids_while_a_broker_group_without_any_is_down(cluste
     assert send(cluster, "x", A).deduplicated and not send(cluster, "y", A).deduplicated
 
 
+def test_no_send_repeats_an_announcement_that_all_have_answered(cluster, monkeypatch):
+    """It would wait for the nameservers of a silent site, once for each topic."""
+    send(cluster, "x", A)
+    rejoin_all, rejoin, events = TopicPeers._rejoin_all, TopicPeers._rejoin, []
+
+    async def observed_all(self, term):
+        await rejoin_all(self, term)
+        events.append("all have answered")
+
+    async def observed(self, *arguments):
+        events.append("announced")
+        return await rejoin(self, *arguments)
+
+    monkeypatch.setattr(TopicPeers, "_rejoin_all", observed_all)
+    monkeypatch.setattr(TopicPeers, "_rejoin", observed)
+    restart(cluster, "broker-a")
+    wait_until(lambda: "all have answered" in events)
+    assert send(cluster, "x", A).deduplicated
+    assert events[-1] == "all have answered"
+
+
 def test_a_new_leader_announces_the_topics_of_a_request_concurrently(cluster, monkeypatch):
     stage = Stage(cluster)
     stage.put(b"1", b"2")
