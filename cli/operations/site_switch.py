@@ -11,6 +11,7 @@ from broker.cluster.plan import ClusterPlan
 from cli.errors import UsageError
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.sites import (
+    UNREACHED_LEADER_REMEDY,
     SwitchResult,
     choose_survivors,
     short_majority,
@@ -141,6 +142,11 @@ def describe_force(
     if is_followed and leader is not None:
         yield from _describe_leader(leader, active, states, supersede=supersede)
         return
+    if is_followed and states.keys() <= {*active}:
+        yield (
+            f"warning: {name} has just had a leader, which does not respond here. If it still "
+            f"leads, this switch fails: {UNREACHED_LEADER_REMEDY}"
+        )
     survivors = choose_survivors(own)
     if not survivors:
         yield f"warning: {name} cannot switch: {why_no_survivors(own)}"

@@ -15,6 +15,7 @@ from dledger.codes import EXT_GENERATIONS, EXT_NO_FORWARD, RequestCode, Response
 from dledger.errors import (
     BrokerResponseError,
     ChangeRefusedError,
+    ConnectFailedError,
     DLedgerError,
     InvalidParameterError,
     NotAdmittedError,
@@ -33,6 +34,10 @@ from dledger.remoting.bodies.sites import (
 from dledger.remoting.error_responses import response_error
 
 SWITCH_TIMEOUT_S: Final = 600.0
+UNREACHED_LEADER_REMEDY: Final = (
+    "switch from a host that reaches it, or else stop each voter or block its Raft port, and force "
+    "the switch"
+)
 _STATE_TIMEOUT_S: Final = 2.0
 _CHANGE_TIMEOUT_S: Final = 8.0
 _SUPERSEDE_TIMEOUT_S: Final = 60.0  # the leader searches every queue
@@ -190,6 +195,7 @@ class Sites:
                 `supersede_since_ms` is set without `force`.
             BrokerResponseError: The switch was refused.
             ChangeRefusedError: The disks are too short for a forced switch. Nothing has changed.
+            ConnectFailedError: These replicas follow a leader that this client cannot reach.
             RequestTimeoutError: The switch has not ended in time, or there is no leader.
         """
         if not active or not addresses.keys() >= {*active}:
@@ -333,8 +339,7 @@ class _Switch:
         if active != wanted and not self._is_forced:
             if not state.leader_address:
                 raise _StalledError(f"waiting for a leader of {self._name}")
-            request = SwitchSite(self._active)
-            await _call(self._session, state.leader_address, RequestCode.SWITCH_SITE, request)
+            await self._begin(state)
             return f"{self._name} is switching to {', '.join(self._active)}"
         voters = tuple(member.id for member in members if member.is_voter)
         # After a forced switch, a replica that has to copy the log again is not worth waiting for.
@@ -349,6 +354,18 @@ class _Switch:
                 has_superseded=self._superseded_ms is not None,
             )
         return f"the voters of {self._name} are {', '.join(voters)}"
+
+    async def _begin(self, state: ReplicaState) -> None:
+        """Ask the leader that a replica follows to begin a planned switch."""
+        request = SwitchSite(self._active)
+        try:
+            await _call(self._session, state.leader_address, RequestCode.SWITCH_SITE, request)
+        except NotAdmittedError:
+            raise
+        except ConnectFailedError as error:
+            raise ConnectFailedError(
+                f"{error}; that leader of {self._name} is still followed: {UNREACHED_LEADER_REMEDY}"
+            ) from error
 
     def _survivors(self, states: Mapping[str, ReplicaState]) -> list[ReplicaState]:
         survivors = choose_survivors(states.values())

@@ -4,13 +4,14 @@ import asyncio
 import json
 import random
 import threading
+from unittest import mock
 
 import pytest
 
-from dledger import Admin, Message, Producer, PushConsumer
+from dledger import Admin, AsyncAdmin, Message, Producer, PushConsumer
 from dledger.client.admin import sites
 from dledger.codes import EXT_LANGUAGE, RequestCode
-from dledger.errors import BrokerResponseError, RequestTimeoutError
+from dledger.errors import BrokerResponseError, ConnectFailedError, RequestTimeoutError
 from dledger.message import iter_stored
 from dledger.remoting.bodies.lists import decode_consumer_ids
 from dledger.testing import LocalCluster
@@ -209,3 +210,24 @@ def test_voters_that_flush_asynchronously_get_no_standby(monkeypatch):
         cluster.restart()
         cluster.wait_until_replicated(60)
         assert {*admin.sites().switch("broker-a", at, names).voters} == {*names}
+
+
+async def test_a_switch_names_the_remedy_if_only_the_standbys_reach_the_leader(cluster):
+    cluster.wait_until_replicated()
+    addresses = {name: cluster.address(name) for name in cluster.replicas()}
+    blocked = {addresses[name] for name in cluster.replicas(site="east")}
+    west = cluster.replicas(site="west")
+    async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+        remoting = admin._session.remoting
+        request = remoting.request
+
+        async def firewalled(address, *arguments, **options):
+            if address in blocked:
+                raise ConnectFailedError(f"cannot connect to {address}")
+            return await request(address, *arguments, **options)
+
+        with (
+            mock.patch.object(remoting, "request", firewalled),
+            pytest.raises(ConnectFailedError, match="block its Raft port"),
+        ):
+            await admin.sites().switch("broker-a", addresses, west, force=True, timeout_s=0)

@@ -300,3 +300,19 @@ def test_force_warns_of_a_former_leader_and_of_a_minority(last_leader: str) -> N
     for name, is_warned in (("w1", False), ("w2", True)):
         short[name] = msgspec.structs.replace(short[name], deletes_early=True)
         assert ("--allow-early-deletion" in str([*describe_force("g", short, short)])) == is_warned
+
+
+@pytest.mark.parametrize("leaderless_s", [0.1, 9.0])
+def test_force_warns_of_a_leader_that_only_the_standbys_reach(leaderless_s: float) -> None:
+    standby = ReplicaState(
+        broker_name="g",
+        replica_id="w1",
+        configuration=describe(group_of("e1").with_learner("w1", "w:1", "w:2", is_standby=True)),
+        origin=GroupOrigin(),
+        position=LogPosition(1, 5, 5),
+        is_serving=False,
+        leader_address="e:1",
+        leaderless_s=leaderless_s,
+    )
+    text = " ".join(describe_force("g", ["w1"], {"w1": standby}))
+    assert ("block its Raft port" in text) == (leaderless_s < 1)
