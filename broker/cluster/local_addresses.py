@@ -5,10 +5,11 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 
 from dledger.net.addresses import Address, numeric_address
-from dledger.net.dns import NAMES
+from dledger.net.dns import NAMES, THREADS_MAX
 
 ANY_HOST, ANY_HOST_6 = "0.0.0.0", "::"
 RESOLVE_TIMEOUT_S = 30.0
@@ -30,7 +31,10 @@ def own_hosts(hosts: Sequence[str]) -> list[str]:
     if same or len(similar) == 1:
         found.update(same or similar)
     if not found:
-        found = {name for name in names if any(map(_is_own, addresses_of(name)))}
+        # Each name of a lost site can take the resolver's whole timeout.
+        with ThreadPoolExecutor(THREADS_MAX) as pool:
+            resolved = zip(names, pool.map(addresses_of, names), strict=True)
+            found = {name for name, addresses in resolved if any(map(_is_own, addresses))}
     return [host for host in hosts if host in found]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -165,6 +166,22 @@ def test_the_local_host_is_found_by_address_or_name(monkeypatch: pytest.MonkeyPa
     assert own_hosts(["a.example.com", "b.example.com"]) == ["b.example.com"]
     monkeypatch.setattr("socket.getaddrinfo", lambda *_args, **_more: [])
     assert own_hosts(["b.one.example", "b.two.example"]) == []
+
+
+def test_the_names_of_a_lost_site_are_looked_up_concurrently(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each of these lookups lasts until the resolver's timeout."""
+    hosts = ["mq1.east.example", "mq2.east.example", "mq1.west.example"]
+    all_asked = threading.Barrier(len(hosts), timeout=5)
+
+    def resolve(host: str, *_args: object, **_more: object) -> list[tuple]:
+        all_asked.wait()
+        return [(2, 1, 6, "", ("127.0.0.1", 0))] if "west" in host else []
+
+    monkeypatch.setattr("socket.gethostname", lambda: "mq1")
+    monkeypatch.setattr("socket.getaddrinfo", resolve)
+    assert own_hosts(hosts) == ["mq1.west.example"]
 
 
 def test_listen_host_is_the_wildcard_unless_the_address_is_local(
