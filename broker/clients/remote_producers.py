@@ -7,6 +7,8 @@ PASS_TO_PRODUCER to the other replicas, and the replica with the connection rela
 
 from __future__ import annotations
 
+from itertools import takewhile
+
 from broker.access.permissions import SERVERS
 from broker.clients.heartbeats import ClientHandlers
 from broker.context import BrokerContext
@@ -21,6 +23,7 @@ from dledger.remoting.server import Connection
 
 RESPONSE_TIMEOUT_S = 3.0
 RELAY_TIMEOUT_S = RESPONSE_TIMEOUT_S + 0.5  # leaves the relaying replica time to report a timeout
+STANDBY_PAUSE_S = 10.0  # before standbys are asked again for a producer group that none had
 _OWN_FIELDS = "dl"  # prefix of dledger's internal fields, which are not relayed
 _NOT_THERE = (ResponseCode.QUERY_NOT_FOUND, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
 
@@ -34,6 +37,7 @@ class RemoteProducers:
         self._context = context
         self._clients = clients
         self._remoting = remoting
+        self._missed_s: dict[tuple[str, str], float] = {}  # by group and opener, oldest first
 
     @handles(Code.PASS_TO_PRODUCER, at=HandledBy.HERE, requires=[SERVERS])
     async def relay(self, connection: Connection, command: Command) -> None:
@@ -71,7 +75,17 @@ class RemoteProducers:
         if self._clients.send_check_back(group, code, ext, body, opener):
             return True
         header = PassToProducerHeader(code=code, group=group, opener=opener)
-        return await self._relay_through_replicas(header, ext, body) is not None
+        # Check-backs wait for each other, so those of an offline group must not all cross sites.
+        clock, missed_s, key = self._context.clock, self._missed_s, (group, opener)
+        expired_s = clock.monotonic() - STANDBY_PAUSE_S
+        for each in list(takewhile(lambda it: missed_s[it] <= expired_s, missed_s)):
+            del missed_s[each]
+        response = await self._relay_through_replicas(
+            header, ext, body, asks_standbys=key not in missed_s
+        )
+        if response is None:
+            missed_s.setdefault(key, clock.monotonic())
+        return response is not None
 
     async def reply(
         self, client_id: str, ext: dict[str, object], body: bytes, replier: tuple[str, str]
@@ -111,13 +125,20 @@ class RemoteProducers:
             authorizer.check_reply(header.replier, header.replier_host, target, topics)
 
     async def _relay_through_replicas(
-        self, header: PassToProducerHeader, ext: dict[str, object], body: bytes
+        self,
+        header: PassToProducerHeader,
+        ext: dict[str, object],
+        body: bytes,
+        *,
+        asks_standbys: bool = True,
     ) -> Command | None:
         fields = {**ext, **to_ext(header)}
         raft = self._context.raft
         # A standby is far away, and has only the producers that have yet to notice a switch.
         standbys, followers = raft.configuration.standbys, raft.peer_progress().items()
         for replica_id, progress in sorted(followers, key=lambda it: (it[0] in standbys, it[0])):
+            if replica_id in standbys and not asks_standbys:
+                break
             address = self._context.address_of(replica_id)
             if address is None or not progress["connected"]:
                 continue

@@ -34,6 +34,7 @@ KEPT = {
     "ack_and_send/forwarder.py:OutputForwarder": (LEADER_ONLY, None),
     "ack_and_send/rounds.py:CompletionRounds": ("requests in flight", None),
     "clients/crashes.py:CrashHandlers": (LEADER_ONLY, None),
+    "clients/remote_producers.py:RemoteProducers": ("recent requests", "_missed_s"),
     "dedup/admission.py:Admission": (LEADER_ONLY, None),
     "runtime/usage.py:Usage": (LEADER_ONLY, None),
     "runtime/usage_meters.py:Meter": (LEADER_ONLY, None),
