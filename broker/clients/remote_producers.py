@@ -7,6 +7,7 @@ PASS_TO_PRODUCER to the other replicas, and the replica with the connection rela
 
 from __future__ import annotations
 
+import asyncio
 from itertools import takewhile
 
 from broker.access.permissions import SERVERS
@@ -80,9 +81,10 @@ class RemoteProducers:
         expired_s = clock.monotonic() - STANDBY_PAUSE_S
         for each in list(takewhile(lambda it: missed_s[it] <= expired_s, missed_s)):
             del missed_s[each]
-        response = await self._relay_through_replicas(
-            header, ext, body, asks_standbys=key not in missed_s
-        )
+        addresses = self._followers(standbys=False)
+        if key not in missed_s:
+            addresses += self._followers(standbys=True)
+        response = await self._relay_through(addresses, header, ext, body)
         if response is None:
             missed_s.setdefault(key, clock.monotonic())
         return response is not None
@@ -116,7 +118,13 @@ class RemoteProducers:
         if target is not None:
             self._check_replier(target, header)
             return await target.request(header.code, ext, body, RESPONSE_TIMEOUT_S)
-        return await self._relay_through_replicas(header, ext, body)
+        response = await self._relay_through(self._followers(standbys=False), header, ext, body)
+        if response is not None:
+            return response
+        # One round trip between the sites. A producer that gets a reply twice ignores the second.
+        standbys = self._followers(standbys=True)
+        relays = (self._relay_through([address], header, ext, body) for address in standbys)
+        return next((each for each in await asyncio.gather(*relays) if each is not None), None)
 
     def _check_replier(self, target: Connection, header: PassToProducerHeader) -> None:
         authorizer = self._context.authorizer
@@ -124,24 +132,29 @@ class RemoteProducers:
             topics = self._context.store.topics
             authorizer.check_reply(header.replier, header.replier_host, target, topics)
 
-    async def _relay_through_replicas(
+    def _followers(self, *, standbys: bool) -> list[str]:
+        """Return the addresses of the connected standbys, or of the other connected followers.
+
+        A standby is far away, and has only the producers that have yet to notice a switch.
+        """
+        raft = self._context.raft
+        addresses = (
+            self._context.address_of(replica_id)
+            for replica_id, progress in sorted(raft.peer_progress().items())
+            if progress["connected"] and (replica_id in raft.configuration.standbys) == standbys
+        )
+        return [address for address in addresses if address is not None]
+
+    async def _relay_through(
         self,
+        addresses: list[str],
         header: PassToProducerHeader,
         ext: dict[str, object],
         body: bytes,
-        *,
-        asks_standbys: bool = True,
     ) -> Command | None:
+        """Try some replicas in turn, and return the response of the first that has the producer."""
         fields = {**ext, **to_ext(header)}
-        raft = self._context.raft
-        # A standby is far away, and has only the producers that have yet to notice a switch.
-        standbys, followers = raft.configuration.standbys, raft.peer_progress().items()
-        for replica_id, progress in sorted(followers, key=lambda it: (it[0] in standbys, it[0])):
-            if replica_id in standbys and not asks_standbys:
-                break
-            address = self._context.address_of(replica_id)
-            if address is None or not progress["connected"]:
-                continue
+        for address in addresses:
             try:
                 response = await self._remoting.request(
                     address, Code.PASS_TO_PRODUCER, fields, body, RELAY_TIMEOUT_S

@@ -1,5 +1,6 @@
-"""Tests of the check-backs that a leader passes to other replicas."""
+"""Tests of the check-backs and replies that a leader passes to other replicas."""
 
+import asyncio
 from types import SimpleNamespace
 
 from broker.clients.remote_producers import RemoteProducers
@@ -40,3 +41,27 @@ async def test_distant_standbys_are_not_asked_for_each_transaction_of_an_offline
     assert await check("other") and await check("other")
     now_s = 11.0
     assert await check("offline")
+
+
+async def test_a_reply_reaches_all_standbys_in_one_round_trip():
+    standbys, events = ["w1", "w2", "w3"], []
+
+    async def request(address, *_):
+        events.append(address)
+        await asyncio.sleep(0)
+        events.append("response")
+        code = ResponseCode.SUCCESS if address == "w2" else ResponseCode.QUERY_NOT_FOUND
+        return SimpleNamespace(code=code)
+
+    raft = SimpleNamespace(
+        configuration=SimpleNamespace(standbys=standbys),
+        peer_progress=lambda: {name: {"connected": True} for name in (*standbys, "z")},
+    )
+    producers = RemoteProducers(
+        SimpleNamespace(raft=raft, address_of=str),
+        SimpleNamespace(connection_of_producer=lambda _: None),
+        SimpleNamespace(request=request),
+    )
+    response = await producers.reply("client", {}, b"", ("", "host"))
+    assert response.code == ResponseCode.SUCCESS
+    assert events == ["z", "response", *standbys, *["response"] * 3]
