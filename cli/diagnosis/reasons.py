@@ -249,7 +249,9 @@ class Reasons:
         if missing := sorted({*backlogs.missing, *self._status.retries.missing}):
             text = "it was acknowledged or sent back; {names} did not respond"
             return unknown(text, names=", ".join(missing))
-        if message.store_timestamp_ms <= backlog.copies_deleted_ms:
+        stored_ms, deleted_ms = message.store_timestamp_ms, backlog.copies_deleted_ms
+        # A time in the future is from a wrong clock, so a copy can have an earlier one.
+        if stored_ms <= deleted_ms or (deleted_ms and stored_ms > self.now_ms):
             return unknown("it was acknowledged, or its retry or dead letter has been deleted")
         return found
 

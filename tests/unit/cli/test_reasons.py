@@ -219,6 +219,13 @@ def test_a_passed_message_is_explained_by_the_history(name):
     assert explain(passed(*history)).cause is cause
 
 
+def test_a_store_time_in_the_future_does_not_prove_that_no_copy_was_deleted():
+    future = message()
+    future.store_timestamp_ms = NOW + 1
+    assert explain(passed(CONSUMED, copies_deleted_ms=4), future).cause is Cause.UNKNOWN
+    assert explain(passed(CONSUMED), future).cause is Cause.ACKNOWLEDGED
+
+
 def test_an_acknowledgement_needs_proof_that_no_copy_exists():
     assert explain(passed(CONSUMED), unreadable="denied").cause is Cause.UNKNOWN
     assert explain(passed(CONSUMED, copies_deleted_ms=5)).cause is Cause.UNKNOWN
