@@ -212,17 +212,22 @@ def test_a_site_without_members_gets_no_vote_after_a_switch(voter: str) -> None:
     assert joins_as_standby("n1", current, planned) == (voter == "w1")
 
 
-def test_force_warns_that_it_does_not_fence_a_silent_site_if_there_is_a_leader() -> None:
-    leader = ReplicaState(
+def state_of(name: str, *, is_serving: bool, leaderless_s: float) -> ReplicaState:
+    """Return the state of the voter e1 or its standby w1."""
+    return ReplicaState(
         broker_name="g",
-        replica_id="e1",
+        replica_id=name,
         configuration=describe(group_of("e1").with_learner("w1", "w:1", "w:2", is_standby=True)),
         origin=GroupOrigin(),
         position=LogPosition(1, 5, 5),
-        is_serving=True,
+        is_serving=is_serving,
         leader_address="e:1",
-        leaderless_s=0.0,
+        leaderless_s=leaderless_s,
     )
+
+
+def test_force_warns_that_it_does_not_fence_a_silent_site_if_there_is_a_leader() -> None:
+    leader = state_of("e1", is_serving=True, leaderless_s=0.0)
     _, warning = describe_force("g", ["e1"], {"e1": leader})
     assert "no response from w1" in warning and "--supersede" in warning
     [line] = describe_force("g", ["e1"], {"e1": leader}, supersede=True)
@@ -304,15 +309,6 @@ def test_force_warns_of_a_former_leader_and_of_a_minority(last_leader: str) -> N
 
 @pytest.mark.parametrize("leaderless_s", [0.1, 9.0])
 def test_force_warns_of_a_leader_that_only_the_standbys_reach(leaderless_s: float) -> None:
-    standby = ReplicaState(
-        broker_name="g",
-        replica_id="w1",
-        configuration=describe(group_of("e1").with_learner("w1", "w:1", "w:2", is_standby=True)),
-        origin=GroupOrigin(),
-        position=LogPosition(1, 5, 5),
-        is_serving=False,
-        leader_address="e:1",
-        leaderless_s=leaderless_s,
-    )
+    standby = state_of("w1", is_serving=False, leaderless_s=leaderless_s)
     text = " ".join(describe_force("g", ["w1"], {"w1": standby}))
     assert ("block its Raft port" in text) == (leaderless_s < 1)
