@@ -11,7 +11,7 @@ from dledger.version import VERSION
 from tests.support.released import RELEASES, ROOT
 
 # The newest feature level of each minor version. Add rows, and never change one.
-LEVELS = {"0.1": 0, "0.2": 3, "0.3": 4}
+LEVELS = {"0.1": 0, "0.2": 3, "0.3": 4, "0.4": 5}
 
 
 def test_a_new_feature_level_has_a_new_minor_version() -> None:

@@ -16,8 +16,9 @@ import pytest
 from cli.cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASES = {"67fe892": "0.1.0", "46f6c5da": "0.2.0"}  # versions by commit, oldest first
-COMMIT, *_, NEWEST = RELEASES
+# Versions by commit, oldest first.
+RELEASES = {"67fe892": "0.1.0", "46f6c5da": "0.2.0", "19a7b61f": "0.3.0"}
+COMMIT, V0_2, *_, NEWEST = RELEASES
 VERSION = RELEASES[COMMIT]
 COMMAND = "from cli.main import main; main()"
 CREATE = """

@@ -11,13 +11,13 @@ from cli.cluster import LocalCluster, probe
 from cli.cluster.processes import server_environment
 from cli.main import run
 from tests.support.ports import free_port_base
-from tests.support.released import COMMIT, NEWEST, Released
+from tests.support.released import COMMIT, V0_2, Released
 from tests.support.stored import bodies_in
 
 BODIES = [b"%d" % number for number in range(100)]
 
 
-@pytest.mark.parametrize("commit", [COMMIT, NEWEST])
+@pytest.mark.parametrize("commit", [COMMIT, V0_2])
 def test_an_edited_and_moved_directory_starts_with_its_messages(commit, tmp_path):
     released = Released(tmp_path / "released", commit)
     data, disk, port = tmp_path / "data", tmp_path / "disk", free_port_base()

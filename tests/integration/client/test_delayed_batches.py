@@ -214,7 +214,7 @@ with LocalCluster(replicas=1) as cluster:
 
 
 async def test_a_released_broker_gets_the_messages_one_by_one(tmp_path):
-    environment = releases.Released(tmp_path, releases.NEWEST)._environment
+    environment = releases.Released(tmp_path, releases.V0_2)._environment
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": environment}
     server = await asyncio.create_subprocess_exec(sys.executable, "-c", SERVE, **pipes)
     try:

@@ -350,7 +350,7 @@ with PushConsumer(topic, **place) as consumer:
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    return releases.Released(tmp_path_factory.mktemp("released"), releases.NEWEST)
+    return releases.Released(tmp_path_factory.mktemp("released"), releases.V0_2)
 
 
 def test_released_and_current_clients_share_a_consumer_group(released, stage):

@@ -68,11 +68,13 @@ def test_released_versions_refuse_the_data_unchanged(
         producer.send(Message("t", b"delayed"), delay=3)
     cluster.kill(NAME)
     before = contents(cluster)
-    for released in releases:
+    for released, version in zip(releases, RELEASES.values(), strict=True):
         start = partial(released.start, cluster)
         logged = refusal(cluster, start)
         assert contents(cluster) == before
-        assert f"needs-dledger-with-feature-level-{NEWEST}" in logged
+        knows_marker = version not in ("0.1.0", "0.2.0")
+        reason = "has reached level " if knows_marker else "needs-dledger-with-feature-level-"
+        assert f"{reason}{NEWEST}" in logged
 
     # A crash can precede the marker. The old version then rewrites the state, but loses nothing.
     [marker] = (cluster.directory / NAME / "log").glob("needs-*")

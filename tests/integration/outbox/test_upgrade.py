@@ -32,7 +32,7 @@ if action == "relay":
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    return releases.Released(tmp_path_factory.mktemp("released"), releases.NEWEST)
+    return releases.Released(tmp_path_factory.mktemp("released"), releases.V0_2)
 
 
 def test_old_and_new_programs_share_a_table_before_and_after_its_migration(shop, released, caplog):
