@@ -118,8 +118,7 @@ class MachineFaults:
         self._world.restart_later(host, 0.1)
 
         def set_right() -> None:
-            if host.clock.offset_ms == days_ms:
-                host.clock.offset_ms = 0
+            host.clock.offset_ms -= days_ms  # it may have jumped meanwhile
 
         self._world.loop.call_later(seconds, set_right)
 

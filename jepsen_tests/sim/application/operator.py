@@ -265,6 +265,9 @@ class Operator:
                 # A consumer whose outputs exceed the limit on ids keeps the topic's backlog full.
                 if cluster.ids_max and "[BACKLOG]" in str(error):
                     await self._run(steps.RaiseIdLimit(at_s=step.at_s, number=step.number))
+                # So does the team's quota, which the dead letters themselves can use up.
+                if cluster.team_quota and any(it in str(error) for it in ("[QUOTA]", "[BACKLOG]")):
+                    await self._run(steps.RaiseTeamQuota(at_s=step.at_s, number=step.number))
                 raise
 
         await self._repeat(replay_or_make_room)

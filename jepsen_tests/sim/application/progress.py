@@ -7,6 +7,7 @@ import itertools
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from dledger.errors import DLedgerError
@@ -66,11 +67,20 @@ class Progress:
         cluster, journal = self._cluster, self._journal
         await asyncio.sleep(cluster.network.quiet_at + 1.0 - cluster.loop.time())
         if not journal.has_steady_clocks:
+            for world in cluster.running.values():
+                await world.wait("no clock is days off", partial(_has_right_days, world), BOUND_S)
             # A leader whose clock is days ahead makes the delays that it accepts as much longer.
-            has_delays = any(sent.delay_s for sent in journal.sent.values())
-            is_days = has_delays and "wrong-days" in journal.scenario.faults
+            is_days = "wrong-days" in journal.scenario.faults and self._has_delays()
             await self._skip_time(_CLOCK_ERROR_S + WRONG_HOURS * 3600 * is_days)
         await self._wait_for_deliveries()
+
+    def _has_delays(self) -> bool:
+        """Return whether there may be delayed messages, which push consumers' retries are too."""
+        journal = self._journal
+        return any(sent.delay_s for sent in journal.sent.values()) or any(
+            each.troubles and self._scenario.group(each.group).kind == "push"
+            for each in itertools.chain.from_iterable(journal.deliveries.values())
+        )
 
     async def _wait_for_deliveries(self) -> None:
         while True:
@@ -252,6 +262,10 @@ class Progress:
 
     async def _operate(self, step: Step) -> None:
         await self._operator.wait(self._operator.process.spawn(self._operator.run(step)))
+
+
+def _has_right_days(world: World) -> bool:
+    return all(abs(host.clock.offset_ms) < 1000 * _CLOCK_ERROR_S for host in world.hosts.values())
 
 
 def _log_bytes(world: World) -> int:

@@ -31,6 +31,7 @@ _FORGETTING: Final[list[Action]] = [
 ]
 _NEVER: Final = frozenset({"Skipped", "Routed", "Paused", "Disabled"})
 _REFUSING: Final[list[Action]] = ["delete-group", "delete-topic", "retire", "restore"]
+_DELIVERY_QUOTA: Final = "delivery_messages_per_second"
 _ANSWERED_S: Final = 0.5  # the first attempt of a send has its response by then
 _SETTLED_S: Final = 2.0  # after this time, every replica shows an acknowledgement
 
@@ -64,6 +65,8 @@ def _contradiction(journal: Journal, claim: Explanation) -> str:
         return "" if resets else "there was no reset"
     if claim.cause in _NEVER:
         return "no scenario does that"
+    if claim.cause == "Refused" and _DELIVERY_QUOTA in claim.text:
+        return "" if _may_be_throttled(journal, claim.begin_s) else "there was no such quota"
     if claim.cause in (UNEXPLAINED, "Refused"):
         is_deleted = any(copy.removal for copy in journal.copies[sent.id])
         is_disturbed = journal.scenario.faults or journal.find(*_REFUSING, during=before)
@@ -84,6 +87,16 @@ def _contradiction(journal: Journal, claim: Explanation) -> str:
             "it was acknowledged" if is_done and not moves and not journal.scenario.faults else ""
         )
     return ""
+
+
+def _may_be_throttled(journal: Journal, at_s: float) -> bool:
+    """Return whether the team has a quota of deliveries that the operator has yet to raise."""
+    raises = journal.find("raise-team-quota", during=(0.0, at_s))
+    is_raised = any(each.done_s <= at_s - _SETTLED_S for each in raises)
+    is_undone = journal.find("restore", "force-switch", during=(0.0, at_s))
+    return journal.scenario.cluster.team_quota == _DELIVERY_QUOTA and bool(
+        is_undone or not is_raised
+    )
 
 
 def lags(journal: Journal) -> Iterator[str]:

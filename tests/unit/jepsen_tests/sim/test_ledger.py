@@ -257,6 +257,24 @@ def test_an_explanation_must_agree_with_the_facts(cause, broken):
     assert story.broken == broken
 
 
+@pytest.mark.parametrize(
+    ("quota", "raised_s", "broken"),
+    [
+        ("delivery_messages_per_second", 9.0, []),
+        ("delivery_messages_per_second", 2.0, ["explain"]),
+        ("stored_bytes", 9.0, ["explain"]),
+    ],
+)
+def test_an_explanation_may_blame_only_a_quota_that_is_in_effect(quota, raised_s, broken):
+    story = Story(cluster={"team_quota": quota})
+    story.deliver(story.send("m", offset=0), 8.0)
+    story.operate("raise-team-quota", raised_s)
+    text = "a quota limits the deliveries: team a: delivery_messages_per_second = 8 is used up"
+    claim = Explanation(group="g", id="m", cause="Refused", text=text, begin_s=5.0, end_s=5.0)
+    story.journal.explanations.append(claim)
+    assert story.broken == broken
+
+
 def test_doctor_must_report_a_topic_that_refuses_sends():
     story = Story(policy={"backlog_messages_max": 0})
     error = "its backlog of 0 plus 1 would exceed backlog.messages.max = 0"

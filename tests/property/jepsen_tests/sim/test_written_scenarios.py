@@ -1,0 +1,59 @@
+"""Written scenarios for combinations that few seeds of the application layer draw."""
+
+from jepsen_tests.sim.application import scenario as steps
+from jepsen_tests.sim.application.run import run_scenario
+from jepsen_tests.sim.application.scenario import Cluster, Group, Scenario, Topic
+
+
+def violations(*timed, seed=0, cluster=(), topic=(), **group):
+    """Run steps with the topic `t` and one member of `g`. Each is a time, a class and fields."""
+    scenario = Scenario(
+        seed=seed,
+        seconds=timed[-1][0] + 1.0,
+        cluster=Cluster(**dict(cluster)),
+        topics=(Topic(name="t", **dict(topic)),),
+        groups=(Group(name="g", members=(("t",),), **group),),
+        steps=tuple(
+            step_class(at_s=at_s, number=number, **values)
+            for number, (at_s, step_class, values) in enumerate(timed)
+        ),
+    )
+    return run_scenario(scenario).violations
+
+
+START = 0.0, steps.StartMember, {"group": "g"}
+BEHIND, AHEAD = 0, 6  # the seeds with which the tests' fault "wrong-days" draws these errors
+
+
+def test_a_clock_that_jumps_while_it_is_days_behind_is_corrected():
+    assert not violations(
+        START,
+        (0.5, steps.Send, {"topic": "t"}),
+        (0.7, steps.Fault, {"kind": "wrong-days"}),
+        (0.9, steps.Fault, {"kind": "clock-jump"}),
+        seed=BEHIND,
+        kind="push",
+        fails=1.0,
+    )
+
+
+def test_the_drain_waits_for_a_retry_from_a_leader_whose_clock_was_days_ahead():
+    assert not violations(
+        START,
+        (0.5, steps.Fault, {"kind": "wrong-days"}),
+        (0.7, steps.Send, {"topic": "t"}),
+        seed=AHEAD,
+        kind="push",
+        fails=1.0,
+    )
+
+
+def test_the_operator_raises_a_quota_that_dead_letters_have_used_up():
+    assert not violations(
+        (0.0, steps.Send, {"topic": "t", "size_bytes": 21_000}),
+        (2.0, steps.StartMember, {"group": "g"}),
+        (6.0, steps.ReplayDeadLetters, {"group": "g"}),
+        cluster={"team_quota": "stored_bytes"},
+        topic={"policy": {"retention_s": 3.0, "ttl_s": 1.0, "dead_letter_expired": True}},
+        kind="pull",
+    )
