@@ -69,10 +69,15 @@ class Progress:
         if not journal.has_steady_clocks:
             for world in cluster.running.values():
                 await world.wait("no clock is days off", partial(_has_right_days, world), BOUND_S)
-            # A leader whose clock is days ahead makes the delays that it accepts as much longer.
-            is_days = "wrong-days" in journal.scenario.faults and self._has_delays()
-            await self._skip_time(_CLOCK_ERROR_S + WRONG_HOURS * 3600 * is_days)
+            await self._skip_time(self._lateness_s(0.0) if self._has_delays() else _CLOCK_ERROR_S)
         await self._wait_for_deliveries()
+
+    def _lateness_s(self, sent_s: float) -> float:
+        """Return the most that the wrong clock of its leader can add to a message's delay."""
+        if self._journal.has_steady_clocks:
+            return 0.0
+        is_days = "wrong-days" in self._scenario.faults and sent_s <= self._journal.drain_s
+        return _CLOCK_ERROR_S + WRONG_HOURS * 3600 * is_days
 
     def _has_delays(self) -> bool:
         """Return whether there may be delayed messages, which push consumers' retries are too."""
@@ -106,7 +111,7 @@ class Progress:
             return 0.0
         if journal.originals(sent) and not may_repeat:
             return 0.0
-        delay_s = sent.delay_s + (0.0 if journal.has_steady_clocks else _CLOCK_ERROR_S)
+        delay_s = sent.delay_s + self._lateness_s(sent.begin_s)
         return delay_s - journal.elapsed_min(min(sent.end_s, journal.now()), journal.now())
 
     async def _is_drained(self, *, skips_delays: bool) -> bool:

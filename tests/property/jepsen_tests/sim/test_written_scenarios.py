@@ -1,5 +1,7 @@
 """Written scenarios for combinations that few seeds of the application layer draw."""
 
+import pytest
+
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.run import run_scenario
 from jepsen_tests.sim.application.scenario import Cluster, Group, Scenario, Topic
@@ -37,11 +39,12 @@ def test_a_clock_that_jumps_while_it_is_days_behind_is_corrected():
     )
 
 
-def test_the_drain_waits_for_a_retry_from_a_leader_whose_clock_was_days_ahead():
+@pytest.mark.parametrize("delay_s", [0.0, steps.DAY_S])
+def test_the_drain_waits_for_the_timers_of_a_leader_whose_clock_was_days_ahead(delay_s):
     assert not violations(
         START,
         (0.5, steps.Fault, {"kind": "wrong-days"}),
-        (0.7, steps.Send, {"topic": "t"}),
+        (0.7, steps.Send, {"topic": "t", "delay_s": delay_s}),
         seed=AHEAD,
         kind="push",
         fails=1.0,
