@@ -378,7 +378,7 @@ class PopHandlers(Service):
         except DLedgerError as error:
             self.polls.fail(request, error)
             return
-        found_ms = await self._times.earliest_ms(request.group, topic.name)
+        found_ms = await self._times.latest_start_ms(request.group, topic.name)
         request.since_ms = min(filter(None, (found_ms, request.since_ms)), default=None)
         self.polls.resume(request, self._start)
 

@@ -3,6 +3,9 @@
 The group starts where the queue ended when its members subscribed, not when they first request an
 offset, so that it receives the messages sent in between. The first subscription in any broker group
 counts, because a member may stop before it has reached all of them.
+
+The first consumer group of a topic that is kept until consumed starts at the oldest message, unless
+it asks otherwise. RocketMQ's clients report their default like a choice, so theirs is no request.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from broker.replicated.interim_subscriptions import subscriptions_of
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.system_topics import is_tool_group
+from broker.topics.consumption import awaited_groups
 from broker.topics.subscribers import Subscribers
 from broker.topics.topic_owners import TopicOwners
 from dledger.codes import RequestCode as Code
@@ -85,14 +89,16 @@ class SubscriptionTimeHandlers:
         """Respond with the time at which a consumer group first subscribed to a topic."""
         header, context = command.header(QueryConsumerOffsetHeader), self._context
         group, topic = header.consumer_group, header.topic
-        found_ms = await self.earliest_ms(group, topic)
+        found_ms = self._earliest_ms(topic, await self._reports(group, topic))
         now_ms = context.clock.wall_ms()
         end = _recorded_end(context, GroupQueue(group, topic, header.queue_id))
+        keeps = is_kept(context, topic) and not is_tool_group(group)
         response = SubscriptionTime(
             subscribed_ms=found_ms or now_ms,
             now_ms=now_ms,
             end_offset=end,
-            is_kept=is_kept(context, topic) and not is_tool_group(group),
+            is_kept=keeps,
+            has_earlier_group=keeps and not _is_first_group(context, group, topic, found_ms),
         )
         connection.reply(command, 0, to_ext(response))
 
@@ -109,13 +115,9 @@ class SubscriptionTimeHandlers:
         known = filter(None, (since_ms, first_seen_ms(self._context, group, topic)))
         return self._subscribers.start_entries(group, topic, min(known, default=None))
 
-    async def earliest_ms(self, group: str, topic: str) -> int | None:
-        """Return the earliest `first_seen_ms` of all broker groups.
-
-        One that does not respond may have any time. That counts as `BEFORE_ALL_MS` in a topic that
-        is kept until consumed, and is ignored in others.
-        """
-        return self._earliest_ms(topic, await self._reports(group, topic))
+    async def latest_start_ms(self, group: str, topic: str) -> int | None:
+        """Return the time at which a group starts if its client reports the latest message."""
+        return self._latest_start_ms(group, topic, await self._reports(group, topic))
 
     async def start_ms(self, group: str, topic: str) -> int | None:
         """Return the time at which a group starts, for a request that does not state its setting.
@@ -125,12 +127,22 @@ class SubscriptionTimeHandlers:
         """
         reports = await self._reports(group, topic)
         settings = {each for report in reports.values() if report for each in report.settings}
-        if settings == {ConsumeFrom.LATEST.value} and (at_ms := self._earliest_ms(topic, reports)):
+        is_latest = settings == {ConsumeFrom.LATEST.value}
+        if is_latest and (at_ms := self._latest_start_ms(group, topic, reports)):
             return at_ms
         may_skip = settings != {ConsumeFrom.TIMESTAMP.value}
         return BEFORE_ALL_MS if may_skip and is_kept(self._context, topic) else None
 
+    def _latest_start_ms(self, group: str, topic: str, reports: _Reports) -> int | None:
+        at_ms = self._earliest_ms(topic, reports)
+        return BEFORE_ALL_MS if _is_first_group(self._context, group, topic, at_ms) else at_ms
+
     def _earliest_ms(self, topic: str, reports: _Reports) -> int | None:
+        """Return the earliest `first_seen_ms` of all broker groups.
+
+        One that does not respond may have any time. That counts as `BEFORE_ALL_MS` in a topic that
+        is kept until consumed, and is ignored in others.
+        """
         owners = self._owners
         if is_kept(self._context, topic) and any(
             not owners.has_reported(name) or name in owners.possible_owners(topic)
@@ -218,6 +230,24 @@ def is_kept(context: BrokerContext, topic: str) -> bool:
     """Return whether a topic exists and keeps its messages until they are consumed."""
     config = context.store.topic(topic)
     return config is not None and policy_of(config).keep_until_consumed
+
+
+def _is_first_group(context: BrokerContext, group: str, topic: str, since_ms: int | None) -> bool:
+    """Return whether a kept topic has no consumer group with offsets that subscribed earlier.
+
+    `since_ms` is the group's first subscription in any broker group, or None if it is yet to come.
+    Of two groups that start together, at least one is therefore the first in all broker groups.
+    """
+    store = context.store
+    if is_tool_group(group) or not is_kept(context, topic):
+        return False
+    queue_ids = range(context.existing_topic(topic).queue_count)
+    return not any(
+        (other_ms := first_seen_ms(context, other, topic)) is not None
+        and (since_ms is None or other_ms < since_ms)
+        and any(store.consumer_offset(other, topic, at) is not None for at in queue_ids)
+        for other in awaited_groups(context, topic) - {group}
+    )
 
 
 def _is_kept_for(context: BrokerContext, group: str, topic: str) -> bool:

@@ -60,7 +60,7 @@ class ConsumeJob:
     topic: str
     group: str
     nameserver: str
-    start: ConsumeFrom = ConsumeFrom.LATEST
+    start: ConsumeFrom | None = None
     queue: int | None = None
     count: int | None = None
     timeout_s: float | None = None
@@ -131,8 +131,9 @@ Start = Annotated[
     typer.Option(
         "--from",
         help=(
-            "Initial offset if the consumer group has none: earliest or latest. Default: latest; "
-            "lite topics always start at earliest."
+            "Initial offset if the consumer group has none: earliest or latest. Default: latest, "
+            "but earliest for the first group of a topic that is kept until consumed. Lite topics "
+            "always start at earliest."
         ),
     ),
 ]
@@ -185,7 +186,7 @@ def consume(
         topic=topic,
         group=group,
         nameserver=nameservers(nameserver),
-        start=starts[start or "latest"],
+        start=starts[start] if start else None,
         queue=queue,
         count=count,
         timeout_s=timeout,

@@ -34,7 +34,7 @@ class IgnoredOptions:
                 reason,
             )
 
-    def check_timestamp(self, consume_from: ConsumeFrom, timestamp_ms: int) -> None:
+    def check_timestamp(self, consume_from: ConsumeFrom | None, timestamp_ms: int) -> None:
         """Warn if a start time is set but not selected."""
         if timestamp_ms and consume_from is not ConsumeFrom.TIMESTAMP:
             self.warn("consume_timestamp_ms", "it needs consume_from=ConsumeFrom.TIMESTAMP")

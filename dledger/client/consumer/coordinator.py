@@ -57,7 +57,7 @@ class ConsumerCoordinator:
         session: ClientSession,
         group: str,
         subscriptions: Mapping[str, Subscription],
-        consume_from: ConsumeFrom,
+        consume_from: ConsumeFrom | None,
         config: PushConsumerConfig,
         message_model: MessageModel = MessageModel.CLUSTERING,
         *,
@@ -85,7 +85,7 @@ class ConsumerCoordinator:
             timeout_s=config.session.operation_timeout_s,
             dead_letters_only=is_local or ordered,
         )
-        self._consume_from = consume_from
+        self._consume_from = consume_from or ConsumeFrom.LATEST
         self._initial_offsets = InitialOffsets(
             session,
             group,
@@ -315,7 +315,7 @@ def _queue_locks(session: ClientSession, group: str, config: PushConsumerConfig)
 def _warn_unused(
     ignored: IgnoredOptions,
     config: PushConsumerConfig,
-    consume_from: ConsumeFrom,
+    consume_from: ConsumeFrom | None,
     message_model: MessageModel,
 ) -> None:
     """Warn about the settings that do not apply to this kind of consumer."""

@@ -9,6 +9,9 @@ has no leader. The member then looks the offset up later by its own start time. 
 from the leader's clock, so that client clock skew has no effect. If the member stops first, the
 next one uses the time of the group's first subscription, which the brokers record.
 
+Without a policy, a group starts like `LATEST`. Only the first group of a topic that is kept until
+consumed starts at the oldest message, because the topic has kept the messages for it.
+
 In a dead-letter topic, a group that shares its offsets starts at the oldest message instead. Each
 broker group creates its queue for its first dead letter, without asking the others for the topic's
 consumer groups. A missing offset therefore does not show that the group is new.
@@ -30,6 +33,7 @@ from dledger.client.tasks import run_concurrently
 from dledger.codes import DEAD_LETTER_PREFIX, ONLY_FIRST, RETRY_PREFIX
 from dledger.errors import DLedgerError, RequestTimeoutError
 from dledger.model import ConsumeFrom, MessageQueue
+from dledger.remoting.bodies.topic_groups import SubscriptionTime
 
 logger = logging.getLogger(__name__)
 
@@ -37,6 +41,14 @@ _RECORD_TIMEOUT_S: Final = 3.0
 # The assumed lead of our clock over that of a broker that does not report its time.
 _SKEW_MS: Final = 2000
 _ROUNDING_MS: Final = 3  # a broker reports a subscription up to this much too early
+_NOT_FIRST: Final = (
+    "only the first group of a kept topic starts at its oldest message; choose a start with "
+    "consume_from, or run `dledger consumer reset --to earliest`"
+)
+_NOT_COMMITTED: Final = (
+    "an earlier pull consumer of the group has committed no position; call commit() to continue "
+    "where it stopped"
+)
 
 
 class _Moment(NamedTuple):
@@ -46,10 +58,17 @@ class _Moment(NamedTuple):
     wall_ms: int
 
 
+def _is_since(subscription: SubscriptionTime, moment: _Moment) -> bool:
+    """Return whether a subscription that was just looked up is no older than a moment."""
+    since_ms = (asyncio.get_running_loop().time() - moment.loop_s) * 1000
+    return subscription.now_ms - subscription.subscribed_ms <= since_ms + _ROUNDING_MS
+
+
 class InitialOffsets:
     """The initial offsets of a consumer group, as one member determines them. Not thread-safe.
 
     Args:
+        consume_from: The policy, or None if the application has chosen none.
         timestamp_ms: The time for `ConsumeFrom.TIMESTAMP`, in milliseconds since the epoch.
         is_shared: Whether the members divide the messages, so that topics wait for the group.
         is_pulling: A pull consumer goes back to the first subscription only in a kept topic.
@@ -59,7 +78,7 @@ class InitialOffsets:
         self,
         session: ClientSession,
         group: str,
-        consume_from: ConsumeFrom,
+        consume_from: ConsumeFrom | None,
         timestamp_ms: int,
         *,
         is_shared: bool,
@@ -67,7 +86,8 @@ class InitialOffsets:
     ) -> None:
         self._session = session
         self._group = group
-        self._consume_from = consume_from
+        self._consume_from = consume_from or ConsumeFrom.LATEST
+        self._is_default = consume_from is None
         self._timestamp_ms = timestamp_ms
         self._is_shared = is_shared
         self._is_pulling = is_pulling
@@ -76,6 +96,7 @@ class InitialOffsets:
         self._subscribed: dict[str, _Moment] = {}  # topics subscribed after the start
         self._ends: dict[MessageQueue, int] = {}
         self._begun: set[MessageQueue] = set()  # queues known to have a committed offset
+        self._warned: set[str] = set()  # topics
 
     def started(self) -> None:
         """Record when this consumer started. Only the first call has an effect."""
@@ -207,19 +228,38 @@ class InitialOffsets:
     async def _end_at_first_subscription(
         self, offsets: Offsets, queue: MessageQueue, end: int
     ) -> int:
-        """Lower `end` if an earlier member subscribed, but committed no offset in the queue."""
+        """Lower `end` to the oldest message that the group is owed.
+
+        An earlier member may have subscribed, but committed no offset in the queue.
+        """
         start = self._subscribed.get(queue.topic, self._started)
         if not ((self._is_shared or self._is_pulling) and start and end):
             return end
         first = await offsets.subscription_time(self._group, queue)
-        if first is None or (self._is_pulling and not first.is_kept):
+        if first is None:
             return end
-        if first.end_offset is not None:
-            end = min(end, first.end_offset)
-        since_ms = (asyncio.get_running_loop().time() - start.loop_s) * 1000
-        if first.now_ms - first.subscribed_ms <= since_ms + _ROUNDING_MS:
+        if self._is_default and first.is_kept:
+            oldest = await offsets.minimum(queue)
+            if not first.has_earlier_group:
+                return oldest
+            if oldest < end:
+                self._warn_of_skip(queue.topic, _NOT_FIRST)
+        owed = end if first.end_offset is None else min(end, first.end_offset)
+        if not _is_since(first, start):
+            owed = min(owed, await offsets.at_time(queue, first.subscribed_ms))
+        if self._is_pulling and not first.is_kept:
+            if owed < end:
+                self._warn_of_skip(queue.topic, _NOT_COMMITTED)
             return end
-        return min(end, await offsets.at_time(queue, first.subscribed_ms))
+        return owed
+
+    def _warn_of_skip(self, topic: str, reason: str) -> None:
+        if topic not in self._warned:
+            self._warned.add(topic)
+            logger.warning(
+                "consumer group skips the stored messages: group=%s topic=%s reason=%s",
+                *(self._group, topic, reason),
+            )
 
     def _policy(self, topic: str) -> ConsumeFrom:
         if self._is_shared and topic == RETRY_PREFIX + self._group:
@@ -228,7 +268,8 @@ class InitialOffsets:
         if not (is_latest and self._is_shared and topic.startswith(DEAD_LETTER_PREFIX)):
             return self._consume_from
         reason = "a dead-letter topic starts at its oldest message; see `dledger consumer reset`"
-        self._ignored.warn("consume_from", reason, topic)
+        if not self._is_default:
+            self._ignored.warn("consume_from", reason, topic)
         return ConsumeFrom.EARLIEST
 
     async def _end_at_start(self, offsets: Offsets, queue: MessageQueue) -> int:

@@ -63,7 +63,7 @@ class AsyncPullConsumer(AsyncLifetime):
         tls: TlsConfig | bool | None = None,
         access_key: str | None = None,
         secret_key: str | None = None,
-        consume_from: ConsumeFrom | str = ConsumeFrom.EARLIEST,
+        consume_from: ConsumeFrom | str | None = ConsumeFrom.EARLIEST,
         consume_timestamp_ms: int = 0,
         hooks: Sequence[HandleHook] = (),
         config: PullConsumerConfig | None = None,
@@ -74,7 +74,8 @@ class AsyncPullConsumer(AsyncLifetime):
         Args:
             group: The consumer group whose committed offsets are used.
             nameserver, tls, access_key, secret_key: The connection settings; see `AsyncProducer`.
-            consume_from: The initial position in a queue without a committed offset.
+            consume_from: The initial position in a queue without a committed offset. `None` selects
+                the default of `AsyncPushConsumer`.
             consume_timestamp_ms: The time for `ConsumeFrom.TIMESTAMP`, in milliseconds since the
                 epoch.
             hooks: Run on the messages that `pull` returns; see `dledger.client.hooks`. If a hook
@@ -87,7 +88,8 @@ class AsyncPullConsumer(AsyncLifetime):
             ConfigError, InvalidParameterError: An argument is invalid.
         """
         validate_group(group)
-        consume_from = one_of(ConsumeFrom, consume_from, "consume_from")
+        if consume_from is not None:
+            consume_from = one_of(ConsumeFrom, consume_from, "consume_from")
         self.group = group
         self.config = config or PullConsumerConfig()
         self._clock = clock or SystemClock()
@@ -102,7 +104,7 @@ class AsyncPullConsumer(AsyncLifetime):
         self._ignored = IgnoredOptions(group)
         self._ignored.check_timestamp(consume_from, consume_timestamp_ms)
         self._nacks = NackWatch(self._ignored, "call seek() to read a message again")
-        self._consume_from = consume_from
+        self._consume_from = consume_from or ConsumeFrom.LATEST
         self._initial_offsets = InitialOffsets(
             self._session,
             group,

@@ -76,7 +76,7 @@ class AsyncPushConsumer(AsyncLifetime):
         tls: TlsConfig | bool | None = None,
         access_key: str | None = None,
         secret_key: str | None = None,
-        consume_from: ConsumeFrom | str = ConsumeFrom.LATEST,
+        consume_from: ConsumeFrom | str | None = None,
         message_model: MessageModel | str = MessageModel.CLUSTERING,
         ordered: bool = False,
         manual_ack: bool = False,
@@ -101,6 +101,8 @@ class AsyncPushConsumer(AsyncLifetime):
                 to `DLEDGER_ACCESS_KEY` and `DLEDGER_SECRET_KEY`, or to the file that
                 `DLEDGER_CREDENTIALS` names.
             consume_from: The initial offset in a queue for which the group has no committed offset.
+                By default, the first group of a topic that is kept until consumed starts at the
+                oldest message, and any other group at the latest.
             message_model: With `CLUSTERING`, each message goes to one member. With `BROADCASTING`,
                 every member receives every message and keeps its offsets in a local file.
             ordered: Process one message of each queue at a time, across all members. A failed
@@ -120,7 +122,8 @@ class AsyncPushConsumer(AsyncLifetime):
             ConfigError, InvalidParameterError: An argument is invalid.
         """
         validate_group(group)
-        consume_from = one_of(ConsumeFrom, consume_from, "consume_from")
+        if consume_from is not None:
+            consume_from = one_of(ConsumeFrom, consume_from, "consume_from")
         message_model = one_of(MessageModel, message_model, "message_model")
         if ordered and message_model is MessageModel.BROADCASTING:
             raise ConfigError("ordered", True, "is not available with broadcasting")

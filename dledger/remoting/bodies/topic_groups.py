@@ -27,12 +27,15 @@ class SubscriptionTime(Struct, kw_only=True):
         now_ms: The leader's wall clock.
         end_offset: Where the queue ended when this broker group recorded the subscription.
         is_kept: Whether the topic keeps its messages until the group has consumed them.
+        has_earlier_group: Whether a kept topic has a consumer group that subscribed before this one
+            and has a committed offset.
     """
 
     subscribed_ms: int
     now_ms: int
     end_offset: int | None = None
     is_kept: bool = False
+    has_earlier_group: bool = False
 
 
 class TopicGroups(Struct, frozen=True):

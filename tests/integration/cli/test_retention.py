@@ -226,3 +226,11 @@ def test_what_must_stay_outlives_the_retention_and_the_leader(cluster, dledger, 
     cluster.advance(days=21)
     assert [stored(topic) for topic in (*topics, "%DLQ%worker")] == [0, 0, 0, 0]
     assert stored("%RETRY%worker") == 1
+
+
+@pytest.mark.parametrize("options", ["", "--queue 0"])
+def test_consume_reads_a_kept_topic_from_the_start_as_its_first_group(dledger, producer, options):
+    topic = f"unread-{len(options)}"
+    dledger(f"topic create {topic} --queues 1 --keep-until-consumed")
+    producer.send(Message(topic, b"stored"))
+    assert "stored" in dledger(f"consume {topic} --group {topic} --count 1 --timeout 20 {options}")

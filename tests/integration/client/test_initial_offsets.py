@@ -27,6 +27,7 @@ from dledger.clock import SystemClock
 from dledger.codes import EXT_ONLY, ONLY_FIRST, ONLY_HIGHER, RequestCode, ResponseCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType
+from dledger.remoting.headers import CreateTopicHeader
 from dledger.testing import AsyncLocalCluster
 from tests.support.brokers import TestClient, single_broker
 from tests.support.grpc_clients import address_of, connected, followers, grpc_group
@@ -558,3 +559,75 @@ async def test_a_clock_that_steps_back_after_the_subscription_skips_nothing(tmp_
         Clock.behind_ms = 60_000
         await client.send("t", b"new")
         assert [each.body for each, _ in await Popper(client, "t").pop(init_mode=1)] == [b"new"]
+
+
+async def test_the_first_group_of_a_kept_topic_starts_at_the_oldest_message(caplog):
+    async with (
+        AsyncLocalCluster(1, 2, settings={"young_queue_bytes": 0}) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+        AsyncProducer(nameserver=cluster.nameserver) as producer,
+    ):
+
+        async def fill(topic, *, is_kept=True):
+            await admin.create_topic(topic, queue_count=2, keep_until_consumed=is_kept)
+            for queue in await producer.queues(topic):
+                await producer.send(Message(topic, b"old"), queue=queue)
+            await wait_a_moment()
+
+        async def starts(group, topic, **options):
+            place = {"subscriptions": {topic: "*"}, "nameserver": cluster.nameserver}
+            async with (
+                AsyncPushConsumer(group, **place, **options),
+                AsyncPullConsumer(group, nameserver=cluster.nameserver) as viewer,
+            ):
+                return {await viewer.committed(queue) for queue in await viewer.queues(topic)}
+
+        await fill("plain", is_kept=False)
+        assert await starts("first", "plain") == {1}
+        await fill("chosen")
+        assert await starts("first", "chosen", consume_from="latest") == {1}
+        await fill("together")
+        assert {0} in await asyncio.gather(starts("one", "together"), starts("two", "together"))
+
+        await fill("kept")
+        async with AsyncPullConsumer("script", nameserver=cluster.nameserver) as script:
+            await script.pull((await script.queues("kept"))[0])
+            assert await starts("first", "kept") == {0}
+        assert "group=first topic=kept" not in caplog.text
+        await fill("shared")
+        await starts("first", "shared")
+        await wait_a_moment()
+        assert await starts("second", "shared") == {1}
+        assert caplog.text.count("skips the stored messages: group=second topic=shared") == 1
+
+
+async def test_rocketmq_s_first_group_of_a_kept_topic_starts_at_the_oldest_message(tmp_path):
+    async with single_broker(tmp_path, young_queue_bytes=0) as (_broker, client):
+        for topic in ("pulled", "popped"):
+            header = CreateTopicHeader(
+                topic=topic,
+                read_queue_count=1,
+                write_queue_count=1,
+                attributes="+keep.until.consumed=true",
+            )
+            await client.call(RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+            await client.send(topic, b"old")
+        for group, start in (("first", 0), ("second", 1)):
+            await wait_a_moment()
+            await client.heartbeat("java", group, {"pulled": "*", "popped": "*"})
+            queue = {"consumerGroup": group, "topic": "pulled", "queueId": "0"}
+            response = await client.call(RequestCode.QUERY_CONSUMER_OFFSET, queue)
+            assert response.ext["offset"] == str(start)
+            await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, {**queue, "commitOffset": start})
+            assert len(await Popper(client, "popped", group=group).pop(init_mode=1)) == 1 - start
+
+
+async def test_a_pull_consumer_warns_if_it_skips_for_lack_of_a_commit(tmp_path, caplog):
+    async with AsyncLocalCluster(1) as cluster:
+        await cluster.create_topic("t", queue_count=1)
+        for warnings in (0, 1):
+            await send(cluster, b"old")
+            await wait_a_moment()
+            async with Reader(cluster, "pull", tmp_path) as reader:
+                assert await reader._some() == []
+            assert caplog.text.count("has committed no position") == warnings
