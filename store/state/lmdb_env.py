@@ -229,6 +229,8 @@ _HEADROOM_BYTES_MIN: Final = 1 << 20
 # Map headroom reserved before a copy. It doubles whenever a copy runs out.
 _COPY_HEADROOM_BYTES: Final = 4 << 30
 _DATABASES_MAX: Final = 64
+# The page checksums read the format of LMDB 0.9. py-lmdb also has 1.0, and may default to it.
+_ENGINE: Final = 0
 # LMDB keeps a transaction's pages in memory until it commits.
 _SORTED_ROWS_PER_TRANSACTION: Final = 256
 # Transient shortages of disk space, descriptors or memory. The operation can be retried.
@@ -641,6 +643,7 @@ def _open_read_only(path: Path) -> lmdb.Environment:
                 lock=False,
                 readahead=False,
                 max_dbs=_DATABASES_MAX,
+                lib_version=_ENGINE,
             )
         except lmdb.Error as exc:
             code = getattr(exc, "code", 0)
@@ -671,6 +674,7 @@ def write_sorted(path: Path, rows: Iterable[tuple[bytes, bytes]], size_bytes_max
             sync=False,
             metasync=False,
             meminit=CLEARS_PAGES,
+            lib_version=_ENGINE,
         ) as environment:
             while some := list(islice(remaining, _SORTED_ROWS_PER_TRANSACTION)):
                 with environment.begin(write=True) as transaction:
@@ -707,6 +711,7 @@ def _open_environment(path: Path, map_bytes: int, database_count: int) -> lmdb.E
         readahead=False,
         meminit=CLEARS_PAGES,
         max_spare_txns=1,
+        lib_version=_ENGINE,
         mode=0o700,  # owner only, for the directory and its files
     )
 

@@ -22,6 +22,7 @@ from store.state.lmdb_env import DATA_FILE, LmdbEnvironment, UnusableStateError
 from store.state.page_checksums import DamagedPageError
 from store.state.state_store import MARK_FILE, StateStore
 from store.state.write_batch import ConsumerOffset
+from tests.support.programs import run_alone
 
 NAMES = ("small", "large", "empty")
 Rows = dict[str, dict[bytes, bytes]]
@@ -257,3 +258,17 @@ def test_a_state_that_an_earlier_release_has_changed_is_kept(tmp_path: Path) -> 
     write_mark(tmp_path / MARK_FILE, CleanMark("boot", clean=True))
     with closing(StateStore.open(tmp_path, boot_id=lambda: "boot")) as store:
         assert (store.applied_index, store.rows.get("locks", b"2")) == (5, b"held")
+
+
+def test_the_store_ignores_the_default_engine_of_lmdb(tmp_path: Path) -> None:
+    program = """
+from pathlib import Path
+from store.state.lmdb_env import SortedFile, write_sorted
+from store.state.state_store import StateStore
+
+directory = Path(sys.argv[1])
+write_sorted(directory / "sorted", [(b"key", b"value")], 1 << 20)
+SortedFile(directory / "sorted").close()
+StateStore.open(directory).close()
+"""
+    run_alone(program, str(tmp_path), first="import os; os.environ['LMDB_DEFAULT_LIB_VERSION']='1'")
