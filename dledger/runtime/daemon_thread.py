@@ -55,8 +55,11 @@ def for_this_thread(module: str, name: str) -> Any:
 
 
 async def in_thread(work: Callable[[], T], name: str) -> T:
-    """Run `work` like `asyncio.to_thread`, using a native thread outside gevent's main thread."""
-    if not is_outside_hub():
+    """Run `work` like `asyncio.to_thread`, but in a new thread where its pool is unusable.
+
+    That is outside gevent's main thread, and after the program's main thread has ended.
+    """
+    if not is_outside_hub() and threading.main_thread().is_alive():
         return await asyncio.to_thread(work)
     return await in_own_thread(work, name)
 

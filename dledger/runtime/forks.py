@@ -7,9 +7,13 @@ resources, and either reinitialize or raise a helpful error when used.
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
+import sys
 import weakref
+from collections.abc import Callable
+from importlib import import_module
 from typing import Final, Protocol
 
 logger = logging.getLogger(__name__)
@@ -34,6 +38,21 @@ _owners: weakref.WeakSet[Forked] = weakref.WeakSet()
 def register_fork_handler(owner: Forked) -> None:
     """Call `owner.forked` in every forked child. The owner is referenced weakly."""
     _owners.add(owner)
+
+
+def at_child_exit(callback: Callable[[], None]) -> None:
+    """Call `callback` once when this process ends, if it is a child of `multiprocessing`.
+
+    Such a child may skip the `atexit` handlers.
+    """
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is not None and multiprocessing.parent_process() is not None:
+        _register_finalizer(callback, os.getpid())
+
+
+@functools.cache
+def _register_finalizer(callback: Callable[[], None], _pid: int) -> None:
+    import_module("multiprocessing.util").Finalize(None, callback, exitpriority=0)
 
 
 def release_descriptor(descriptor: int) -> None:

@@ -39,8 +39,8 @@ class _Window:
 class RepeatedLines(logging.Filter):
     """Filter that limits similar lines per time window and reports the number suppressed.
 
-    Lines are similar if they share logger, level and format string. Attach the filter to handlers,
-    since it modifies some records.
+    Lines are similar if they share logger, level and format string. The filter modifies some
+    records.
     """
 
     def __init__(self, lines_max: int = LINES_MAX, window_s: float = WINDOW_S) -> None:
@@ -62,6 +62,13 @@ class RepeatedLines(logging.Filter):
             window = self._windows[key] = _Window(record.created)
         window.count += 1
         return window.count <= self._lines_max
+
+
+def limited_logger(name: str) -> logging.Logger:
+    """Return a logger that limits its own repeated lines. Clients do not own the handlers."""
+    logger = logging.getLogger(name)
+    logger.addFilter(RepeatedLines())
+    return logger
 
 
 def limit_repeated_lines() -> None:

@@ -6,7 +6,8 @@ waits, and retries cannot reorder a queue.
 
 Messages without a queue or shard key wait in the topic's shared buffer and are spread over idle
 queues in whole batches. In a steady stream they also wait for the response to the previous batch
-(see `is_stream`).
+(see `is_stream`). In a topic with one queue, such as a parent of lite topics, all messages keep the
+order of the calls.
 
 Delayed messages share batches only with each other, because the broker stores them in another
 queue. Other messages may pass them in a buffer, as they do in the broker.
@@ -23,6 +24,7 @@ Layout of a message in a batch body (big endian):
 from __future__ import annotations
 
 import asyncio
+import heapq
 import itertools
 import operator
 import struct
@@ -53,6 +55,7 @@ _is_alone = operator.attrgetter("alone")
 _keys = operator.attrgetter("keys")
 _is_delayed = operator.attrgetter("is_delayed")
 _dedup_ids = operator.attrgetter("dedup_ids")
+_number = operator.attrgetter("number")
 _STREAM_COUNT_MIN = 2
 _STREAM_COUNT_MAX = 256
 _STREAM_BYTES_MAX = 256 * 1024
@@ -86,7 +89,8 @@ class Pending(msgspec.Struct):
         keys: The unique keys of an explicit batch's messages.
         alone: Whether the item needs a request of its own. Explicit batches can share a request,
             because a request is stored atomically and in order.
-        pinned: Whether `target` or `shard_key` selects the item's queue.
+        pinned: Whether the item waits for one queue: that of `target` or `shard_key`, or the
+            topic's only queue.
         deadline: Time limit on the event loop's clock, set when the item starts to count as in
             flight.
         attempts, unknown, refusals: Counts of attempts, unknown outcomes and refusals.
@@ -95,6 +99,7 @@ class Pending(msgspec.Struct):
         is_delayed: Whether the message is sent with `EXT_DELAYED`.
         error: The error of its last attempt, in any queue.
         reason: The last error with which a leader responded to it, or "".
+        number: The position of its send among those of the producer.
     """
 
     future: asyncio.Future[Any]
@@ -116,6 +121,7 @@ class Pending(msgspec.Struct):
     is_delayed: bool = False
     error: DLedgerError | None = None
     reason: str = ""
+    number: int = 0
 
     @property
     def flow(self) -> Flow:
@@ -537,6 +543,7 @@ class TopicAccumulator:
         If the route does not contain its queue yet, the message waits for a route refresh.
         """
         if queue is None and shard_key is None:
+            pending.pinned = False
             self.shared.append(pending)
             self._batched += pending.count - 1
             return
@@ -665,6 +672,8 @@ class TopicAccumulator:
         """Remove and return the queue buffers that have messages and no request in flight."""
         ready = list(self._ready.values())
         self._ready.clear()
+        if self.shared and ready and self._publish.queues == (ready[0].queue,):
+            self._merge_shared(ready[0])
         return ready
 
     def put_back(self, buffer: QueueBuffer, batch: list[Pending]) -> None:
@@ -728,6 +737,14 @@ class TopicAccumulator:
             if fit := tuple([name for name in names if condition(name)]):
                 return fit
         return names
+
+    def _merge_shared(self, buffer: QueueBuffer) -> None:
+        """Move the shared messages to the only queue's buffer, in the order of the calls."""
+        for item in self.shared:
+            item.pinned = True
+        buffer.waiting = deque(heapq.merge(self.shared, buffer.waiting, key=_number))
+        self.shared.clear()
+        self._batched = 0
 
     def _pin(self, pending: Pending, queue: MessageQueue) -> None:
         buffer = self.buffer(queue)

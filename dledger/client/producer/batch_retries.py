@@ -20,6 +20,9 @@ from dledger.client.producer.accumulator import Pending, total_messages
 from dledger.client.retry import IMMEDIATE_RETRIES_MAX, Step, classify_error, with_reason
 from dledger.codes import Refusal
 from dledger.errors import BrokerResponseError, DLedgerError, RequestTimeoutError, SendFailedError
+from dledger.runtime.logs import limited_logger
+
+logger = limited_logger(__name__)
 
 HINTS_MAX: Final = 2  # consecutive hints at a leader to follow before probing all replicas
 STALE_ROUTE_ATTEMPTS_MAX: Final = 8  # with backoff, over a second for the nameservers to catch up
@@ -224,6 +227,14 @@ def count_attempt(batch: list[Pending], *, definite: bool) -> None:
         item.attempts += 1
         if not definite:
             item.unknown += 1
+
+
+def fail(item: Pending, error: DLedgerError) -> None:
+    """Pass the error of a message's last attempt to its caller, or log it if nobody waits."""
+    if item.future.cancelled():
+        logger.warning("send failed after its caller stopped waiting: error=%s", error)
+    elif not item.future.done():
+        item.future.set_exception(final_error(item, error))
 
 
 def final_error(item: Pending, error: DLedgerError) -> DLedgerError:

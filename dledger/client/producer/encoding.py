@@ -124,6 +124,16 @@ def prioritized(message: Message, priority: int | None, *targets: object) -> Mes
     return msgspec.structs.replace(message, properties=properties)
 
 
+def snapshot(message: Message) -> Message:
+    """Return a copy that later changes to the message, its body or its properties do not affect."""
+    copy = msgspec.structs.replace(message, properties=dict(message.properties or ()))
+    if isinstance(copy.body, (bytearray, memoryview)):
+        copy.body = bytes(copy.body)
+    if isinstance(copy.keys, list):
+        copy.keys = list(copy.keys)
+    return copy
+
+
 def split_dedup_id(message: Message, dedup_id: str | None) -> tuple[Message, str | None]:
     """Return a message without the id property, and its id from there or from the argument.
 

@@ -17,7 +17,6 @@ import asyncio
 import atexit
 import datetime
 import functools
-import logging
 import math
 import weakref
 from collections import deque
@@ -41,7 +40,7 @@ from dledger.client.producer.accumulator import (
     take_batch,
     total_messages,
 )
-from dledger.client.producer.batch_retries import final_error
+from dledger.client.producer.batch_retries import fail
 from dledger.client.producer.encoding import (
     MessageEncoder,
     delayed,
@@ -49,6 +48,7 @@ from dledger.client.producer.encoding import (
     refuse_dedup_id,
     split_dedup_id,
 )
+from dledger.client.producer.oneway import OnewaySender
 from dledger.client.producer.placement import placement, stored_shard_key
 from dledger.client.producer.recall import recall_message
 from dledger.client.producer.request_reply import RequestExchange, send_reply
@@ -64,7 +64,7 @@ from dledger.client.retry import backoff_s, with_reason
 from dledger.client.tasks import TaskSet, finish_closing
 from dledger.client.tracing import Tracer
 from dledger.clock import Clock, SystemClock
-from dledger.codes import MessageFlag, RequestCode
+from dledger.codes import MessageFlag
 from dledger.dedup import check_dedup_id
 from dledger.errors import (
     ClientClosedError,
@@ -90,9 +90,10 @@ from dledger.message import (
 from dledger.model import MessageQueue
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import AsyncLifetime, start_task
+from dledger.runtime.logs import limited_logger
 from dledger.tls.config import TlsConfig, client_tls
 
-logger = logging.getLogger(__name__)
+logger = limited_logger(__name__)
 
 
 class SendFuture(asyncio.Future[SendResult]):
@@ -130,6 +131,26 @@ class CoroutineSendFuture(SendFuture):
 
     def close(self) -> None:
         """Close the coroutine. The message is still sent."""
+
+
+def _follower(watched: asyncio.Future[SendResult]) -> CoroutineSendFuture:
+    """Return a second future for the outcome of a send that hooks or the tracer watch.
+
+    They read its error, after which asyncio would not log an error that the application ignores.
+    """
+    follower = CoroutineSendFuture(loop=watched.get_loop())
+
+    def follow(_watched: object) -> None:
+        if follower.cancelled():
+            return
+        if (error := watched.exception()) is None:
+            follower.set_result(watched.result())
+        else:
+            follower.set_exception(error)
+
+    watched.add_done_callback(follow)
+    follower.add_done_callback(lambda done: done.cancelled() and watched.cancel())
+    return follower
 
 
 _NAMESERVER_RETRY_S = 3.0
@@ -189,6 +210,7 @@ class AsyncProducer(AsyncLifetime):
         self._encoder = MessageEncoder(self.config, self._unique_keys, clock)
         self._ignored = IgnoredOptions(group)
         self._sender = BatchSender(self._session, self.config, group, clock)
+        self._oneway = OnewaySender(self._session.remoting)
         self._tracer = Tracer(self._session, group) if self.config.trace else None
         self._topics: dict[str, TopicAccumulator] = {}
         self._start_index = 0  # first round-robin index of each topic; set by `start`
@@ -197,6 +219,7 @@ class AsyncProducer(AsyncLifetime):
         self._overflow: deque[tuple[TopicAccumulator, Pending, Target, str | None]] = deque()
         self._in_flight = 0
         self._in_flight_bytes = 0
+        self._admitted = 0
         self._sent = 0
         self._failed = 0
         self._tasks = TaskSet()
@@ -385,7 +408,7 @@ class AsyncProducer(AsyncLifetime):
                 self._tracer.sending((message,), (pending.key,), future)
         except DLedgerError as error:
             future.set_exception(error)
-        return future
+        return future if self._sends is None and self._tracer is None else _follower(future)
 
     def send_half(
         self,
@@ -478,7 +501,8 @@ class AsyncProducer(AsyncLifetime):
     ) -> None:
         """Send one message without waiting for an acknowledgement or retrying.
 
-        The message may be lost without an error. The arguments are as for `send`.
+        The message may be lost without an exception. A failure is logged, except in a burst of more
+        than 256 messages. The arguments are as for `send`.
 
         Raises:
             ClientClosedError, MessageRejectedError, RouteNotFoundError, ConnectFailedError: The
@@ -506,11 +530,9 @@ class AsyncProducer(AsyncLifetime):
         target = topic.choose(queue, shard_key)
         deadline = loop.time() + self.config.send_timeout_s
         address = await self._session.leader(target.broker_name, deadline)
-        # Omit EXT_NO_FORWARD: a one-way request cannot receive a "not leader" response.
+        # Omit EXT_NO_FORWARD: nothing would retry after a "not leader" response.
         header = send_header(self.config, self.group, target, [pending], self._clock.wall_ms())
-        await self._session.remoting.send_oneway(
-            address, RequestCode.SEND_MESSAGE_V2, header, pending.body
-        )
+        await self._oneway.send(address, message.topic, header, pending.body)
         if self._tracer is not None:
             self._tracer.sending((message,), (pending.key,), unknown)
 
@@ -616,6 +638,7 @@ class AsyncProducer(AsyncLifetime):
 
     async def wait_idle(self) -> None:
         """Wait until every accepted message has a result, including messages sent meanwhile."""
+        await self._oneway.wait_idle()
         await self._idle.wait()
 
     def statistics(self) -> ProducerStatistics:
@@ -713,6 +736,7 @@ class AsyncProducer(AsyncLifetime):
         config = self.config
         since = max(self._closed_at, self._stored_at) if self._closing else self._now()
         pending.deadline = since + config.send_timeout_s
+        pending.number = self._admitted = self._admitted + 1
         if queue is None and shard_key is None and not pending.keys:
             topic.shared.append(pending)  # inlined fast path of `assign`
         else:
@@ -885,8 +909,7 @@ class AsyncProducer(AsyncLifetime):
     def _fail_unsent(self, items: list[Pending], error: DLedgerError) -> None:
         """Fail messages that were never sent."""
         for item in items:
-            if not item.future.done():
-                item.future.set_exception(final_error(item, error))
+            fail(item, error)
         self._failed += total_messages(items)
         self._release(items)
 

@@ -8,7 +8,6 @@ connection. Replies are not stored, so a requester that dies loses its reply.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 
 from dledger.client.cluster.pending_replies import PendingReplies
@@ -24,8 +23,9 @@ from dledger.message import (
 )
 from dledger.model import MessageQueue
 from dledger.remoting.headers import SendMessageHeaderV2
+from dledger.runtime.logs import limited_logger
 
-logger = logging.getLogger(__name__)
+logger = limited_logger(__name__)
 
 _MESSAGE_TYPE = "MSG_TYPE"
 
@@ -145,6 +145,6 @@ async def send_reply(
     except BrokerResponseError as error:
         if error.refusal is not Refusal.REPLY_NOT_DELIVERED:
             raise
-        logger.info("reply not delivered: id=%s reason=%s", request.message_id, error.remark)
+        logger.warning("reply not delivered: id=%s reason=%s", request.message_id, error.remark)
         return False
     return True

@@ -31,7 +31,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import hashlib
-import logging
 import operator
 from collections import deque
 from collections.abc import Callable, Container, Mapping
@@ -51,7 +50,7 @@ from dledger.client.producer.batch_retries import (
     NoTimeLeftError,
     Remedy,
     count_attempt,
-    final_error,
+    fail,
 )
 from dledger.client.results import SendResult
 from dledger.client.retry import Step, backoff_s, classify_error, with_reason
@@ -70,6 +69,7 @@ from dledger.codes import (
     ResponseCode,
 )
 from dledger.errors import (
+    BrokerResponseError,
     DLedgerError,
     MessageRejectedError,
     RemoteProtocolError,
@@ -82,8 +82,9 @@ from dledger.remoting.bodies.migration import decode_body
 from dledger.remoting.commands import Command
 from dledger.remoting.connection import PendingRequest
 from dledger.remoting.error_responses import response_error
+from dledger.runtime.logs import limited_logger
 
-logger = logging.getLogger(__name__)
+logger = limited_logger(__name__)
 
 Request = tuple[RequestCode, dict[str, object], bytes]
 
@@ -247,6 +248,7 @@ _attempts = operator.attrgetter("attempts")
 _keys = operator.attrgetter("keys")
 _dedup_ids = operator.attrgetter("dedup_ids")
 _TIMERS = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
+_WARN_AT_REFUSALS = 5
 UNBATCHED_S = 60.0  # until a broker group that refused a delayed batch is offered one again
 
 
@@ -286,6 +288,18 @@ def _unbatched(batch: list[Pending]) -> Outcome:
     for item in batch:
         item.alone = True
     return Outcome(again=batch)
+
+
+def _warn_if_others_could_pass(queue: MessageQueue, item: Pending, error: DLedgerError) -> None:
+    """Warn of repeated refusals that a message without a delay or an id might not get."""
+    is_refused = isinstance(error, BrokerResponseError) and classify_error(error).step is Step.WAIT
+    if is_refused and (item.is_delayed or item.dedup_ids):
+        logger.warning(
+            "a refused message with a delay or a deduplication id holds up later sends; use a "
+            "separate producer for such messages: topic=%s error=%s",
+            queue.topic,
+            error,
+        )
 
 
 def _recall_handles(queue: MessageQueue, batch: list[Pending], ext: Mapping[str, str]) -> list[str]:
@@ -553,6 +567,8 @@ class BatchSender:
         self.hindrance = str(error)
         if classify_error(error).step is not Step.GIVE_UP:  # which holds up no other send
             self._last_failures[queue.topic] = now, str(with_reason(error, batch[0].reason))
+        if action is Action.RETRY and retries.failures == _WARN_AT_REFUSALS:
+            _warn_if_others_could_pass(queue, batch[0], error)
         if remedy is Remedy.SEEK_LEADER:
             session.seek_leader(name)
         elif remedy is Remedy.AVOID_GROUP:
@@ -806,8 +822,7 @@ class BatchSender:
     def _fail(self, batch: list[Pending], error: DLedgerError) -> Outcome:
         self.hindrance = ""  # the futures now carry the error
         for item in batch:
-            if not item.future.done():
-                item.future.set_exception(final_error(item, error))
+            fail(item, error)
         return Outcome(done=batch)
 
 

@@ -9,6 +9,7 @@ import contextlib
 # `ssl` and `socket` import this codec at the first connection. If another thread forks meanwhile,
 # the child inherits the held import lock and hangs in its own first connection.
 import encodings.idna  # noqa: F401
+import logging
 import os
 import threading
 import weakref
@@ -21,6 +22,8 @@ from dledger.errors import ClientClosedError, LocalProtocolError
 from dledger.runtime import forks
 from dledger.runtime.daemon_thread import DaemonThread, is_green
 from dledger.runtime.lifecycle import THREAD_STATE, Lifetime
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Start = Callable[[], asyncio.Future[T]]  # starts an operation on the loop
@@ -110,6 +113,7 @@ class BackgroundLoop:
         self._calls: dict[_Call, None] = {}
         self._is_abandoned = False  # its start was interrupted
         self._closed_reason = "the client is closed or was not started"
+        self._start_error: BaseException | None = None
 
     @property
     def is_running(self) -> bool:
@@ -139,7 +143,7 @@ class BackgroundLoop:
             )
 
     def start(self) -> None:
-        """Start the thread. Further calls do nothing."""
+        """Start the thread, or raise the error that prevents it. Further calls do nothing."""
         with self._lock:
             if self._thread is not None:
                 return
@@ -154,6 +158,9 @@ class BackgroundLoop:
                 with contextlib.suppress(RuntimeError):  # it has ended, or has not begun
                     self.stop()
                 raise
+            if self._start_error is not None:
+                self._thread, error, self._start_error = None, self._start_error, None
+                raise error
 
     def stop(self) -> None:
         """Stop the loop after its current iteration and join it. Further calls do nothing."""
@@ -291,7 +298,12 @@ class BackgroundLoop:
 
     def _main(self, ready: OneShotEvent) -> None:
         THREAD_STATE.ends_tasks_last = True
-        loop = green_loop() if is_green() else self._make()
+        try:
+            loop = green_loop() if is_green() else self._make()
+        except BaseException as error:  # such as too many open files
+            self._start_error = error
+            ready.open()
+            return
         self._loop = loop
         loop.call_soon(ready.open)
         if self._is_abandoned:
@@ -299,9 +311,13 @@ class BackgroundLoop:
             loop.stop()
         try:
             loop.run_forever()
-        finally:
+        except BaseException as error:  # such as `sys.exit` in a hook
+            self._loop, self._closed_reason = None, f"the client's thread ended with {error!r}"
+            logger.exception("the client's thread ended: name=%s", self._name)
+        try:
             loop.run_until_complete(loop.shutdown_asyncgens())  # lets an unclosed client clean up
             _end_tasks(loop)
+        finally:
             loop.close()
             for call in list(self._calls):  # scheduled too late to start
                 call.end()
@@ -335,7 +351,7 @@ def _end_tasks(loop: asyncio.AbstractEventLoop) -> None:
 def _new_loop() -> asyncio.AbstractEventLoop:
     try:
         import uvloop
-    except ImportError:
+    except (ImportError, RuntimeError):  # it cannot be imported after the main thread has ended
         return asyncio.new_event_loop()
     loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
     return loop
@@ -399,6 +415,7 @@ class BlockingClient(Lifetime, Generic[C]):
         """
         _started.add(self)
         forks.register_fork_handler(self)
+        forks.at_child_exit(_child_ends)
         self._loop.start()
         try:
             self._loop.run(self._inner.start())
@@ -450,9 +467,16 @@ class BlockingClient(Lifetime, Generic[C]):
                 self._loop.run(close())
         self._loop.stop_at_exit()
 
+    def _process_ends(self) -> None:
+        """Finish pending work as a child of `multiprocessing` ends.
+
+        The client stays open, because other threads of the child may still use it.
+        """
+
     def _wake(self) -> BackgroundLoop:
         with self._changing:
             if isinstance(self._loop, _LazyLoop):
+                forks.at_child_exit(_child_ends)
                 loop = BackgroundLoop(self._name)
                 loop.start()
                 loop.run(self._inner.start())
@@ -490,6 +514,11 @@ _started: weakref.WeakSet[BlockingClient[Any]] = weakref.WeakSet()
 def _interpreter_ends() -> None:
     for client in list(_started):
         client.interpreter_ends()
+
+
+def _child_ends() -> None:
+    for client in list(_started):
+        client._process_ends()
 
 
 atexit.register(_interpreter_ends)

@@ -4,26 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import datetime
 import functools
-import logging
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.accumulator import Target
-from dledger.client.producer.encoding import delayed, prioritized
+from dledger.client.producer.encoding import delayed, prioritized, snapshot
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.results import SendResult
 from dledger.client.sync.background_loop import BlockingClient
 from dledger.client.sync.primitives import BlockingQueue, OneShotEvent, Semaphore
 from dledger.client.sync.wrappers import arguments_of, blocking, direct
+from dledger.errors import ClientClosedError
 from dledger.message import Message
 from dledger.runtime.daemon_thread import DaemonThread, has_gevent
+from dledger.runtime.logs import limited_logger
 
-logger = logging.getLogger(__name__)
+logger = limited_logger(__name__)
 
 _MOMENT_S = 0.05
 _Call = Callable[[], object] | None  # None ends the thread
@@ -42,16 +45,21 @@ class CallbackThread:
         """Queue a callback. Thread-safe."""
         with self._lock:
             if self._thread is None:
-                self._thread = DaemonThread(self._run, self._name)
-                self._thread.start()
+                thread = DaemonThread(self._run, self._name)
+                thread.start()
+                self._thread = thread
         self._calls.put(function)
 
     def wait(self, timeout_s: float | None = None) -> None:
         """Wait for the queued callbacks to run. Return immediately if called by a callback."""
-        if self._thread is not None and not self._thread.is_here:
-            done = OneShotEvent()
-            self._calls.put(done.open)
+        if (thread := self._thread) is None or thread.is_here:
+            return
+        done = OneShotEvent()
+        self._calls.put(done.open)
+        if self._thread is thread:
             done.wait(timeout_s)
+        else:  # it was stopped meanwhile, and may end before it gets to `done`
+            thread.join(timeout_s)
 
     def stop(self) -> None:
         """Run the remaining callbacks and end the thread; wait unless called by a callback."""
@@ -66,8 +74,27 @@ class CallbackThread:
         while (function := self._calls.take()) is not None:
             try:
                 function()
-            except Exception:
+            except BaseException:  # even `sys.exit` must not end the later callbacks
                 logger.exception("exception calling callback of a send: callback=%r", function)
+
+
+class UnreadError:
+    """The error of a send, which is logged unless the application reads it."""
+
+    def __init__(self, topic: str, error: BaseException) -> None:
+        self._facts: tuple[str, str] | None = topic, repr(error)
+
+    def dismiss(self) -> None:
+        """Do not log the error."""
+        self._facts = None
+
+    def report(self) -> None:
+        """Log the error, at most once."""
+        facts, self._facts = self._facts, None
+        if facts is not None:
+            logger.error("send failed, and its future was not read: topic=%s error=%s", *facts)
+
+    __del__ = report
 
 
 class SendFuture(concurrent.futures.Future[SendResult]):
@@ -78,14 +105,19 @@ class SendFuture(concurrent.futures.Future[SendResult]):
     """
 
     callbacks: CallbackThread
+    unread: UnreadError | None = None
 
     def result(self, timeout: float | None = None) -> SendResult:
         """Wait for the send to complete, and return its result or raise its error."""
-        return super().result(self._wait(timeout))
+        self.exception(timeout)
+        return super().result()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Wait for the send to complete, and return its error or `None`."""
-        return super().exception(self._wait(timeout))
+        error = super().exception(self._wait(timeout))
+        if self.unread is not None:
+            self.unread.dismiss()
+        return error
 
     def _wait(self, timeout_s: float | None) -> float | None:
         """Wait here if the base class would block gevent, or Ctrl-C on Windows.
@@ -150,6 +182,7 @@ class Producer(BlockingClient[AsyncProducer]):
     def _begin(self) -> None:
         self._permits = Semaphore(self._inner.config.in_flight_max)
         self._callbacks = CallbackThread(f"callbacks of {self._name}")
+        self._unread: weakref.WeakSet[UnreadError] = weakref.WeakSet()
 
     @property
     def group(self) -> str:
@@ -170,17 +203,39 @@ class Producer(BlockingClient[AsyncProducer]):
             super().close()
         finally:
             self._callbacks.stop()
+            self._report_unread()
 
     def forked(self) -> None:
         """Reset the producer in a forked child. Called automatically."""
         super().forked()
+        for unread in self._unread:  # the parent reports them
+            unread.dismiss()
         self._begin()
 
     def interpreter_ends(self) -> None:
         """Wait up to `send_timeout_s` for messages in flight at exit. Called automatically."""
         self._exit_timeout_s = self._inner.config.send_timeout_s
         super().interpreter_ends()
-        self._callbacks.wait(self._exit_timeout_s)
+        self._process_ends()
+
+    def _process_ends(self) -> None:
+        """Wait for the messages in flight, and log those that fail or remain."""
+        timeout_s = self.config.send_timeout_s
+
+        async def wait_idle() -> None:
+            await asyncio.wait_for(self._inner.wait_idle(), timeout_s)
+
+        if self._loop.is_running:
+            with contextlib.suppress(ClientClosedError, TimeoutError):
+                self._loop.run(wait_idle())
+        self._callbacks.wait(timeout_s)
+        self._report_unread()
+        load = self._inner.statistics()
+        if left := load.in_flight + load.waiting:
+            text = (
+                "the process ends with messages in flight, which may be lost: messages=%d group=%s"
+            )
+            logger.warning(text, left, self.group)
 
     def send(
         self,
@@ -224,19 +279,21 @@ class Producer(BlockingClient[AsyncProducer]):
 
         The call blocks only while `config.in_flight_max` messages are in flight. Messages from one
         thread to one queue are stored in the order of the calls. See `AsyncProducer.send` for the
-        arguments and for the errors that the future can raise.
+        arguments and for the errors that the future can raise, as for an invalid message. An error
+        that you have not read is logged when the future is discarded or the producer closes.
 
         The future cannot be cancelled. Its callbacks run in order on a dedicated thread and may
         send messages.
 
         Raises:
             ClientClosedError: The producer is closed or was not started. Nothing took effect.
-            InvalidParameterError, MessageRejectedError: The message or an argument is invalid.
-                Nothing took effect.
+            InvalidParameterError, MessageRejectedError: `delay`, `deliver_at` or `priority` is
+                invalid. Nothing took effect.
         """
         future = SendFuture()
         future.callbacks = self._callbacks
         message = prioritized(delayed(message, delay, deliver_at), priority, queue, shard_key)
+        message = snapshot(message)  # it is encoded after this call returns
         future.set_running_or_notify_cancel()  # a send cannot be cancelled
         if not self._permits.take_nowait():
             self._loop.check_not_loop_thread()
@@ -286,14 +343,25 @@ class Producer(BlockingClient[AsyncProducer]):
     ) -> None:
         try:
             inner = self._inner.send(message, queue=queue, shard_key=shard_key, dedup_id=dedup_id)
-        except Exception as error:  # such as a TypeError; pass it to the calling thread
+        except BaseException as error:  # such as a TypeError; pass it to the calling thread
             self._permits.release()
-            future.settle(None, error)
+            self._fail(future, message, error)
             return
 
         def settle(done: asyncio.Future[SendResult]) -> None:
             self._permits.release()
-            error = done.exception()
-            future.settle(None if error is not None else done.result(), error)
+            if (error := done.exception()) is None:
+                future.settle(done.result(), None)
+            else:
+                self._fail(future, message, error)
 
         inner.add_done_callback(settle)
+
+    def _fail(self, future: SendFuture, message: Message, error: BaseException) -> None:
+        future.unread = UnreadError(message.topic, error)
+        self._unread.add(future.unread)
+        future.settle(None, error)
+
+    def _report_unread(self) -> None:
+        for unread in self._unread.copy():
+            unread.report()

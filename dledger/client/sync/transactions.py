@@ -87,6 +87,16 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
             if self._plain is not None:
                 self._plain.end()
 
+    def interpreter_ends(self) -> None:
+        """Close the client at interpreter exit, with a timeout. Called automatically."""
+        super().interpreter_ends()
+        self._process_ends()
+
+    def _process_ends(self) -> None:
+        """Wait for the messages in flight of `producer`."""
+        if self._plain is not None and self._plain.below is self._inner:
+            self._plain._process_ends()
+
     def send(
         self,
         message: Message,
@@ -134,3 +144,4 @@ class _InnerProducer(Producer):
     def end(self) -> None:
         """Run the remaining callbacks and stop their thread."""
         self._callbacks.stop()
+        self._report_unread()

@@ -202,3 +202,57 @@ with SimpleConsumer("simple", **everything) as consumer:
 """,
     )
     assert places <= 3  # one program frame and two client frames
+
+
+def test_a_client_works_in_a_thread_that_outlives_the_main_thread(cluster):
+    output = run_program(
+        cluster,
+        "late-thread",
+        """
+from dledger.runtime.daemon_thread import in_thread
+
+def work():
+    threading.main_thread().join()
+    with Producer("shop", nameserver=nameserver) as producer:
+        tell(producer.send(Message(topic, b"x")).queue_offset)
+    tell(asyncio.run(in_thread(lambda: "checked", "checker")))  # as a transaction's checker is run
+
+threading.Thread(target=work).start()
+""",
+    )
+    assert output == [[0], ["checked"]]
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_a_child_of_multiprocessing_sends_its_pending_messages(cluster, method, tmp_path):
+    tmp_path.joinpath("child.py").write_text(
+        """
+from dledger import Message, Producer
+
+producer = None
+
+def work(nameserver, topic):
+    own = producer or Producer("child", nameserver=nameserver)
+    if own is not producer:
+        own.start()
+    for _ in range(50):
+        own.submit(Message(topic, b"x"))
+"""
+    )
+    run_program(
+        cluster,
+        f"child-{method}",
+        f"""
+import multiprocessing
+sys.path.insert(0, {str(tmp_path)!r})
+import child
+
+with Producer("parent", nameserver=nameserver) as child.producer:  # only a fork inherits it
+    context = multiprocessing.get_context({method!r})
+    process = context.Process(target=child.work, args=(nameserver, topic))
+    process.start()
+    process.join()
+""",
+        first="import warnings; warnings.simplefilter('ignore', DeprecationWarning)",
+    )
+    assert stored(cluster, f"child-{method}") == 50

@@ -1,6 +1,7 @@
 """Tests for the blocking clients' synchronization primitives, including interrupted waits."""
 
 import asyncio
+import sys
 import threading
 import time
 
@@ -8,6 +9,7 @@ import pytest
 
 from dledger.client.sync.background_loop import BackgroundLoop
 from dledger.client.sync.primitives import ActivityCounter, BlockingQueue, OneShotEvent, Semaphore
+from dledger.client.sync.producer import CallbackThread
 from dledger.errors import ClientClosedError
 from dledger.runtime.daemon_thread import DaemonThread
 from tests.support.waiting import wait_until
@@ -129,3 +131,33 @@ def test_a_callback_that_races_with_stop_either_runs_or_is_refused(moment):
     except ClientClosedError:
         outcomes.append("refused")
     assert outcomes == ["ran" if moment == "after" else "refused"]
+
+
+def test_start_raises_if_the_thread_cannot_create_its_loop():
+    def no_loop():
+        raise OSError("too many open files")
+
+    loop = BackgroundLoop("test", no_loop)
+    for _ in range(2):
+        with pytest.raises(OSError, match="too many open files"):
+            loop.start()
+    loop.stop()
+
+
+def test_calls_name_the_cause_after_the_loop_thread_has_died():
+    loop = BackgroundLoop("test")
+    loop.start()
+    loop.call_soon(sys.exit, 3)
+    wait_until(lambda: not loop.is_running)
+    with pytest.raises(ClientClosedError, match=r"ended with SystemExit\(3\)"):
+        loop.run(asyncio.sleep(0))
+    loop.stop()
+
+
+def test_callbacks_continue_after_one_has_called_exit():
+    thread, calls = CallbackThread("test"), []
+    thread.call(sys.exit)
+    thread.call(lambda: calls.append("later"))
+    thread.wait(30)
+    thread.stop()
+    assert calls == ["later"]
