@@ -44,7 +44,7 @@ def test_the_drain_waits_for_the_timers_of_a_leader_whose_clock_was_days_ahead(d
     assert not violations(
         START,
         (0.5, steps.Fault, {"kind": "wrong-days"}),
-        (0.7, steps.Send, {"topic": "t", "delay_s": delay_s}),
+        (2.0, steps.Send, {"topic": "t", "delay_s": delay_s}),
         seed=AHEAD,
         kind="push",
         fails=1.0,
