@@ -1,6 +1,7 @@
 #!/bin/sh
-# Install the programs that some tests need: Chromium, PostgreSQL, MariaDB, systemd-analyze and
-# promtool (as root on Debian or a derivative), axe-core (with npm) and Helm (with micromamba).
+# Install the programs that some tests need: Chromium, PostgreSQL, PgBouncer, MariaDB,
+# systemd-analyze and promtool (as root on Debian or a derivative), axe-core (with npm) and Helm
+# (with micromamba).
 # A program that cannot be installed is reported; its tests are then skipped, or fail with NO_SKIPS=1.
 set -eu
 cd "$(dirname "$0")/.."
@@ -22,6 +23,7 @@ has() { command -v "$1" >/dev/null 2>&1; }
 missing=""
 has chromium || [ -n "${CHROMIUM:-}" ] || missing="$missing chromium fonts-dejavu-core"
 ls /usr/lib/postgresql/*/bin/initdb >/dev/null 2>&1 || has initdb || missing="$missing postgresql"
+[ -x /usr/sbin/pgbouncer ] || has pgbouncer || missing="$missing pgbouncer"
 [ -x /usr/sbin/mariadbd ] || has mariadbd || missing="$missing mariadb-server-core mariadb-client-core"
 has systemd-analyze || missing="$missing systemd"
 [ -n "$missing" ] || ! [ -x build/tools/promtool ] || exit 0

@@ -28,6 +28,7 @@ from dledger.outbox.new_rows import prepare_row
 from dledger.outbox.queries import BY_KEY, BY_STATE, MYSQL, POSTGRESQL
 from dledger.outbox.rows import TABLE_NAME, Backlog, Claim, Failure, Origin, new_dedup_id
 from dledger.outbox.sql_store import SqlStore, Table
+from dledger.prepared_statements import unprepared
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -249,7 +250,8 @@ def _run(
         level = "REPEATABLE READ" if _logs_statements(connection) else "READ COMMITTED"
         connection.execution_options(isolation_level=level)
     try:
-        return operation(_Connection(table, connection), *arguments)
+        with unprepared(connection.connection.driver_connection):
+            return operation(_Connection(table, connection), *arguments)
     except sa.exc.DBAPIError:
         if _vendor(connection) in (POSTGRESQL, MYSQL):
             connection.invalidate()  # it may lead to a former primary, which is now read-only

@@ -407,3 +407,31 @@ def test_a_store_that_knows_only_ids_gets_no_outcome_from_before_an_error(shop):
         store.__init__([row(b"new")])  # restored
         assert relay.run_once() == 1
     assert sorted(shop.bodies()) == [b"new", b"old"]
+
+
+@pytest.mark.parametrize("database", ["pgbouncer"])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_relays_work_behind_a_pooler_with_the_defaults_of_psycopg(shop, is_async):
+    with shop.engine.connect() as first, shop.engine.connect() as second:
+        for each in (first, second):  # makes the pooler open two sessions
+            each.execute(sa.select(1))
+    keys = ["a", "b", None] * 20
+    for key in keys:
+        with sa.create_engine(shop.url, poolclass=sa.NullPool).begin() as connection:
+            connection.execute(shop.insert(b"x", shard_key=key))
+
+    async def drain():
+        engine = create_async_engine(shop.url)
+        place = {"nameserver": shop.cluster.nameserver}
+        async with AsyncRelay(shop.outbox.store(engine), count_max=3, **place) as relay:
+            await relay.drain()
+        await engine.dispose()
+
+    if is_async:
+        asyncio.run(drain())
+    else:
+        with shop.relay(count_max=3) as relay:
+            relay.drain()
+    assert (shop.rows(), len(shop.bodies())) == ([], len(keys))
+    with shop.engine.connect() as connection:  # the application's setting is as before
+        assert connection.connection.driver_connection.prepare_threshold == 5
