@@ -72,8 +72,7 @@ def check_accepts_ids(topic: str) -> None:
     """Raise `MessageRejectedError` if a topic takes no messages with deduplication ids."""
     if topic.startswith(GROUP_TOPIC_PREFIXES):
         raise MessageRejectedError(
-            f"topic {topic} is a retry or dead-letter topic: send without a deduplication id or "
-            "an outbox"
+            f"topic {topic} is a retry or dead-letter topic: send without a deduplication id"
         )
 
 

@@ -23,8 +23,8 @@ from dledger.client.config import ProducerConfig
 from dledger.client.hooks import EVERYWHERE, SendHook, SendHookRunner
 from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized, split_dedup_id
-from dledger.client.producer.placement import SHARD_KEY_LENGTH_MAX, placement
-from dledger.codes import PROPERTIES_BYTES_MAX
+from dledger.client.producer.placement import SHARD_KEY_LENGTH_MAX, placement, stored_shard_key
+from dledger.codes import GROUP_TOPIC_PREFIXES, PROPERTIES_BYTES_MAX
 from dledger.dedup import UNIQUE_KEY_BYTES_MAX, check_dedup_id
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.message import (
@@ -35,11 +35,11 @@ from dledger.message import (
     message_properties,
     validate_topic,
 )
+from dledger.message.ids import java_hash
 from dledger.message.properties import property_text
 from dledger.message.records import DELAY_PROPERTIES
 from dledger.message.send_rules import (
     FORBIDDEN_SEND_TOPICS,
-    check_accepts_ids,
     check_lite_message,
     delay_number,
     has_ttl,
@@ -49,7 +49,12 @@ from dledger.outbox.envelope import Envelope, encode
 from dledger.outbox.hooks import hook_name, is_rewritten, snapshot
 
 _GROUP: Final = "outbox"  # the producer group that hooks and warnings see
-_BROKER_PROPERTIES_BYTES: Final = 512  # for the cluster's name and the target of a delayed message
+# What a broker adds to each message, if its cluster has the default name.
+_BROKER_PROPERTIES: Final = {
+    "CLUSTER": "DefaultCluster",
+    "MSG_REGION": "DefaultRegion",
+    "TRACE_ON": "true",
+}
 _BODIES_BYTES_MAX: Final = 7 << 20  # escaped, they must fit a MariaDB packet of 16 MiB
 _DEFAULT_CONFIG: Final = ProducerConfig()
 _ignored = IgnoredOptions(_GROUP)
@@ -109,6 +114,10 @@ def prepare_row(
         _, shard_key = placement((message,), queue, shard_key, _ignored)
         envelope = _checked(message, queue, shard_key, config)
         own_id = {} if dedup_id is None else {"dedup_id": _plain(check_dedup_id(dedup_id))}
+        if reason := why_no_dedup_id(envelope):
+            if own_id:
+                raise MessageRejectedError(f"{reason}, or omit the deduplication id")
+            _ignored.warn("dedup_id", f"a relay may send the row twice, because {reason}")
     except BaseException as error:
         outcome.set_exception(error)
         raise
@@ -123,6 +132,18 @@ def prepare_row(
     # An older relay ignores the queue, passes the key as the shard key, and runs all hooks again.
     needs_new_relay = queue is not None or envelope.shard_key not in (None, key) or has_changed
     return NewRow({"topic": envelope.topic, "shard_key": key, **own_id}, envelope, needs_new_relay)
+
+
+def why_no_dedup_id(message: Message) -> str:
+    """Return why brokers accept a message only without a deduplication id, or an empty string."""
+    if message.topic.startswith(GROUP_TOPIC_PREFIXES):
+        return "retry and dead-letter topics take no deduplication ids: use another topic"
+    if len(message.properties.get(Property.UNIQUE_KEY, "").encode()) > UNIQUE_KEY_BYTES_MAX:
+        return (
+            f"a deduplication id needs a {Property.UNIQUE_KEY} of at most {UNIQUE_KEY_BYTES_MAX} "
+            "bytes: use a shorter one"
+        )
+    return ""
 
 
 def _fallback(original: Message, envelope: Envelope, config: ProducerConfig) -> Message | None:
@@ -140,7 +161,18 @@ def _key(envelope: Envelope) -> str | None:
         return lite_topic
     if isinstance(queue := envelope.queue, MessageQueue):
         return f"queue {queue.queue_id} of {queue.broker_name}"[:SHARD_KEY_LENGTH_MAX]
+    if envelope.shard_key and not envelope.shard_key.isprintable():
+        return f"hash {java_hash(envelope.shard_key)}"
     return envelope.shard_key if envelope.queue is None else f"queue {envelope.queue}"
+
+
+def _same_hash(shard_key: str) -> str:
+    """Return a short key that selects the same queue, and that a producer does not store either.
+
+    It replaces a key that fits no column. Its characters are the digits of the hash in base 31.
+    """
+    number = java_hash(shard_key) % 2**32
+    return "".join(chr(number // 31**place % 31) for place in reversed(range(7)))
 
 
 def _checked(
@@ -153,16 +185,16 @@ def _checked(
     validate_topic(message.topic)
     _check_target(message.topic, queue, shard_key)
     encoder = MessageEncoder(config, _unique_keys(os.getpid()))
-    keys = message.keys or ()
+    keys, stored_key = message.keys or (), stored_shard_key(shard_key, _ignored)
     envelope = Envelope(
         _plain(message.topic),
-        encoder.check(message, shard_key or ""),
+        encoder.check(message, stored_key),
         property_text(message.tags or ""),
         [_plain(key) for key in ([keys] if isinstance(keys, str) else keys)],
         {property_text(name): property_text(value) for name, value in message.properties.items()},
         int(message.flag),
         queue=queue,
-        shard_key=shard_key and _plain(shard_key),
+        shard_key=None if shard_key is None else stored_key or _same_hash(shard_key),
     )
     if isinstance(queue, MessageQueue):
         envelope.queue = MessageQueue(
@@ -170,7 +202,7 @@ def _checked(
         )
     elif queue is not None:
         envelope.queue = int(queue)
-    _check_as_broker(envelope)
+    _check_as_broker(envelope, stored_key)
     return envelope
 
 
@@ -188,33 +220,28 @@ def _check_target(topic: str, queue: object, shard_key: object) -> None:
         raise InvalidParameterError(
             f"invalid queue {queue!r:.200}: expected a queue of topic {topic}, or its id"
         )
-    if shard_key is not None and not (
-        isinstance(shard_key, str)
-        and 0 < len(shard_key) <= SHARD_KEY_LENGTH_MAX
-        and shard_key.isprintable()
-    ):
-        raise InvalidParameterError(
-            f"invalid shard key {shard_key!r:.40}: expected a string of 1 to "
-            f"{SHARD_KEY_LENGTH_MAX} printable characters"
-        )
+    if not isinstance(shard_key, str | None):
+        raise InvalidParameterError(f"invalid shard key {shard_key!r:.40}: pass a string")
 
 
-def _check_as_broker(envelope: Envelope) -> None:
+def _check_as_broker(envelope: Envelope, stored_key: str) -> None:
     """Refuse what every broker would refuse, whatever its topics and settings."""
     if envelope.topic in FORBIDDEN_SEND_TOPICS:
         raise MessageRejectedError(f"topic {envelope.topic} is internal: choose another name")
-    check_accepts_ids(envelope.topic)
     named = message_properties(envelope)
-    if len(named.get(Property.UNIQUE_KEY, "").encode()) > UNIQUE_KEY_BYTES_MAX:
-        raise MessageRejectedError(
-            f"the property {Property.UNIQUE_KEY} may have at most {UNIQUE_KEY_BYTES_MAX} bytes"
-        )
     raw = encode_properties(named)
-    size = len(raw) + len((envelope.shard_key or "").encode())
-    if size > PROPERTIES_BYTES_MAX - _BROKER_PROPERTIES_BYTES:
+    added = dict(_BROKER_PROPERTIES)
+    if stored_key:
+        added[Property.SHARDING_KEY] = stored_key
+    if not DELAY_PROPERTIES.isdisjoint(named):
+        added[Property.REAL_TOPIC] = envelope.topic
+        added |= {Property.REAL_QUEUE_ID: "0", Property.TIMER_OUT_MS: "0" * 13}
+    stored = {Property.UNIQUE_KEY: "0" * 32, **named, **added}
+    size = sum(len(f"{name}={value};".encode()) for name, value in stored.items())
+    if size > PROPERTIES_BYTES_MAX:
         raise MessageRejectedError(
-            f"message properties of {size} bytes leave no room for the broker's: use at most "
-            f"{PROPERTIES_BYTES_MAX - _BROKER_PROPERTIES_BYTES}"
+            f"message properties of {size} bytes, including those that the broker adds, exceed "
+            f"the limit of {PROPERTIES_BYTES_MAX}: move data into the body"
         )
     has_ttl(raw)
     for name in DELAY_PROPERTIES:

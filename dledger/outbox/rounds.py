@@ -228,8 +228,11 @@ class Rounds:
             self._log_at = time.monotonic() + _LOG_EVERY_S
             row, error = ended.failed[0]
             logger.warning(
-                "cannot send rows of the outbox, will retry: rows=%d first_id=%d topic=%s error=%s",
-                *(len(ended.failed), row.id, escape_line(row.topic), _text(error)),
+                "cannot send rows of the outbox, will retry; the later rows of their keys wait "
+                "until you fix the cause or run `dledger outbox drop`: rows=%d first_id=%d "
+                "topic=%s key=%r attempts=%d error=%s",
+                *(len(ended.failed), row.id, escape_line(row.topic), row.shard_key),
+                *(row.attempts + 1, _text(error)),
             )
 
 

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from dledger.message import Message
 from dledger.outbox import envelope
-from dledger.outbox.new_rows import prepare_row
+from dledger.outbox.new_rows import prepare_row, why_no_dedup_id
 
 TABLE_NAME: Final = "dledger_outbox"
 READY: Final = 0
@@ -52,12 +52,14 @@ class Row(NamedTuple):
     attempts: int
 
     def decode(self) -> Message:
-        """Return the message with its deduplication id.
+        """Return the message with its deduplication id, if brokers accept one for it.
 
         Raises:
             MessageRejectedError: The row is malformed.
         """
         message = envelope.decode(self.message)
+        if why_no_dedup_id(message):
+            return message
         return message.with_dedup_id(message.exact_id or self.dedup_id)
 
 

@@ -59,7 +59,7 @@ class Outbox:
         Args:
             metadata, name: Where to define the table.
             hooks: Send hooks that `insert` runs, after the global ones.
-            config: The relay's settings, if it has a lower `message_bytes_max` than the default.
+            config: The relay's settings, if its `message_bytes_max` is not the default.
         """
         self._hooks = hooks
         self._config = config

@@ -1,10 +1,14 @@
 """Tests that an insert refuses, orders and records what `send` does."""
 
+import bisect
 import enum
+import inspect
 import json
 import os
 import sys
 import types
+from collections import Counter
+from datetime import UTC, datetime, timedelta
 
 import msgspec
 import pytest
@@ -13,8 +17,9 @@ from django.utils.safestring import SafeString
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
-from dledger import Message, MessageQueue, Producer, ProducerConfig, opentelemetry
+from dledger import AsyncProducer, Message, MessageQueue, Producer, ProducerConfig, opentelemetry
 from dledger.client.hooks import EVERYWHERE
+from dledger.client.ignored_options import IgnoredOptions
 from dledger.codes import TTL_PROPERTY
 from dledger.errors import (
     DLedgerError,
@@ -23,12 +28,15 @@ from dledger.errors import (
     MessageRejectedError,
 )
 from dledger.message import Property
-from dledger.outbox import envelope
+from dledger.outbox import envelope, new_rows
+from dledger.outbox.django import add
 from dledger.outbox.hooks import hook_name
 from dledger.outbox.rows import new_row
 from dledger.outbox.sqlalchemy import Outbox
 from tests.support.stored import messages_in
 from tests.support.waiting import wait_until
+
+LATER = datetime.now(UTC) + timedelta(days=1)
 
 
 @pytest.fixture
@@ -81,6 +89,101 @@ def test_what_send_refuses_is_refused_in_the_transaction(producer, message, opti
         Outbox(sa.MetaData()).insert(message, **options)
 
 
+def stored_fields(message):
+    properties = {**message.properties, Property.UNIQUE_KEY: len(message.unique_key)}
+    return message.queue_id, message.body, message.flag, sorted(properties.items())
+
+
+def test_the_outbox_has_every_argument_of_send():
+    def options(function):
+        parameters = inspect.signature(function).parameters.values()
+        return {it.name: it.default for it in parameters if it.kind is it.KEYWORD_ONLY}
+
+    assert options(Outbox.insert) == options(AsyncProducer.send)
+    assert options(add).items() >= options(AsyncProducer.send).items()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"shard_key": "é" * 255}, {"shard_key": "\n"}, {"priority": 1}, {"deliver_at": LATER}],
+    ids=range(5),
+)
+def test_properties_have_the_limit_of_send(shop, producer, options):
+    def is_refused(size):
+        try:
+            producer.send(having("p", "x" * size, shop.topic), **options)
+        except DLedgerError:
+            return True
+        return False
+
+    end = bisect.bisect_left(range(33_000), True, lo=31_000, key=is_refused)
+    with pytest.raises(MessageRejectedError, match="exceed the limit"):
+        shop.outbox.insert(having("p", "x" * end, shop.topic), **options)
+    shop.commit(shop.outbox.insert(having("p", "x" * (end - 1), shop.topic), **options))
+    with shop.relay() as relay:
+        assert relay.drain() == 1
+
+
+@pytest.mark.parametrize("database", ["postgresql", "mariadb", "sqlite"])
+def test_what_send_accepts_at_its_limits_is_sent(shop, producer):
+    message = Message(shop.topic, b"")
+    sends = [
+        (Message(shop.topic, bytes(producer.config.message_bytes_max)), {}),
+        (Message(shop.topic, memoryview(b"x"), keys=("a", "b"), flag=-(2**31)), {}),
+        (message, {"dedup_id": "😀" * 256}),
+        (message, {"priority": 2**31 - 1}),
+        (message, {"queue": 3}),
+        (message, {"delay": 0}),
+        (message, {"delay": timedelta(days=45)}),
+        (message, {"deliver_at": 0}),
+        (message.with_ttl(60), {"deliver_at": datetime.now(UTC), "shard_key": "k"}),
+        (Message("parent", b"").with_lite_topic("a"), {"shard_key": ""}),
+    ]
+    for each, options in sends:
+        producer.send(each, **options)
+        shop.commit(shop.outbox.insert(each, **options))
+    with shop.relay() as relay:
+        assert relay.drain() == len(sends)
+
+
+@pytest.mark.parametrize("database", ["postgresql", "mariadb", "sqlite"])
+def test_any_shard_key_selects_the_queue_of_send_and_keeps_the_order(shop, producer):
+    shop.cluster.create_topic(topic := f"{shop.topic}-wide", queue_count=13)
+    keys = ["", " ", "a\0", "a\tb", "\u00a0", "\udc80", "😀" * 255, "k" * 256, "long" * 10_000]
+    for key in keys:
+        producer.send(Message(topic, ascii(key).encode()), shard_key=key)
+    for key in keys * 2:
+        shop.commit(shop.outbox.insert(Message(topic, ascii(key).encode()), shard_key=key))
+    assert len({row.shard_key for row in shop.rows()} - {None}) == len(keys)
+    with shop.relay() as relay:
+        assert relay.drain() == 2 * len(keys)
+    stored = Counter(repr(stored_fields(each)) for each in messages_in(shop.cluster, topic))
+    assert list(stored.values()) == [3] * len(keys)
+
+
+@pytest.mark.parametrize(("prefix", "length"), [("%DLQ%", 32), ("%RETRY%", 32), ("plain-", 129)])
+def test_a_message_that_cannot_have_a_deduplication_id_is_sent_with_a_warning(
+    shop, producer, monkeypatch, caplog, prefix, length
+):
+    monkeypatch.setattr(new_rows, "_ignored", IgnoredOptions())  # it warns once in a process
+    message = having(Property.UNIQUE_KEY, "x" * length, prefix + shop.topic)
+    shop.cluster.create_topic(message.topic, queue_count=1)
+    producer.send(message)
+    shop.commit(shop.outbox.insert(message))
+    assert "may send the row twice" in caplog.text
+    with shop.relay() as relay:
+        assert relay.drain() == 1
+    direct, relayed = map(stored_fields, messages_in(shop.cluster, message.topic))
+    assert direct == relayed
+
+
+def test_a_row_that_holds_its_key_back_is_logged_with_the_remedy(shop, caplog):
+    shop.commit(shop.insert(b"", shard_key="k", delay=timedelta(days=46)))
+    with shop.relay() as relay:
+        assert relay.drain() == 0
+    assert "`dledger outbox drop`" in caplog.text and "key='k' attempts=1" in caplog.text
+
+
 def test_the_size_limit_is_that_of_the_config():
     outbox = Outbox(sa.MetaData(), config=ProducerConfig(message_bytes_max=10))
     with pytest.raises(MessageRejectedError, match="limit of 10"):
@@ -103,10 +206,7 @@ def test_the_stored_message_is_that_of_send(shop, producer, fields, options):
     shop.commit(shop.outbox.insert(message, **options))
     with shop.relay() as relay:
         assert relay.run_once() == 1
-    direct, relayed = (
-        (it.queue_id, it.body, it.flag, {**it.properties, Property.UNIQUE_KEY: ""})
-        for it in messages_in(shop.cluster, shop.topic)
-    )
+    direct, relayed = map(stored_fields, messages_in(shop.cluster, shop.topic))
     assert direct == relayed
 
 
