@@ -9,35 +9,18 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 from celery import Celery, Task
 from kombu import Producer
 from kombu.exceptions import OperationalError
 
 from dledger.celery.options import read_options
+from dledger.celery.outbox.blocks import Blocks, Writer
 from dledger.celery.outbox.declarations import Declarations
 from dledger.celery.outbox.rendering import Publication, render
 from dledger.celery.routing import Names
 from dledger.errors import InvalidParameterError, MessageRejectedError
-from dledger.message import Message
-
-
-class Writer(Protocol):
-    """A function that adds a message to the outbox, in the application's transaction."""
-
-    def __call__(self, message: Message, *, deliver_at: float | None) -> None:
-        """Add the message."""
-
-
-@dataclass
-class _Block:
-    """A `with` block that chooses the writer, or `None` to send at once."""
-
-    writer: Writer | None
-    has_ended: bool = False
 
 
 class _UnpooledProducer(Producer):
@@ -49,7 +32,7 @@ class BaseOutboxCelery(Celery):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._block: ContextVar[_Block | None] = ContextVar("dledger_outbox", default=None)
+        self._blocks = Blocks()
         self._declarations = Declarations(self.connection_for_write)
 
     def without_outbox(self) -> AbstractContextManager[None]:
@@ -112,16 +95,11 @@ class BaseOutboxCelery(Celery):
 
     @contextmanager
     def _writing_with(self, writer: Writer | None) -> Iterator[None]:
-        block = _Block(writer)
-        token = self._block.set(block)
-        try:
+        with self._blocks.open(writer):
             yield
-        finally:
-            block.has_ended = True
-            self._block.reset(token)
 
     def _writer(self) -> Writer | None:
-        block = self._block.get()
+        block = self._blocks.current
         if block is None:
             return self._default_writer()
         if block.has_ended and block.writer is not None:  # an asyncio task has inherited it

@@ -9,19 +9,29 @@ with transaction.atomic():
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from asgiref.sync import AsyncToSync
 from celery.app.registry import TaskRegistry
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db.backends.signals import connection_created
 
-from dledger.celery.outbox.app import BaseOutboxCelery, Writer
+from dledger.celery.outbox.app import BaseOutboxCelery
+from dledger.celery.outbox.blocks import Writer
+from dledger.django_transactions import atomic_depth, check_default_is_meant, has_autocommit
 from dledger.errors import InvalidParameterError
 from dledger.message import Message
 from dledger.outbox.django import add
+
+# The connections that this context has opened, by alias and each with its thread. Django itself
+# shows a coroutine none of them.
+_opened: ContextVar[dict[str, tuple[Any, int]]] = ContextVar("dledger_django_connections")
 
 
 @dataclass(frozen=True)
@@ -51,8 +61,8 @@ class _Registry(TaskRegistry):
 class OutboxCelery(BaseOutboxCelery):
     """A Celery application whose tasks are part of the default database's `transaction.atomic`.
 
-    Outside transactions, tasks are sent at once. With autocommit off, a task outside all blocks is
-    refused.
+    Outside transactions, tasks are sent at once. A task outside all blocks is refused if its
+    transaction is unclear: another database has one, autocommit is off, or a coroutine sends it.
     """
 
     registry_cls = _Registry
@@ -63,28 +73,44 @@ class OutboxCelery(BaseOutboxCelery):
 
     def _default_writer(self) -> Writer | None:
         default = connections[DEFAULT_DB_ALIAS]
+        check_default_is_meant("dledger_outbox.OutboxMessage", "app.outbox({!r})")
         if default.in_atomic_block:
             return _Database(DEFAULT_DB_ALIAS)
-        for each in (default, *connections.all(initialized_only=True)):
-            if each.in_atomic_block:
-                cause = f"in a transaction of database {each.alias!r}, not of the default one"
-            elif not (each.autocommit if each.connection else each.settings_dict["AUTOCOMMIT"]):
-                # No commit may follow, as when a worker sends the next task of a chain.
-                cause = f"while autocommit is off for database {each.alias!r}"
-            else:
-                continue
+        if not has_autocommit(default):
+            # No commit may follow, as when a worker sends the next task of a chain.
             raise InvalidParameterError(
-                f"a task is sent {cause}: send it inside app.outbox({each.alias!r}) or "
+                "a task is sent while autocommit is off: send it inside app.outbox() or "
                 "app.without_outbox()"
             )
+        if _has_waiting_transaction():
+            raise InvalidParameterError(
+                "a coroutine cannot send a task in its caller's transaction: write "
+                "await sync_to_async(task.delay)(...), or use app.without_outbox()"
+            )
         return None
+
+
+def _remember(connection: Any, **_: object) -> None:
+    _opened.set({**_opened.get({}), connection.alias: (connection, threading.get_ident())})
+
+
+connection_created.connect(_remember)
+
+
+def _has_waiting_transaction() -> bool:
+    """Return whether this code runs under `asyncio.run` or `async_to_sync` in a transaction."""
+    is_awaited = getattr(AsyncToSync.executors, "current", None) is not None
+    return any(
+        atomic_depth(database) and (is_awaited or thread == threading.get_ident())
+        for database, thread in _opened.get({}).values()
+    )
 
 
 def _on_commit(
     task: Any, method: str, later: Callable[..., None], /, *args: Any, **kwargs: Any
 ) -> None:
     """Make a task depend on the commit of the same database as `delay` would."""
-    writer = task.app._known_writer() if isinstance(task.app, OutboxCelery) else None
+    writer = task.app._writer() if isinstance(task.app, OutboxCelery) else None
     send = partial(getattr(task, method), *args, **kwargs)
     if not isinstance(writer, _Database):
         later(*args, **kwargs)

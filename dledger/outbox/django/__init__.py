@@ -30,7 +30,7 @@ def add(
     priority: int | None = None,
     dedup_id: str | None = None,
     hooks: Sequence[SendHook] = (),
-    using: str = "default",
+    using: str | None = None,
 ) -> None:
     """Add a message to the outbox, in the current transaction of the database `using`.
 
@@ -38,12 +38,18 @@ def add(
     global send hooks run in this call, followed by `hooks`.
 
     Raises:
-        InvalidParameterError, MessageRejectedError: The message or an argument is invalid.
+        InvalidParameterError, MessageRejectedError: The message or an argument is invalid. Or
+            `using` is omitted, which means "default", but another database has a transaction or is
+            chosen by a router.
     """
     from django.conf import settings
 
+    from dledger.django_transactions import check_default_is_meant
     from dledger.outbox.django.models import OutboxMessage  # not before the apps are loaded
 
+    if using is None:
+        check_default_is_meant("dledger_outbox.OutboxMessage", "add(message, using={!r})")
+        using = "default"
     columns = new_row(
         message,
         queue=queue,

@@ -1,19 +1,23 @@
 """Checks of Celery tasks through Django's outbox. Takes a nameserver, and a database as JSON."""
 
+import asyncio
 import json
 import sys
 
 import django
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 from celery import shared_task
 from celery.contrib.django.task import DjangoTask
 from celery.contrib.testing.worker import start_worker
 from django.conf import settings
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connections, router, transaction
 
+from dledger import Message
 from dledger.celery.outbox.django import OutboxCelery
 from dledger.errors import InvalidParameterError
+from dledger.outbox.django import add
 
 nameserver = sys.argv[1]
 settings.configure(
@@ -112,3 +116,54 @@ for is_eager in (False, True):
         transaction.set_rollback(True)
     assert (rows.count(), rows.using("other").count()) == (2, 1)
     assert ran == (["commits: True"] if is_eager else [])
+app.conf.update(CELERY_TASK_ALWAYS_EAGER=False)
+
+# Without an alias, no call guesses between the default database and another.
+message = Message("orders", b"")
+calls = (confirm.delay, confirm.delay_on_commit, lambda: add(message))
+
+
+class Router:
+    def db_for_write(self, model, **hints):
+        return "other"
+
+
+def assert_refused(reason):
+    for call in calls:
+        with pytest.raises(InvalidParameterError, match=reason):
+            call()
+
+
+with transaction.atomic("other"):
+    assert_refused("'other' has a transaction")
+    with transaction.atomic():
+        assert_refused("'other' has a transaction")
+with transaction.atomic(), transaction.atomic("other"):
+    assert_refused("'other' has a transaction")
+    connections["other"].settings_dict["ATOMIC_REQUESTS"] = True  # these are a view's blocks
+    for call in calls:
+        call()
+    assert rows.count() == 5
+    router.routers.append(Router())
+    assert_refused("'other' is chosen by a router")
+    add(message, using="default")
+    router.routers.clear()
+    transaction.set_rollback(True)
+transaction.set_autocommit(False, "other")
+assert_refused("'other' has a transaction")
+transaction.set_autocommit(True, "other")
+assert (rows.count(), rows.using("other").count()) == (2, 1)
+
+
+# A coroutine has other connections than its caller.
+async def send():
+    confirm.delay()
+
+
+for run in (async_to_sync(send), lambda: asyncio.run(send())):
+    run()
+    with transaction.atomic(), pytest.raises(InvalidParameterError, match="a coroutine cannot"):
+        run()
+with transaction.atomic():
+    async_to_sync(sync_to_async(confirm.delay))()
+assert rows.count() == 3

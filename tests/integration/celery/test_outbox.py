@@ -7,14 +7,18 @@ import itertools
 import json
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Annotated
 from unittest.mock import Mock
 
+import httpx
 import kombu.pools
 import pytest
 import sqlalchemy as sa
 from celery import Task, chain, chord, group, signals
+from fastapi import Depends, FastAPI
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError, OperationalError
@@ -22,7 +26,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from dledger import Admin
+from dledger import Admin, Message
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.celery.outbox.sqlalchemy import OutboxCelery
 from dledger.errors import InvalidParameterError, MessageRejectedError
@@ -34,7 +38,7 @@ from tests.support.celery_workers import start_worker
 from tests.support.databases import database_server
 from tests.support.ports import free_port
 from tests.support.stored import messages_in
-from tests.support.waiting import wait_until
+from tests.support.waiting import until, wait_until
 
 NUMBERS = itertools.count()
 ROUTED = Queue("mail", Exchange("jobs", "topic"), "mail.#")
@@ -374,6 +378,129 @@ def test_asyncio(make_shop):
     asyncio.run(main())
     assert (shop.count(), shop.relay()) == (0, 2)
     assert len(shop.stored()["mail"][1]) == 2
+
+
+def post(api, path="/"):
+    async def main():
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(api)) as client:
+            return await client.post(f"http://shop{path}")
+
+    return asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("writes_first", [True, False])
+def test_a_block_in_a_threaded_dependency_sends_no_task(make_shop, caplog, is_async, writes_first):
+    shop, api = make_shop(), FastAPI()
+
+    def database():
+        with shop.transaction() as session:
+            yield session
+
+    def order(session: Annotated[Session, Depends(database)]):
+        if writes_first:
+            session.execute(sa.select(1))
+        shop.add.delay(1)
+
+    async def order_async(session: Annotated[Session, Depends(database)]):
+        order(session)
+
+    @api.post("/rows")
+    def write(session: Annotated[Session, Depends(database)]):
+        session.execute(shop.outbox.insert(Message("rows", b"")))
+
+    api.post("/")(order_async if is_async else order)
+    if not writes_first:  # the end of the block does not undo a request that has succeeded
+        assert post(api, "/rows").status_code == 200
+        assert shop.relay() == 1
+        assert "did not apply to its body" in caplog.text
+    with pytest.raises(InvalidParameterError, match="does not apply to this code"):
+        post(api)
+    assert (shop.relay(), shop.count()) == (0, 0)
+
+
+def test_a_block_whose_context_is_gone_refuses_tasks_until_it_ends(make_shop):
+    shop = make_shop()
+    with contextlib.ExitStack() as stack:
+        contextvars.copy_context().run(stack.enter_context, shop.transaction())
+        with pytest.raises(InvalidParameterError, match="does not apply to this code"):
+            shop.add.delay(1)
+    shop.add.delay(2)
+    assert (shop.relay(), shop.count()) == (0, 1)
+
+
+def test_a_block_in_an_async_dependency_applies_to_a_threaded_endpoint(make_shop):
+    shop, api = make_shop(), FastAPI()
+
+    async def database():
+        with shop.transaction() as session:
+            yield session
+
+    api.post("/", dependencies=[Depends(database)])(lambda: shop.add.delay(1).id)
+    assert post(api).status_code == 200
+    assert (shop.count(), shop.relay()) == (0, 1)
+
+
+def test_another_thread_sends_at_once_unless_it_has_used_the_transaction(make_shop, caplog):
+    shop = make_shop()
+    with ThreadPoolExecutor(1) as pool:
+        with shop.engine.begin() as connection, shop.app.outbox(shop.outbox, connection):
+            pool.submit(shop.add.delay, 1).result()
+            assert "a task is sent at once" in caplog.text
+            pool.submit(connection.execute, sa.select(1)).result().close()
+            with pytest.raises(InvalidParameterError, match="does not apply to this code"):
+                pool.submit(shop.add.delay, 2).result()
+        pool.submit(shop.add.delay, 3).result()
+    assert (shop.relay(), shop.count()) == (0, 2)
+
+
+async def apply_in_outbox(shop, signature):
+    engine = create_async_engine(f"sqlite+aiosqlite:///{shop.path}", poolclass=sa.NullPool)
+    async with engine.begin() as connection:
+        return await shop.app.apply_in_outbox(shop.outbox, connection, signature)
+
+
+def test_the_event_loop_runs_while_a_declaration_waits_for_the_broker(cluster, make_shop):
+    shop, published = make_shop(result_backend="rpc://"), []
+
+    async def main():
+        applying = asyncio.create_task(apply_in_outbox(shop, shop.add.s(1, 2)))
+        await until(lambda: published or applying.done())
+        assert not applying.done()
+        cluster.resume()
+        return await applying
+
+    def pause(**_):
+        cluster.pause(cluster.leader())
+        published.append(True)
+
+    signals.before_task_publish.connect(pause)
+    try:
+        result = asyncio.run(main())
+    finally:
+        signals.before_task_publish.disconnect(pause)
+        cluster.resume()
+    assert shop.relay() == 1
+    with start_worker(shop.app):
+        assert result.get(timeout=60) == 3
+
+
+def test_a_task_that_a_coroutine_applies_knows_its_parent(make_shop):
+    shop = make_shop(task_inherit_parent_priority=True)
+
+    @shop.app.task(name="parent", shared=False)
+    def parent():
+        asyncio.run(apply_in_outbox(shop, child.s()))
+
+    @shop.app.task(bind=True, name="child", shared=False)
+    def child(self):
+        request = self.request
+        shop.ran.append((request.parent_id, request.root_id, request.delivery_info["priority"]))
+
+    with start_worker(shop.app):
+        result = parent.apply_async(priority=2)
+        wait_until(shop.relay)
+        assert wait_until(lambda: shop.ran) == [(result.id, result.id, 2)]
 
 
 def test_django(cluster):
