@@ -10,6 +10,7 @@ pytest imports this module in every run, so the cluster is imported only when a 
 from __future__ import annotations
 
 import itertools
+import os
 import re
 import tomllib
 from collections.abc import Iterator
@@ -27,6 +28,13 @@ _NUMBERS = {
     "dledger_groups": ("number of broker groups in dledger_cluster", 1),
     "dledger_queues": ("number of queues in dledger_topic", 4),
 }
+_NAMESERVER = "DLEDGER_NAMESERVER"
+# Prefixes of the clients' variables, each with the section of the settings that gives it a use.
+_SECURITY = {
+    "DLEDGER_TLS": "tls",
+    **dict.fromkeys(("DLEDGER_ACCESS_KEY", "DLEDGER_SECRET_KEY", "DLEDGER_CREDENTIALS"), "access"),
+}
+_CELERY_URLS = ("CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
 _TOPIC_NAME_MAX = 100
 _COUNTER = itertools.count(1)
 
@@ -68,6 +76,43 @@ def pytest_configure(config: pytest.Config) -> None:
     _settings(config)
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Start the cluster before a test's other fixtures, which might use an exported cluster."""
+    if _exported_addresses():
+        for item in items:
+            names: list[str] = getattr(item, "fixturenames", [])
+            names.sort(key=lambda name: name != "dledger_cluster")
+
+
+def _exported_addresses() -> list[str]:
+    """Return the nameserver addresses in the environment, including those in Celery's URLs."""
+    addresses = re.findall(r"[^;,\s]+", os.environ.get(_NAMESERVER, ""))
+    for name in _CELERY_URLS:
+        for host in re.findall(r"dledgers?://(?:[^/;]*@)?([^/;?]*)", os.environ.get(name, "")):
+            has_port = re.search(r":\d+$", host)
+            addresses.append(host if has_port else f"{host or 'localhost'}:9876")
+    return addresses
+
+
+def _redirect(patch: pytest.MonkeyPatch, nameserver: str) -> None:
+    """Make the clients that the environment configures use the test's cluster."""
+    from dledger.client.cluster.nameservers import REDIRECTS
+
+    for address in _exported_addresses():
+        patch.setitem(REDIRECTS, address, nameserver)
+    patch.setenv(_NAMESERVER, nameserver)
+    for name in _CELERY_URLS:
+        if os.environ.get(name, "").startswith("dledger"):
+            patch.setenv(name, f"dledger://{nameserver}")
+
+
+def _unset_security(patch: pytest.MonkeyPatch, settings: dict[str, Any]) -> None:
+    """Unset the variables for TLS and for a user, unless the test's cluster has a use for them."""
+    prefixes = tuple(prefix for prefix, section in _SECURITY.items() if section not in settings)
+    for name in [name for name in os.environ if name.startswith(prefixes)]:
+        patch.delenv(name)
+
+
 def _scope(fixture_name: str, config: pytest.Config) -> str:
     return str(config.getini("dledger_cluster_scope"))
 
@@ -106,6 +151,8 @@ def dledger_cluster(
 ) -> Iterator[LocalCluster]:
     """Provide a running `LocalCluster`, shared by the session or by `dledger_cluster_scope`.
 
+    While it runs, `DLEDGER_NAMESERVER` names it, and the address that was exported leads to it.
+
     A test that injects faults should undo them with `restart()`, `resume()` or `heal()`. The
     `dledger_topic` fixture undoes any remaining faults.
     """
@@ -117,8 +164,11 @@ def dledger_cluster(
 
     replicas = _number(pytestconfig, "dledger_replicas")
     groups = _number(pytestconfig, "dledger_groups")
-    with LocalCluster(replicas, groups, settings=dledger_settings) as cluster:
-        yield cluster
+    with pytest.MonkeyPatch.context() as patch:
+        _unset_security(patch, dledger_settings)
+        with LocalCluster(replicas, groups, settings=dledger_settings) as cluster:
+            _redirect(patch, cluster.nameserver)
+            yield cluster
 
 
 @pytest.fixture

@@ -30,6 +30,9 @@ logger = logging.getLogger(__name__)
 _ROUNDS_MAX = 5
 _LISTS_GROUPS = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
 _UNREACHABLE = (ConnectFailedError, ConnectionLostError, RequestTimeoutError)
+# The addresses that all clients of this process ask in place of others. Only the pytest fixture
+# sets any, because an application may have read its address before the test's cluster existed.
+REDIRECTS: dict[str, str] = {}
 
 
 class Nameservers:
@@ -46,7 +49,7 @@ class Nameservers:
         on_superseded: Callable[[str], None] = lambda _name: None,
     ) -> None:
         """`on_superseded` receives the name of a broker group whose generation has changed."""
-        self.addresses = list(addresses)
+        self._configured = tuple(addresses)
         self._on_superseded = on_superseded
         self._remoting = remoting
         self._at = 0
@@ -56,6 +59,11 @@ class Nameservers:
 
     def __repr__(self) -> str:
         return f"<Nameservers {' '.join(self.addresses)}>"
+
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses to ask."""
+        return [REDIRECTS.get(address, address) for address in self._configured]
 
     def switched_ms(self, broker_name: str) -> int:
         """Return the time of a broker group's latest known forced switch, or 0."""
@@ -73,7 +81,8 @@ class Nameservers:
         """
         failure: DLedgerError = ConnectFailedError("no nameserver is known")
         refusal: DLedgerError | None = None
-        order = self.addresses[self._at :] + self.addresses[: self._at]
+        addresses = self.addresses
+        order = addresses[self._at :] + addresses[: self._at]
 
         async def request(address: str) -> Command:
             return await self._remoting.request(address, code, ext, body)
@@ -93,7 +102,7 @@ class Nameservers:
                     if response.code != ResponseCode.SUCCESS:
                         raise response_error(response, address)
                     if code in _LISTS_GROUPS:  # no other response shows that it is not outdated
-                        self._at = self.addresses.index(address)
+                        self._at = addresses.index(address)
                     return response
             # Make further rounds while a DNS lookup is pending. Otherwise a one-off request would
             # always fail with a slow resolver.

@@ -2,6 +2,9 @@
 
 import pytest
 
+from dledger import Admin
+from dledger.testing import LocalCluster
+
 pytest_plugins = ["pytester"]
 
 TESTS = """
@@ -152,3 +155,56 @@ def test_two(dledger_cluster, dledger_topic):
 
 def test_retry_topics_do_not_leak_into_the_next_test(pytester):
     make(pytester, RETRIES, "dledger_replicas = 1").assert_outcomes(passed=2)
+
+
+EXPORTED = """
+import asyncio, os, subprocess, sys
+
+import pytest
+from celery import Celery
+
+from dledger import Admin, Message, Producer
+from dledger.taskiq import DLedgerBroker
+
+early = Producer("early")
+app = Celery(broker=f"dledger://{os.environ['DLEDGER_NAMESERVER']}")
+broker = DLedgerBroker(os.environ["DLEDGER_NAMESERVER"])
+os.environ.update(DLEDGER_TLS="1", DLEDGER_ACCESS_KEY="only-for-production")
+
+
+@broker.task
+async def job():
+    pass
+
+
+@pytest.fixture(scope="session", autouse=True)
+def seeded():
+    with Producer("seed") as producer:
+        producer.send(Message("seeded", b"x"))
+
+
+def test_it(dledger_cluster):
+    async def kick():
+        await broker.startup()
+        await job.kiq()
+        await broker.shutdown()
+
+    with early:
+        early.send(Message("early", b"x"))
+    app.send_task("job", queue="celery-jobs")
+    app.close()
+    asyncio.run(kick())
+    subprocess.run([sys.executable, "-m", "dledger", "produce", "child"], input=b"x", check=True)
+    with Admin(nameserver=dledger_cluster.nameserver) as admin:
+        assert {"seeded", "early", "celery-jobs", "taskiq", "child"} <= set(admin.topics())
+"""
+
+
+@pytest.mark.parametrize("scope", ["session", "function"])
+def test_nothing_reaches_the_exported_cluster(pytester, monkeypatch, scope):
+    with LocalCluster(replicas=1) as exported, Admin(nameserver=exported.nameserver) as admin:
+        monkeypatch.setenv("DLEDGER_NAMESERVER", exported.nameserver)
+        before = admin.topics()
+        settings = f"dledger_replicas = 1\ndledger_cluster_scope = {scope}"
+        make(pytester, EXPORTED, settings).assert_outcomes(passed=1)
+        assert admin.topics() == before
