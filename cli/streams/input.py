@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import sys
-import threading
 import time
 from collections.abc import Callable
 from typing import BinaryIO
@@ -13,6 +10,7 @@ from typing import BinaryIO
 from cli.errors import CommandError
 from cli.streams.sources import Source
 from dledger.config import expand_path
+from dledger.runtime.daemon_thread import in_own_thread
 
 _READ_BYTES = 256 * 1024
 _BYTE_TIMEOUT_S = 1.0  # maximum wait for the next byte of a line
@@ -92,28 +90,10 @@ class Input:
 
 
 async def _in_thread(work: Callable[[], bytes | None]) -> bytes | None:
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[bytes | None] = loop.create_future()
-
-    def deliver(data: bytes | None, error: OSError | None) -> None:
-        if future.done():
-            return
-        if error is not None:
-            future.set_exception(CommandError(f"cannot read the input: {error.strerror}"))
-        else:
-            future.set_result(data)
-
-    def run() -> None:
-        outcome: tuple[bytes | None, OSError | None]
-        try:
-            outcome = (work(), None)
-        except OSError as error:
-            outcome = (None, error)
-        with contextlib.suppress(RuntimeError):  # the event loop is already closed
-            loop.call_soon_threadsafe(deliver, *outcome)
-
-    threading.Thread(target=run, name="input", daemon=True).start()
-    return await future
+    try:
+        return await in_own_thread(work, "input")
+    except OSError as error:
+        raise CommandError(f"cannot read the input: {error.strerror}") from error
 
 
 class LineSplitter:

@@ -33,6 +33,9 @@ from dledger.message import (
     message_properties,
 )
 from dledger.message.records import DELAY_PROPERTIES
+from dledger.runtime.logs import limited_logger
+
+logger = limited_logger(__name__)
 
 # Reserved properties that applications may set to request a behavior from the broker.
 _SETTABLE = frozenset(
@@ -58,6 +61,7 @@ _FORBIDDEN = RESERVED_PROPERTIES - _SETTABLE
 _CACHED_TAG_BYTES_MAX = 1024  # leaves space for a shard key
 _FLAG_MAX = 2**31
 _SECONDS_MAX = 2**40
+_TIME_MIN_S = 365 * 86_400  # a smaller number was meant as a delay
 _PRIORITY_END = 2**31
 
 
@@ -95,6 +99,9 @@ def delayed(
     seconds = deliver_at or 0.0
     if not 0 <= seconds < _SECONDS_MAX:
         raise InvalidParameterError(f"{deliver_at} is not a valid delivery time")
+    if 0 < seconds < _TIME_MIN_S:
+        text = "deliver_at=%s is long past, so the message is due at once; use `delay` for seconds"
+        logger.warning(text, deliver_at)
     # Round up, so that the message is never delivered early.
     value = str(math.ceil(round(seconds * 1000, 3)))
     properties = {**message.properties, Property.TIMER_DELIVER_MS: value}

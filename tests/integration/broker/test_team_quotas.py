@@ -144,6 +144,16 @@ def test_ids_and_delayed_messages_limit_only_their_own_kind(admin, producer, nam
     producer.send(Message(name, b"x"), delay=3600)
 
 
+def test_a_refused_delay_that_holds_up_other_sends_is_logged(cluster, admin, name, caplog):
+    admin.teams().set(name, delayed_messages=1)
+    with Producer(nameserver=cluster.nameserver) as patient:
+        first = patient.send(Message(name, b"x"), delay=3600, queue=0)
+        second = patient.submit(Message(name, b"x"), delay=3600, queue=0)
+        wait_until(lambda: "holds up later sends" in caplog.text)
+        patient.recall(first.recall_handle)
+        second.result()
+
+
 def test_a_longer_prefix_takes_its_usage_along(admin, producer, name):
     admin.teams().set(name, stored_bytes=1)
     admin.create_topic(f"{name}-eu", broker_names=["broker-a"])

@@ -125,6 +125,13 @@ def test_a_one_way_message_over_the_quota_is_logged(cluster, logged):
     assert all("one-way message is lost" in line and "quota" in line for line in logged())
 
 
+def test_a_delay_that_is_given_as_a_time_is_logged(cluster, logged):
+    with Producer(nameserver=cluster.nameserver) as producer:
+        producer.send(Message("orders", b"x"), deliver_at=3600)
+    [line] = logged()
+    assert "use `delay`" in line
+
+
 def test_sends_with_and_without_a_shard_key_keep_their_order_in_one_queue(cluster):
     with Admin(nameserver=cluster.nameserver) as admin:
         admin.create_topic("chats", lite=True)
