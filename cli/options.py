@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -15,6 +14,7 @@ from cli.errors import UsageError
 from dledger.client.config import nameserver_addresses
 from dledger.config import expand_path
 from dledger.errors import ConfigError
+from dledger.units import parse_time_ms
 
 if TYPE_CHECKING:
     from broker.cluster.plan import ClusterPlan
@@ -205,8 +205,6 @@ def nameserver_list(option: str | None, data: Path = DEFAULT_DATA) -> tuple[str,
 def parse_moment_ms(text: str, option: str) -> int:
     """Parse an option's ISO 8601 time, local unless it has a zone, into ms since the epoch."""
     try:
-        return round(datetime.fromisoformat(text.strip()).timestamp() * 1_000_000) // 1000
-    except (ValueError, OverflowError, OSError):
-        raise UsageError(
-            f"{option} must be a time such as 2026-01-31T12:00, not {text[:40]!r}"
-        ) from None
+        return parse_time_ms(text)
+    except ValueError as error:
+        raise UsageError(f"{option} {error}") from None

@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+import typer
+
 from dledger.escaping import escape_json, escape_line, escape_text
 from dledger.units import format_duration
 
@@ -136,6 +138,15 @@ def confirm(prompt: str, *, needs_answer: bool = False) -> bool:
         print_notice(f"no input to read a confirmation from: {outcome}")
         return not needs_answer
     return answer.strip().lower() in ("y", "yes")
+
+
+def confirm_losses(losses: Sequence[str]) -> None:
+    """Print what a change would lose, and abort the command unless the user confirms it."""
+    for loss in losses:
+        print_notice(loss)
+    if losses and not confirm("Make the change nevertheless?", needs_answer=True):
+        print_notice("nothing was changed")
+        raise typer.Abort
 
 
 def is_interactive() -> bool:

@@ -11,7 +11,15 @@ import typer
 from broker.messages.retention_policy import policy_of
 from dledger import lite
 from dledger.attribute_types import Size, Switch
-from dledger.attributes import ATTRIBUTES, TOPIC_OPTIONS, Attribute, TopicOptions, value_of
+from dledger.attributes import (
+    ATTRIBUTES,
+    DEDUP_WINDOW_MS,
+    RETENTION_MS,
+    TOPIC_OPTIONS,
+    Attribute,
+    TopicOptions,
+    value_of,
+)
 from dledger.errors import InvalidParameterError
 from dledger.model import TopicConfig
 from dledger.retention import DEFAULT_DEDUP_WINDOW_MS, POLICY_ATTRIBUTES
@@ -19,6 +27,8 @@ from dledger.retention import DEFAULT_DEDUP_WINDOW_MS, POLICY_ATTRIBUTES
 F = TypeVar("F", bound=Callable[..., None])
 
 _RESET: Final = ("default", "off", "none")
+# Their default is a time. "Off" would shorten a retention that the user wants to be endless.
+_NEVER_OFF: Final = (RETENTION_MS, DEDUP_WINDOW_MS)
 # The options for which the descriptions have no sentence of their own.
 _OTHERS: Final = [
     each
@@ -64,8 +74,9 @@ def parse_options(typed: Mapping[str, str | bool | None]) -> TopicOptions:
 def _parse(attribute: Attribute, typed: str | bool) -> Any:
     if isinstance(typed, bool):
         return typed
+    resets = ("default",) if attribute.name in _NEVER_OFF else _RESET
     try:
-        return 0 if typed.strip().lower() in _RESET else attribute.type.read_typed(typed.strip())
+        return 0 if typed.strip().lower() in resets else attribute.type.read_typed(typed.strip())
     except ValueError:
         raise InvalidParameterError(
             f"invalid {attribute.option} {typed[:40]!r}: expected {attribute.type.expected_typed}"

@@ -81,6 +81,9 @@ class Switch(Choice):
     def parse(self, text: str) -> bool:
         return bool(super().parse(text) == "true")
 
+    def store(self, argument: Any) -> str | None:
+        return super().store(bool(argument) if argument in (0, 1) else argument)
+
 
 class Rate(Text):
     """A positive number, which may have a fraction."""
@@ -150,7 +153,7 @@ class Milliseconds(Count):
     """A duration. Its Python argument is in seconds."""
 
     metavar, example = "TIME", "12h"
-    expected_typed = "a time above 0 with its unit, such as 90s, 12h or 30d, or default"
+    expected_typed = "a time above 0 with its unit, such as 90s, 5min, 12h or 30d, or default"
     expected_argument = "a number of 0 or more"
 
     def parse(self, text: str) -> int | None:
@@ -158,7 +161,7 @@ class Milliseconds(Count):
         return value and min(value, FOREVER_MS)
 
     def store(self, argument: float) -> str | None:
-        if not 0 <= argument < math.inf:
+        if argument is True or not 0 <= argument < math.inf:
             raise ValueError(argument)
         return super().store(math.ceil(round(argument * 1000, 3)))
 
@@ -175,7 +178,7 @@ class Milliseconds(Count):
 class MillisecondsOrForever(Milliseconds):
     """A duration that may be endless: -1 when stored, and `math.inf` in Python."""
 
-    expected_typed = "a time above 0 with its unit, such as 90s, 12h or 30d, or forever or default"
+    expected_typed = "a time above 0 with its unit, such as 5min, 12h or 30d, or forever or default"
 
     @property
     def expected(self) -> str:

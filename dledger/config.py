@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import math
 import os
 import tomllib
 import types
@@ -341,7 +342,10 @@ def _convert_number(kind: Any, value: object, at: str) -> object:
         number = parse_quantity(at, value)
         if number is not None and (kind is float or number == int(number)):
             return kind(number)
-    elif not isinstance(value, bool) and isinstance(value, int if kind is int else (int, float)):
+    elif isinstance(value, float):
+        if kind is float and not math.isnan(value):  # NaN would pass many range checks
+            return float(value)
+    elif isinstance(value, int) and not isinstance(value, bool):
         return kind(value)
     rule = "must be a whole number" if kind is int else "must be a number"
     written = example(at)
@@ -393,7 +397,7 @@ def _parse(kind: Any, text: str, at: str) -> object:
         return lowered in _TRUE
     if kind is int or kind is float:
         try:
-            return kind(plain)
+            return _convert_number(kind, kind(plain), at)
         except ValueError:
             pass  # it may have a unit
     return _convert(kind, plain, at)

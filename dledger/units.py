@@ -1,15 +1,21 @@
-"""Parsing and formatting of sizes and durations with units, such as `72h`, `1 GB` and `64 MiB`.
+"""Parsing and formatting of times, and of sizes and durations, such as `72h` and `64 MiB`.
 
 The suffix of a field's name gives its unit, so the same text can set `retention_hours` or
-`idle_timeout_s`. A size needs a complete unit, because `1 G` could mean GB or GiB.
+`idle_timeout_s`. Ambiguous text is refused: `1 G` could mean GB or GiB, and `1M` a minute or a
+month.
 """
 
 from __future__ import annotations
 
 import re
+from datetime import datetime, tzinfo
 from typing import Final
 
 _QUANTITY: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)\s*([A-Za-z]+)")
+# `fromisoformat` alone takes any character for the `T`, and reads 12.30 as 12:00:00.3.
+_TIME: Final = re.compile(
+    r"[0-9W-]{7,10}([Tt _]\d\d(:?\d\d(:?\d\d([.,]\d+)?)?)? ?(Z|[+-][0-9:]+)?)?"
+)
 _SECONDS: Final = {
     **dict.fromkeys(("ms", "millisecond", "milliseconds"), 0.001),
     **dict.fromkeys(("s", "sec", "second", "seconds"), 1.0),
@@ -25,6 +31,7 @@ _BYTES: Final = {
 }
 # Field name suffix, accepted units, the field's own unit in seconds or bytes, and an example.
 _KINDS: Final = (
+    ("_bytes_per_s", _BYTES, 1, "4MiB or 10MB"),
     ("_ms", _SECONDS, 0.001, "500ms or 2s"),
     ("_s", _SECONDS, 1.0, "30s or 5min"),
     ("_hours", _SECONDS, 3600.0, "72h or 3d"),
@@ -45,13 +52,35 @@ def parse_quantity(field: str, text: str) -> float | None:
         text: A number followed by a unit.
     """
     found = _QUANTITY.fullmatch(text.strip())
-    if found is None:
+    if found is None or found[2] == "M":
         return None
     for end, units, one, _ in _KINDS:
         if _ends(field, end):
             unit = units.get(found[2].lower())
             return None if unit is None else round(float(found[1]) * unit / one, 9)
     return None
+
+
+def parse_time_ms(text: str, zone: tzinfo | None = None) -> int:
+    """Convert an ISO 8601 time to ms since the epoch.
+
+    Args:
+        text: A date, or a date and a time.
+        zone: The zone of a time that names none. Defaults to the local zone.
+
+    Raises:
+        ValueError: The text is invalid, or is a local time that occurs twice or never.
+    """
+    text = text.strip()
+    try:
+        at = datetime.fromisoformat(text if _TIME.fullmatch(text) else "")
+        at = at.replace(tzinfo=at.tzinfo or zone)
+        seconds, other_seconds = at.timestamp(), at.replace(fold=1).timestamp()
+    except (ValueError, OverflowError, OSError):
+        raise ValueError(f"must be a time such as 2026-01-31T12:00, not {text[:40]!r}") from None
+    if seconds != other_seconds:
+        raise ValueError(f"must have a zone, such as +01:00, because the clocks change at {text}")
+    return round(seconds * 1_000_000) // 1000
 
 
 def format_duration(seconds: float) -> str:

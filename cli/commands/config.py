@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -12,10 +13,12 @@ import typer
 from cli.cluster import probe
 from cli.commands.cluster import PlanOption, load
 from cli.errors import CommandError, ExitCode, UsageError
-from cli.options import JsonOption, NameserverOption, file_option
-from cli.output import print_json, print_line, print_table
+from cli.operations.retention_change import losses_by_default
+from cli.options import ExplicitYesOption, JsonOption, NameserverOption, file_option
+from cli.output import confirm_losses, print_json, print_line, print_table
 from cli.runner import run_admin
 from dledger.codes import RequestCode, ResponseCode
+from dledger.units import parse_quantity
 
 app = typer.Typer(help="Show and change brokers' settings.", no_args_is_help=True)
 
@@ -104,6 +107,7 @@ def set_(
             "--address", metavar="HOST:PORT", help=("Change only the replica at this address.")
         ),
     ] = None,
+    yes: ExplicitYesOption = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
@@ -112,7 +116,8 @@ def set_(
     Settings that apply to a whole broker group are replicated and override broker.toml and the
     plan. Other settings apply only to the contacted replica, until it stops. The value `default`
     resets a setting. Changes to a plan take effect when the replicas restart, and every host has
-    its own copy of the plan.
+    its own copy of the plan. Without --cluster and --address, a retention that would at once delete
+    unconsumed messages needs a confirmation.
     """
     changes = dict(map(_setting, settings))
     if cluster is not None:
@@ -126,7 +131,9 @@ def set_(
         addresses = change_plan(cluster, changes)
         text = f"{cluster} was changed: restart the replicas one at a time"
     else:
-        addresses = [address] if address else _leaders(nameserver, group, changes=True)
+        hours = "" if yes else changes.get("store.retention_hours", "")
+        age_ms = parse_quantity("age_ms", hours) or parse_quantity("age_ms", f"{hours}h")
+        addresses = [address] if address else _leaders(nameserver, group, age_ms, changes=True)
         _change_all(addresses, changes)
         text = f"settings changed at {', '.join(addresses)}"
     if json_output:
@@ -214,8 +221,16 @@ def _from_replica(address: str) -> dict[str, str]:
 
 
 def _leaders(
-    nameserver: str | None, group: str | None = None, *, changes: bool = False
+    nameserver: str | None,
+    group: str | None = None,
+    retention_ms: float | None = None,
+    *,
+    changes: bool = False,
 ) -> list[str]:
+    """Return the leaders' addresses, after the user has confirmed the losses of a new retention."""
+    if retention_ms:
+        losses = partial(losses_by_default, retention_ms=retention_ms, broker_name=group)
+        confirm_losses(run_admin(nameserver, losses, needs=()))
     needs = None if group is None else [group]
     info = run_admin(nameserver, lambda admin: admin.cluster(), changes=changes, needs=needs)
     found = [

@@ -14,9 +14,10 @@ from broker.messages.retention_policy import policy_of
 from broker.system_topics import is_system_topic
 from cli.errors import CommandError, UsageError
 from cli.operations.extend import extend_topics
+from cli.operations.retention_change import losses_by_options
 from cli.operations.retire import move_delayed
-from cli.options import JsonOption, NameserverOption, YesOption
-from cli.output import confirm, print_json, print_line, print_notice, print_table
+from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOption
+from cli.output import confirm, confirm_losses, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from cli.topic_options import (
     describe_parent,
@@ -90,6 +91,7 @@ def create(
         bool,
         typer.Option("--force", help="Create it even if a broker group that is down may have it."),
     ] = False,
+    yes: ExplicitYesOption = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
     **typed: str | bool | None,
@@ -97,7 +99,8 @@ def create(
     """Create a topic, or change the given settings of an existing one.
 
     If the topic becomes read-only in some broker groups only, its delayed messages move from there
-    to one of the others.
+    to one of the others. A change that would at once delete or skip messages that a consumer group
+    has not consumed needs a confirmation.
     """
     if permission is not None and permission not in PERMISSIONS:
         raise UsageError(f"--permission must be rw, r or w, not {permission}")
@@ -114,7 +117,7 @@ def create(
         if value:
             given[option] = Owner.ORDINARY_TOPIC
 
-    async def operation(admin: AsyncAdmin) -> dict[str, TopicConfig]:
+    async def operation(admin: AsyncAdmin) -> dict[str, TopicConfig] | list[str]:
         targets = groups
         if context.info_name == "update":
             existing = await admin.topic(name)
@@ -123,6 +126,8 @@ def create(
         with _as_usage_error():
             for option, owner in given.items():
                 check_owner(option, owner, is_parent=is_parent)
+        if not yes and (losses := await losses_by_options(admin, name, options, targets)):
+            return losses
         await admin.create_topic(
             name,
             queue_count=queues,
@@ -138,7 +143,9 @@ def create(
             await move_delayed(admin, name, configs, groups, print_notice)
         return configs
 
-    found = run_admin(nameserver, operation, changes=True, needs=groups)
+    while isinstance(found := run_admin(nameserver, operation, changes=True, needs=groups), list):
+        confirm_losses(found)
+        yes = True
     if queues is not None and any(config.has_priorities for config in found.values()):
         print_notice(f"warning: each queue is a priority, so {name} now has {queues} priorities")
     if json_output:

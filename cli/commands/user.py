@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -21,6 +22,7 @@ from dledger.access.credentials import (
 )
 from dledger.config import read_toml
 from dledger.errors import DLedgerError
+from dledger.units import parse_quantity
 
 if TYPE_CHECKING:
     from dledger.client.admin.users import UserDescription, UserRule, Users
@@ -42,7 +44,6 @@ SecretFileOption = Annotated[
         "--secret-from", "Read the secret from this credentials file. Default: generate one."
     ),
 ]
-_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 @app.command("list")
@@ -242,14 +243,12 @@ def _show(credentials: Credentials, out: Path | None, *, json_output: bool) -> N
 
 
 def _milliseconds(text: str) -> int:
-    number, unit = text[:-1], text[-1:]
-    if text == "0":
-        return 0
-    if not (number.isascii() and number.isdigit()) or unit not in _UNITS:
+    milliseconds = 0 if text == "0" else parse_quantity("grace_ms", text)
+    if milliseconds is None or milliseconds == math.inf:
         raise UsageError(
             f"invalid duration {text!r}: expected a value such as 0, 90s, 30m, 2h or 1d"
         )
-    return int(number) * _UNITS[unit] * 1000
+    return round(milliseconds)
 
 
 def print_rules(users: list[UserDescription]) -> None:

@@ -11,7 +11,7 @@ from markupsafe import Markup, escape
 from cli.diagnosis.causes import At, Reason, State
 from cli.output import duration
 from dledger.errors import InvalidParameterError
-from dledger.units import format_size
+from dledger.units import format_size, parse_time_ms
 
 # Each state has a shape, so that it is not indicated by colour alone.
 MARKS: Final = {
@@ -60,14 +60,11 @@ def moment_ms(text: str) -> int | None:
     if not text:
         return None
     try:
-        at = datetime.datetime.fromisoformat(text)
+        return max(0, parse_time_ms(text, datetime.UTC))
     except ValueError:
         raise InvalidParameterError(
             f"invalid time {text!r}: expected ISO 8601, such as 2026-01-31T12:00"
         ) from None
-    if at.tzinfo is None:
-        at = at.replace(tzinfo=datetime.UTC)
-    return max(0, int(at.timestamp() * 1000))
 
 
 def reason(why: Reason) -> Markup:

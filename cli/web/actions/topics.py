@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from broker.messages.retention_policy import policy_of
 from cli.diagnosis.causes import plural
+from cli.operations.retention_change import losses_by_options
 from cli.shell_quoting import command_line
 from cli.topic_options import parse_options, typed_value
 from cli.web.actions.base import Action, Field, Preview, Values, parse_count, to_group
@@ -165,6 +166,7 @@ async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
         for field, text in texts.items()
         if text != current[field]
     ]
+    losses = await losses_by_options(admin, values["topic"], changes)
     command = command_line(
         "topic update",
         values["topic"],
@@ -173,9 +175,15 @@ async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
         no_keep_until_consumed=keeps is False,
         dead_letter_expired=dead_letters is True,
         no_dead_letter_expired=dead_letters is False,
+        yes=bool(losses),
         **texts,
     )
-    return Preview(effects=effects, command=command)
+    return Preview(
+        effects=[*effects, *losses],
+        command=command,
+        confirm=values["topic"] if losses else "",
+        basis=[*effects, "losses" if losses else "no losses"],
+    )
 
 
 async def _set_retention(admin: AsyncAdmin, values: Values) -> str:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from datetime import UTC
 from enum import Enum
 from pathlib import Path
 from typing import Literal
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from dledger.config import FILE_BYTES_MAX, build_config, load_config, read_toml, render_toml
 from dledger.errors import ConfigError
-from dledger.units import parse_quantity
+from dledger.units import parse_quantity, parse_time_ms
 
 
 class Flush(Enum):
@@ -202,6 +204,9 @@ def test_invalid_environment_variables_are_rejected(name: str, value: str, text:
         ("pending_bytes_max", "1.5 kib", 1536),
         ("segment_bytes", "1 G", None),
         ("segment_bytes", "1h", None),
+        ("retention_hours", "1M", None),
+        ("scrub_bytes_per_s", "1min", None),
+        ("scrub_bytes_per_s", "2KiB", 2048),
         ("retention_hours", "72", None),
         ("port", "1s", None),
         ("idle_timeout_s", "-1s", None),
@@ -290,3 +295,30 @@ def test_rendered_toml_reads_back(tmp_path: Path) -> None:
     assert read_toml(path) == values
     with pytest.raises(TypeError):
         render_toml({"x": object()})
+
+
+def test_nan_is_not_a_number() -> None:
+    @dataclass
+    class Timing:
+        idle_s: float
+
+    for value in ("nan", float("nan")):
+        with pytest.raises(ConfigError, match="must be a number"):
+            load_config(Timing, overrides={"idle_s": value})
+
+
+@pytest.mark.parametrize("text", ["1970-01-02T01:00+01:00", "1970-01-02 00:00:00.0Z", "19700102"])
+def test_times(text: str) -> None:
+    assert parse_time_ms(text, UTC) == 86_400_000
+
+
+@pytest.mark.parametrize("text", ["2026-01-31 12.30", "2026-01-31-05:00", "1801011200000", "noon"])
+def test_a_time_that_would_be_misread_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="must be a time such as"):
+        parse_time_ms(text)
+
+
+@pytest.mark.parametrize("text", ["2026-03-29T02:30", "2026-10-25T02:30"])
+def test_a_time_at_which_the_clocks_change_needs_a_zone(text: str) -> None:
+    with pytest.raises(ValueError, match="must have a zone"):
+        parse_time_ms(text, ZoneInfo("Europe/Berlin"))
