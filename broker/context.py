@@ -18,6 +18,7 @@ from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.consumer_activity import Activity
 from broker.runtime.dropped_duplicates import DroppedDuplicates
 from broker.runtime.fence import Fence, RetiredError
+from broker.runtime.group_filters import GroupFilters
 from broker.runtime.message_ages import MessageAges
 from broker.runtime.missed_switch import MissedSwitchGuard
 from broker.runtime.quotas import Quotas
@@ -84,6 +85,7 @@ class BrokerContext:
         short_replicas: Returns those of some replicas whose disks are too small to vote.
         deletes_early: Returns whether this replica would delete messages early if it were leader.
         rewinds: The check of consumers' positions after a forced switch.
+        filters: The consumer groups' filters.
         message_ages: The ages of stored messages, for their time to live.
         timer_bodies: The messages of pending timers.
         fence: Whether the broker group refuses sends, because it was forgotten.
@@ -125,6 +127,7 @@ class BrokerContext:
     deletes_early: Callable[[], bool] = bool
     missed_switch: MissedSwitchGuard = field(init=False)
     rewinds: Rewinds = field(init=False)
+    filters: GroupFilters = field(init=False)
     message_ages: MessageAges = field(init=False)
     timer_bodies: TimerBodies = field(init=False)
     fence: Fence = field(init=False)
@@ -135,6 +138,7 @@ class BrokerContext:
     def __post_init__(self) -> None:
         self.missed_switch = MissedSwitchGuard(self.store, self.clients, self.raft)
         self.rewinds = Rewinds(self.store, self.clients, self.missed_switch)
+        self.filters = GroupFilters(self.store, self.log, self.raft, self.clients, self.clock)
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
         self.fence = Fence(self.store.rows)

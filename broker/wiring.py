@@ -107,6 +107,7 @@ from broker.tasks import Tasks
 from broker.teams.handlers import TeamHandlers
 from broker.topics.catalog import Catalog
 from broker.topics.deletion_cleanup import DeletionCleanup
+from broker.topics.filter_handlers import FilterHandlers
 from broker.topics.group_handlers import GroupHandlers
 from broker.topics.queue_changes import TopicChanges
 from broker.topics.release_handlers import ReleaseHandlers
@@ -421,6 +422,7 @@ def make_services(
         context.usage,
         context.team_usage,
         context.rewinds,
+        context.filters,
         peers,
         admission,
         ids,
@@ -463,6 +465,7 @@ def make_services(
         TopicHandlers(context, reader, topics, creations.check, peer_groups.owners),
         GroupHandlers(context, peer_groups.queue_deleted),
         ReleaseHandlers(context),
+        FilterHandlers(context),
         subscribers,
         peer_groups,
         QueryHandlers(context, reader),

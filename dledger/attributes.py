@@ -248,7 +248,7 @@ _TABLE: Final = (
         GUARD,
         Choice(WARN, REFUSE),
         "How to treat a member whose subscriptions differ from the others'.",
-        default="Refuse a dledger client that starts with another filter, and warn of others",
+        default="Refuse a dledger client that starts with a narrower filter, and warn of others",
         owner=Owner.GROUP,
     ),
     Attribute(

@@ -173,6 +173,8 @@ class RequestCode(IntEnum):
     UNFENCE = 30_157
     SET_RETIRED = 30_158
     ADOPT_TOPIC_GROUPS = 30_159
+    GET_GROUP_FILTER = 30_160
+    SET_GROUP_FILTER = 30_161
     SEND_DEDUPLICATED = 30_166
     ACK_AND_SEND = 30_167
     JOIN_DEDUP_PEERS = 30_168
@@ -331,6 +333,8 @@ class Refusal(StrEnum):
 # EXT_DELAYED: each message of this send has its own delay or delivery time, and waits as a timer
 # even if that time has passed. A retry therefore finds the first attempt in the same queue.
 # EXT_DUE_MS: in the response to such a batch, the due time of each message, separated by commas.
+# EXT_WITHHELD: in a response without messages, why the next one waits for another consumer.
+EXT_WITHHELD = "dlWithheld"
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
 EXT_BORN_HOST = "dlBornHost"

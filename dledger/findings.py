@@ -209,7 +209,7 @@ CATALOG: Final[Mapping[str, Advice]] = {
     ),
     Kind.SUBSCRIPTIONS: Advice(
         f"{_RUNBOOKS}#a-consumer-group-lags",
-        "give all members of a consumer group the same topics and filters",
+        "give all members the same topics and filters, or narrow the group's filter",
     ),
     Kind.REPAIR: Advice(
         f"{_CONSUMERS}#damaged-messages",

@@ -20,15 +20,16 @@ from broker.access.permissions import (
 )
 from broker.clients.crashes import CrashHandlers
 from broker.context import BrokerContext
+from broker.filters.group_filter import SubscriptionDiffersError, normal_filter
 from broker.filters.sql import compile_sql
 from broker.filters.tags import check_subscription_size, is_sql
 from broker.handler_registry import HandledBy, handles
-from broker.runtime.client_registry import ClientIdentity, SubscriptionDiffersError, latest
+from broker.runtime.client_registry import ClientIdentity, latest
 from broker.runtime.consumer_activity import Refusal
 from broker.service import Service
 from broker.topics.catalog import Catalog
 from broker.topics.subscribers import Subscribers
-from dledger.attributes import GUARD, REFUSE, WARN, value_of
+from dledger.attributes import GUARD, REFUSE, value_of
 from dledger.codes import LANGUAGE, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -39,7 +40,7 @@ from dledger.errors import (
 )
 from dledger.member_events import Change
 from dledger.message import validate_group
-from dledger.model import GroupConfig, MessageModel
+from dledger.model import GroupConfig
 from dledger.remoting.bodies.clients import (
     ConnectionInfo,
     ConsumerData,
@@ -228,11 +229,11 @@ class ClientHandlers(Service):
     def check_config(self, connection: Connection, command: Command) -> None:
         """Check that the broker can serve a subscription.
 
-        The subscription is compared with the consumer group's only for dledger's clients. Other
-        clients send this request before they join the group.
+        The filter is compared with the consumer group's only for dledger's clients. RocketMQ's
+        clients do not expect that refusal.
 
         Raises:
-            SubscriptionDiffersError: Earlier members use a different filter for the topic.
+            SubscriptionDiffersError: The filter would narrow the consumer group's.
             FilterNotSupportedError: The filter type is neither TAG nor SQL92.
             SubscriptionParseError: The SQL condition is invalid.
             TeamCountError: The consumer group is new, and its team may have no further one.
@@ -244,7 +245,9 @@ class ClientHandlers(Service):
         if isinstance(body, dict) and isinstance(wanted, dict) and command.language == LANGUAGE:
             group = str(body.get("group") or "")
             self._context.team_usage.check_creation(Quota.GROUPS, [group])
-            self._check_same_filter(group, str(body.get("clientId") or ""), wanted)
+            client_id, topic = str(body.get("clientId") or ""), str(wanted.get("topic") or "")
+            own = (str(wanted.get(name) or "") for name in ("expressionType", "subString"))
+            self._context.filters.check_start(client_id, group, topic, normal_filter(*own))
         connection.reply(command)
 
     def connection(self, number: int) -> Connection | None:
@@ -344,16 +347,6 @@ class ClientHandlers(Service):
         prefix = group_prefix(group.encode())
         return any(True for _ in self._context.store.rows.scan(LOCKS, prefix, limit=1))
 
-    def _check_same_filter(self, group: str, client_id: str, wanted: dict[str, object]) -> None:
-        config = self._context.store.group(group)
-        if config is None or value_of(config.attributes, GUARD) != WARN:
-            subscription = SubscriptionData(
-                topic=str(wanted.get("topic") or ""),
-                expression=str(wanted.get("subString") or ""),
-                expression_type=str(wanted.get("expressionType") or ""),
-            )
-            self._context.clients.check_same_filter(group, client_id, subscription)
-
     def _remind(self, left: int) -> None:
         self._reminder = None
         for group in sorted(self._released):
@@ -375,6 +368,8 @@ class ClientHandlers(Service):
         if not self._prepare_group(consumer):
             return
         config = self._context.store.group(consumer.group)
+        known = self._context.clients.member(consumer.group, identity.connection_id)
+        former = known and known.wanted
         changed = self._context.clients.register_consumer(
             identity,
             consumer.group,
@@ -385,10 +380,11 @@ class ClientHandlers(Service):
         )
         if changed:
             self._notify_later(consumer.group)
-        entry = self._context.clients.consumer_group(consumer.group)
-        if entry is not None and consumer.message_model != MessageModel.BROADCASTING.value:
-            topics = entry.members[identity.connection_id].subscriptions
-            self._subscribers.subscribed(consumer.group, topics)
+        member = self._context.clients.member(consumer.group, identity.connection_id)
+        if member is not None and not member.is_broadcasting:
+            self._subscribers.subscribed(consumer.group, member.subscriptions)
+            is_changed = member.wanted != former
+            self._context.filters.announced(consumer.group, member, is_changed=is_changed)
 
     def _prepare_group(self, consumer: ConsumerData) -> bool:
         """Start creating a missing consumer group and its retry topic. False if forbidden."""

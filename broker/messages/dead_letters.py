@@ -84,6 +84,7 @@ def send_back(
     reconsume_max: int | None,
     reason: str,
     now_ms: int,
+    is_attempt: bool = True,
 ) -> SendBack:
     """Decide whether a failed message is redelivered or dead-lettered.
 
@@ -97,26 +98,27 @@ def send_back(
         reconsume_max: The consumer's own redelivery limit, or None to use the consumer group's.
         reason: The reason for the failure; may be empty.
         now_ms: The current time.
+        is_attempt: False for a retry that the consumer could not process. It does not count.
     """
     limit = group.retry_max if reconsume_max is None or reconsume_max < 0 else reconsume_max
-    is_dead = (
-        delay_level < 0 or group.retry_queue_count <= 0 or 0 <= limit <= message.reconsume_times
-    )
-    times = min(message.reconsume_times + 1, RECONSUME_TIMES_MAX)
+    is_last = is_attempt and 0 <= limit <= message.reconsume_times
+    is_dead = delay_level < 0 or group.retry_queue_count <= 0 or is_last
+    times = min(message.reconsume_times + is_attempt, RECONSUME_TIMES_MAX)
     retry_topic = system_topics.retry_topic(group.name)
     properties = retry_properties(message, message.topic)
     properties.setdefault(Property.RETRY_TOPIC, message.topic)
     properties.setdefault(Property.ORIGIN_MESSAGE_ID, message.offset_message_id)
     for name in DELAY_PROPERTIES:
         properties.pop(name, None)
-    history = [word for word in properties.get(RETRY_HISTORY, "").split(",") if word]
-    properties[RETRY_HISTORY] = ",".join([*history, str(now_ms)][-HISTORY_COUNT_MAX:])
-    if cleaned := clean_reason(reason):
-        properties[RETRY_REASON] = cleaned
+    if is_attempt:
+        history = [word for word in properties.get(RETRY_HISTORY, "").split(",") if word]
+        properties[RETRY_HISTORY] = ",".join([*history, str(now_ms)][-HISTORY_COUNT_MAX:])
+        if cleaned := clean_reason(reason):
+            properties[RETRY_REASON] = cleaned
     origin = properties[Property.RETRY_TOPIC], properties[Property.ORIGIN_MESSAGE_ID]
     is_dead |= any("\x01" in value for value in properties.values())  # it cannot be scheduled
     if not is_dead and free_property_space(properties, SCHEDULE_BYTES + len(retry_topic)):
-        level = delay_level or FIRST_RETRY_LEVEL + message.reconsume_times
+        level = delay_level or FIRST_RETRY_LEVEL + (message.reconsume_times if is_attempt else 0)
         properties[Property.DELAY] = str(level)
         return SendBack(retry_topic, level, properties, times)
     properties[Property.DEAD_LETTER_ORIGIN_TOPIC] = origin[0]

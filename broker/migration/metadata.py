@@ -13,6 +13,7 @@ from broker.context import BrokerContext
 from broker.dedup.limit import expected_import_room
 from broker.handler_registry import HandledBy, handles
 from broker.other_groups import OtherGroups
+from broker.replicated import filter_table
 from broker.replicated.bindings import unbound_queues
 from broker.replicated.dedup_table import id_count
 from broker.replicated.feature_levels import Level
@@ -88,6 +89,11 @@ class MetadataHandlers:
                 for group, topic_id, row in request_modes(store.rows)
                 if (topic := store.topic_by_id(topic_id)) is not None
             ],
+            filters={
+                name: filters
+                for name in store.topics
+                if (filters := dict(filter_table.of_topic(store.rows, name)))
+            },
             settings=settings,
             live_settings=stored_settings(store.rows),
             users=users,

@@ -9,6 +9,7 @@ before any request fails and ends with its cause. A dry run changes and counts n
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Final, NamedTuple
 
@@ -16,17 +17,19 @@ from broker import system_topics
 from broker.ack_and_send.forwarder import OutputForwarder
 from broker.context import BrokerContext
 from broker.exchanges.router import ExchangeRouter
+from broker.filters.group_filter import EVERYTHING, Filter
 from broker.messages.priorities import round_robin_turn
 from broker.messages.read_budget import ReadBudget
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import FirstUnconsumed, QueueLag, queue_lag
 from broker.pop.selection import Choice, PopCriteria, QueueView
-from broker.pull.admission import check_may_consume, check_readable, is_filter_checked
+from broker.pull.admission import check_may_consume, check_readable
 from broker.replicated import queue_locks
 from broker.replicated.bindings import is_routed
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import is_pending
 from broker.replicated.pop_table import queue_key, queue_row
+from broker.runtime.client_registry import Member
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.topics.consumption import check_room_for_copy
@@ -36,6 +39,7 @@ from dledger.errors import (
     FlowControlError,
     PermissionDeniedError,
     RepairPendingError,
+    StoreError,
 )
 from dledger.findings import Kind
 from dledger.member_events import crash_loop
@@ -101,6 +105,8 @@ class DeliveryHolds:
         if topic.topic_id not in self._topics:
             self._topics[topic.topic_id] = list(self._of_topic(topic))
         holds += self.of_group + self._topics[topic.topic_id]
+        if all(hold.kind != Kind.SUBSCRIPTIONS for hold in holds):
+            holds += self._of_filters(topic, queue_id, lag.first)
         if not self._needs_quota(topic, lag):
             holds = [hold for hold in holds if hold.kind != Kind.DELIVERY_QUOTA]
         if lag.is_popped or (self._online and self._online.consume_type == "CONSUME_POP"):
@@ -167,14 +173,42 @@ class DeliveryHolds:
         context, online = self._context, self._online
         if _refusal(partial(check_readable, topic)):
             yield Hold(Kind.UNREADABLE, "the topic's permission forbids reading", is_stuck=True)
-        for member in online.members.values() if online and online.differs else ():
-            wanted, client_id = member.subscriptions.get(topic.name), member.identity.client_id
-            if wanted and is_filter_checked(context, self._group):
-                conflict = context.clients.filter_conflict(
-                    self._group, client_id, wanted, is_pull=member.is_puller
-                )
-                if conflict:
-                    yield Hold(Kind.SUBSCRIPTIONS, f"reads of {client_id} are refused: {conflict}")
+        for member, own in self._readers(topic) if online and online.differs else ():
+            client_id = member.identity.client_id
+            if refusal := context.filters.guard_refusal(
+                client_id, self._group, topic.name, own, is_pull=member.is_puller
+            ):
+                yield Hold(Kind.SUBSCRIPTIONS, f"reads of {client_id} are refused: {refusal}")
+                return
+
+    def _readers(self, topic: TopicConfig) -> Iterator[tuple[Member, Filter]]:
+        is_retry = topic.name == system_topics.retry_topic(self._group)
+        for member in self._online.members.values() if self._online else ():
+            if own := EVERYTHING if is_retry else member.filter_for(topic.name):
+                yield member, own
+
+    def _of_filters(self, topic: TopicConfig, queue_id: int, first: int) -> Iterator[Hold]:
+        """Test the first unconsumed and the first undelivered message for each member."""
+        context, store, group = self._context, self._context.store, self._group
+        holdbacks = [
+            context.filters.holdback(
+                member.identity.connection_id, group, topic.name, own, is_pull=not member.is_popping
+            )
+            for member, own in self._readers(topic)
+        ]
+        if not any(holdbacks):
+            return
+        low, high = store.queue_bounds(topic.topic_id, queue_id)
+        cursor = QueueView(store, PopCriteria(group), topic, queue_id, lambda: first).cursor
+        for offset in sorted({at for at in (first, cursor) if low <= at < high}):
+            [unit] = store.read_units(topic.topic_id, queue_id, offset, 1)
+            place = unit.physical_offset, unit.size_bytes
+            with suppress(StoreError):  # `_of_damage` reports it
+                if reasons := [
+                    each.reason for each in holdbacks if each and each.withholds(*place)
+                ]:
+                    is_stuck = len(reasons) == len(holdbacks)
+                    yield Hold(Kind.SUBSCRIPTIONS, reasons[0], is_stuck=is_stuck)
                     return
 
     def _of_damage(self, topic: TopicConfig, queue_id: int, offset: int) -> Iterator[Hold]:

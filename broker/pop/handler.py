@@ -16,11 +16,13 @@ import asyncio
 import itertools
 import logging
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
 from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import BrokerContext
+from broker.filters.group_filter import normal_filter
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import HandledBy, handles
@@ -48,7 +50,6 @@ from broker.pop.selection import (
 )
 from broker.pull.admission import (
     charge_quota,
-    check_filter,
     check_group,
     check_not_lite,
     read_limits,
@@ -66,11 +67,11 @@ from broker.runtime.alarm import Alarm
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
 from broker.service import Service
-from broker.system_topics import reads_whole
+from broker.system_topics import reads_whole, retry_topic
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import HistoryRecorder, filtering
-from dledger.codes import EXT_FORWARDED, EXT_POP_ID, ResponseCode
+from dledger.codes import EXT_FORWARDED, EXT_POP_ID, EXT_WITHHELD, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -229,6 +230,8 @@ class PopHandlers(Service):
         self._alarm = Alarm(self._wake_visible)
         # Topics in which the limit on unacked messages holds back delivery.
         self._full: set[int] = set()
+        # By topic ID: the consumer groups whose pops wait until another consumer takes a message.
+        self._withheld: dict[int, set[str]] = {}
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -306,11 +309,6 @@ class PopHandlers(Service):
         check_not_lite(context, topic, header.consumer_group)
         if len(header.attempt_id) > _ATTEMPT_ID_MAX:
             raise InvalidParameterError(f"attemptId exceeds {_ATTEMPT_ID_MAX} characters")
-        if isinstance(header, PopMessageHeader):
-            own = header.expression_type, header.expression
-            check_filter(
-                context, connection.id, header.consumer_group, topic.name, own, is_pull=False
-            )
         codes: TagCodes = None
         test: Test | None = None
         if header.expression:
@@ -319,6 +317,11 @@ class PopHandlers(Service):
             else:
                 codes = parse_tag_expression(header.expression)
         request = PopRequest(connection, command, header.consumer_group, topic)
+        if isinstance(header, PopMessageHeader):
+            client_id = context.clients.client_id_of(request.group, connection.id)
+            own = normal_filter(header.expression_type, header.expression)
+            context.filters.check_guard(client_id, request.group, topic.name, own, is_pull=False)
+            context.filters.record(client_id, request.group, topic.name, own)
         request.queue_id = header.queue_id
         request.criteria = PopCriteria(
             header.consumer_group,
@@ -329,7 +332,9 @@ class PopHandlers(Service):
             partial(self._is_exhausted, header.consumer_group),
         )
         request.filter = header.expression_type, header.expression
-        request.signature = (request.group, request.filter, header.order, header.attempt_id)
+        # Which retries a pop gets depends on its member's subscriptions.
+        member = connection.id if topic.name == retry_topic(request.group) else None
+        request.signature = (request.group, request.filter, header.order, header.attempt_id, member)
         self.polls.admit(request, poll_time_ms(context, command, header.poll_ms))
         return request
 
@@ -408,6 +413,13 @@ class PopHandlers(Service):
         request.topic = topic
         if is_routed(context.store.rows, topic.topic_id, criteria.group):
             return scan  # the group gets these messages through its own topic
+        own, request.withheld = normal_filter(*request.filter), ""
+        holdback = context.filters.holdback(
+            request.connection.id, criteria.group, topic.name, own, is_pull=False
+        )
+        if holdback is not None:
+            passes, withholds = holdback.passes, holdback.withholds
+            criteria = replace(criteria, codes=None, test=passes, withholds=withholds)
         now_ms = context.group_clock.now_ms()
         count_max, bytes_max = read_limits(context, criteria.group, request.count_max, BYTES_MAX)
         is_limited = policy_of(topic).has_backlog_limit
@@ -433,7 +445,7 @@ class PopHandlers(Service):
                 if request.is_notification
                 else self._expired.filter_for(criteria.group, topic, is_pop=True)
             )
-            choice = self._view(request, queue_id, pending).choose(
+            choice = self._view(request, criteria, queue_id, pending).choose(
                 now_ms,
                 count_max=count_max - scan.count,
                 bytes_max=bytes_max - scan.size_bytes,
@@ -444,6 +456,9 @@ class PopHandlers(Service):
                 self._dead_letters.dead_letter(criteria.group, topic.name, queue_id, dead)
             if choice.is_full:
                 self._full.add(topic.topic_id)
+            if choice.is_withheld and holdback is not None:
+                request.withheld = holdback.reason
+                self._withheld.setdefault(topic.topic_id, set()).add(criteria.group)
             scan.add(queue_id, choice, request.skipped_min, is_limited=is_limited)
             if expiry is not None and expiry.dead_letters and expiry.expired:
                 scan.expired_letters = expiry.expired
@@ -492,7 +507,9 @@ class PopHandlers(Service):
         row = queue_row(self._context.store.rows, key)
         return row is not None and row.attempt_id == attempt_id
 
-    def _view(self, request: PopRequest, queue_id: int, pending: PendingPops | None) -> QueueView:
+    def _view(
+        self, request: PopRequest, criteria: PopCriteria, queue_id: int, pending: PendingPops | None
+    ) -> QueueView:
         store, topic = self._context.store, request.topic
 
         def first_offset() -> int:
@@ -509,7 +526,7 @@ class PopHandlers(Service):
                 end = end_at_subscription(self._context, self._reader, queue, request.since_ms)
             return self._context.rewinds.start_offset(topic.topic_id, queue_id, end)
 
-        return QueueView(store, request.criteria, topic, queue_id, first_offset, pending)
+        return QueueView(store, criteria, topic, queue_id, first_offset, pending)
 
     def _take(self, request: PopRequest, scan: QueueScan) -> None:
         """Propose the selection, then deliver its messages, or scan again if there are none."""
@@ -603,6 +620,9 @@ class PopHandlers(Service):
         if pending.is_contended or not is_accepted:
             pending.is_contended = False
             self._wake(ref[1], ref[2])
+        if ref[0] in self._withheld.get(ref[1], ()):
+            del self._withheld[ref[1]]
+            self.polls.wake_all(ref[1])
         deferred, self._deferred = self._deferred, []
         for request in deferred:
             asyncio.get_running_loop().call_soon(self.polls.resume, request)
@@ -641,6 +661,7 @@ class PopHandlers(Service):
         if not found:
             self._context.statistics.found_nothing()
             code, ext[EXT_POP_ID] = ResponseCode.POLLING_TIMEOUT, "0"
+            ext |= self._withheld_field(request)
             request.connection.reply(request.command, int(code), ext, "NO_MESSAGE_IN_QUEUE")
             return
         body = body_of(found, self._context.log.read)
@@ -657,7 +678,15 @@ class PopHandlers(Service):
         self, request: PopRequest, *, has_message: bool, is_full: bool = False
     ) -> None:
         response = NotificationResponse(has_message=has_message, is_full=is_full)
-        request.connection.reply(request.command, 0, to_ext(response))
+        withheld = {} if has_message else self._withheld_field(request)
+        request.connection.reply(request.command, 0, to_ext(response) | withheld)
+
+    def _withheld_field(self, request: PopRequest) -> dict[str, str]:
+        """Say why a request ends without messages. An error would stop the consumer's loop."""
+        if not request.withheld:
+            return {}
+        self._context.filters.warn(request.withheld)
+        return {EXT_WITHHELD: request.withheld}
 
     # --- waiting --------------------------------------------------------------------------------
 
@@ -705,10 +734,13 @@ class PopHandlers(Service):
     # --- events ---------------------------------------------------------------------------------
 
     def on_applied(self, effects: AppliedEffects) -> None:
-        """Wake the pops of the queues that have new messages or an offset reset."""
+        """Wake the pops of the queues that have new messages, an offset reset or a new filter."""
         if self.polls.table:
             for queue in (*effects.queues, *effects.resets):
                 self._wake(*queue)
+        if effects.filters or effects.topics or effects.groups:
+            while self._withheld:
+                self.polls.wake_all(self._withheld.popitem()[0])
         if effects.topics:
             self._full = set(filter(self._context.store.topic_by_id, self._full))
             self._visible = {

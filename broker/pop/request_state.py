@@ -35,6 +35,7 @@ class PopRequest(WaitingRequest):
         "rotation",
         "since_ms",
         "skipped_min",
+        "withheld",
     )
 
     def __init__(
@@ -53,6 +54,7 @@ class PopRequest(WaitingRequest):
         self.rotation = 0  # determines the first queue to scan
         self.is_notification = False
         self.skipped_min = SKIPPED_PER_ENTRY_MIN  # for `is_worth_proposing`
+        self.withheld = ""  # why its last scan left a message for another consumer
 
 
 class QueueScan:

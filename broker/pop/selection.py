@@ -84,6 +84,8 @@ class PopCriteria:
         order: Deliver nothing while earlier messages of the queue are unacked.
         attempt_id: An ordered pop that repeats the last attempt ID gets the same messages.
         is_exhausted: Returns whether a message has reached its delivery limit.
+        withholds: Returns whether a message must stay for another consumer. If so, it also
+            fails `test`.
     """
 
     group: str
@@ -92,6 +94,7 @@ class PopCriteria:
     order: bool = False
     attempt_id: str = ""
     is_exhausted: Callable[[SelectedMessage], bool] = lambda _message: False
+    withholds: Test = lambda _physical_offset, _size_bytes: False
 
 
 class SelectedMessage(NamedTuple):
@@ -137,6 +140,7 @@ class Choice:
         hold: Why the scan did not get to the messages that were never delivered, or None.
         is_unfinished: The scan stopped early without finding a message.
         has_more: Further messages may be deliverable now, which one run could not include.
+        is_withheld: The scan has met a message that must stay for another consumer.
     """
 
     part: Part | None = None
@@ -149,6 +153,7 @@ class Choice:
     hold: Kind | None = None
     is_unfinished: bool = False
     has_more: bool = False
+    is_withheld: bool = False
 
     @property
     def is_full(self) -> bool:
@@ -290,19 +295,18 @@ class QueueView:
             candidates = sorted(candidates, key=lambda candidate: candidate.offset)
         else:
             candidates = itertools.islice(candidates, CANDIDATES_MAX)
-        dead_bytes = 0
+        left_bytes = 0  # of the messages that were read, but stay in their runs
         for key, offset, chosen in candidates:
             if not builder.count_left:
                 return Kind.REDELIVERIES
             bit = 1 << offset - key.start
             if chosen is None:
                 builder.dropped[key] = builder.dropped.get(key, 0) | bit
-            elif self._criteria.is_exhausted(chosen):
-                choice.dead.append(DeadLetterCandidate(key, *chosen))
+            elif self._leave(choice, key, chosen):
                 if order:
-                    return Kind.ORDER  # later messages must wait until it is dead-lettered
-                if (dead_bytes := dead_bytes + chosen.size_bytes) >= READ_BYTES_MAX:
-                    break  # no more can be copied at once
+                    return Kind.ORDER  # later messages must wait until it is gone
+                if (left_bytes := left_bytes + chosen.size_bytes) >= READ_BYTES_MAX:
+                    break  # no more can be read or copied at once
             elif test is not None and not test(chosen.physical_offset, chosen.size_bytes):
                 builder.dropped[key] = builder.dropped.get(key, 0) | bit
                 if builder.budget.charge(chosen.physical_offset, chosen.size_bytes):
@@ -314,6 +318,16 @@ class QueueView:
             elif order:
                 return Kind.ORDER
         return None if self._is_new or not builder.messages else Kind.REDELIVERIES
+
+    def _leave(self, choice: Choice, key: RunKey, message: SelectedMessage) -> bool:
+        """Note and return whether a redelivery is left for dead-lettering or another consumer."""
+        if self._criteria.is_exhausted(message):
+            choice.dead.append(DeadLetterCandidate(key, *message))
+        elif self._criteria.withholds(message.physical_offset, message.size_bytes):
+            choice.is_withheld = True
+        else:
+            return False
+        return True
 
     def _is_retry(self) -> bool:
         attempt_id = self._criteria.attempt_id
@@ -371,6 +385,9 @@ class QueueView:
                 if self._passes(at, size, code) and (expiry is None or expiry.passes(at, size)):
                     if not builder.put(SelectedMessage(offset, at, size)):
                         break
+                elif reads_messages and self._criteria.withholds(at, size):
+                    choice.is_withheld, stop = True, offset
+                    break
                 elif reads_messages and builder.budget.charge(at, size):
                     stop = offset = offset + 1
                     break

@@ -8,7 +8,6 @@ from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import Key
 from broker.runtime.consumer_activity import Refusal
 from broker.topics.catalog import Catalog
-from dledger.attributes import GUARD, REFUSE, value_of
 from dledger.codes import Permission
 from dledger.errors import (
     InvalidParameterError,
@@ -18,7 +17,6 @@ from dledger.errors import (
 )
 from dledger.message import validate_group
 from dledger.model import GroupConfig, TopicConfig
-from dledger.remoting.bodies.clients import SubscriptionData
 
 _READ = int(Permission.READ)
 
@@ -103,37 +101,6 @@ def check_not_lite(context: BrokerContext, topic: TopicConfig, group: str) -> No
             f"consumer group {group} consumes the lite topics of {topic.name}: use a lite "
             "consumer, or another group to read the parent topic as a whole"
         )
-
-
-def check_filter(
-    context: BrokerContext,
-    connection_id: int,
-    group: str,
-    topic: str,
-    filter_: tuple[str, str],
-    *,
-    is_pull: bool,
-) -> None:
-    """Check the filter (type and text) that a request brings, if the group refuses differing ones.
-
-    A client may go on reading after its heartbeat was refused. What its filter rejects would be
-    skipped for the members too.
-
-    Raises:
-        SubscriptionDiffersError: The member that joined first uses a different filter.
-    """
-    clients = context.clients
-    if is_filter_checked(context, group):
-        wanted = SubscriptionData(topic=topic, expression_type=filter_[0], expression=filter_[1])
-        clients.check_same_filter(
-            group, clients.client_id_of(group, connection_id), wanted, is_pull=is_pull
-        )
-
-
-def is_filter_checked(context: BrokerContext, group: str) -> bool:
-    """Return whether a consumer group refuses reads whose filter differs from its members'."""
-    config = context.store.group(group)
-    return config is not None and value_of(config.attributes, GUARD) == REFUSE
 
 
 def read_limits(context: BrokerContext, group: str, count: int, size_bytes: int) -> tuple[int, int]:

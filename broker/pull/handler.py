@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from broker.access.permissions import SUB, on_group, on_topic
 from broker.context import BrokerContext
+from broker.filters.group_filter import EVERYTHING, Filter, SubscriptionDiffersError, normal_filter
 from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression, subscription_codes
 from broker.handler_registry import HandledBy, handles
@@ -31,7 +32,6 @@ from broker.messages.retention_policy import policy_of
 from broker.pull import prefetched_messages
 from broker.pull.admission import (
     charge_quota,
-    check_filter,
     check_group,
     check_not_lite,
     is_behind_rewind,
@@ -43,6 +43,7 @@ from broker.pull.long_polls import LongPolls
 from broker.pull.read_pacer import ReadPacer
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import PendingResets, is_fenced
+from broker.runtime.group_filters import Holdback
 from broker.runtime.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
@@ -93,6 +94,7 @@ class Selection:
         size_bytes: Their total stored size.
         slices: The physical offset and length of each range of adjacent messages.
         is_full: A limit was reached, so the scan can stop.
+        is_withheld: The message at `next_offset` must stay for another consumer.
     """
 
     __slots__ = (
@@ -100,6 +102,7 @@ class Selection:
         "count",
         "count_max",
         "is_full",
+        "is_withheld",
         "next_offset",
         "size_bytes",
         "size_max",
@@ -115,17 +118,20 @@ class Selection:
         self.count = 0
         self.size_bytes = 0
         self.slices: list[tuple[int, int]] = []
-        self.is_full = False
+        self.is_full = self.is_withheld = False
         self.count_max = count_max
         self.size_max = size_bytes_max
 
-    def add(self, units: bytes, codes: TagCodes, test: Test | None = None) -> None:
+    def add(
+        self, units: bytes, codes: TagCodes, test: Test | None = None, withholds: Test | None = None
+    ) -> None:
         """Scan the next ConsumeQueue units.
 
         Args:
             units: Packed units for consecutive queue offsets, starting at `next_offset`.
             codes: The accepted tag hashes, or None to accept all.
             test: An additional predicate that a message must pass.
+            withholds: Whether a message that fails `test` ends the scan instead of being skipped.
         """
         offset, count, total = self.next_offset, self.count, self.size_bytes
         slices, budget = self.slices, self._budget
@@ -147,6 +153,9 @@ class Selection:
                 count += 1
                 total += size
             elif codes is None or tag_hash in codes:  # the test has read it
+                if withholds is not None and withholds(physical_offset, size):
+                    self.is_full = self.is_withheld = True
+                    break
                 budget.charge(physical_offset, size)
             offset += 1
             if budget.is_spent:
@@ -198,6 +207,7 @@ class Pull(WaitingRequest):
         "bytes_max",
         "codes",
         "count_max",
+        "filter",
         "has_own_start",
         "has_unfinished",
         "offset",
@@ -222,6 +232,7 @@ class Pull(WaitingRequest):
         self.has_own_start = header.has_own_start
         self.count_max = 1
         self.bytes_max = BYTES_DEFAULT
+        self.filter = EVERYTHING
         self.codes: TagCodes = None
         self.sql: SqlFilter | None = None
         # The consumer has unfinished messages from before an offset reset and must drop them.
@@ -520,18 +531,33 @@ class PullHandlers(Service):
         version = (bounds, store.retained_offset)
         key = (pull.topic.topic_id, pull.queue_id, start, version, pull.count_max, pull.bytes_max)
         expiry = self._expired.filter_for(pull.group, store.topic(pull.topic.name))
-        plain = pull.codes is None and pull.sql is None and expiry is None
+        holdback = self._holdback(pull)
+        plain = pull.codes is None and pull.sql is None and expiry is None and holdback is None
         if plain and self._selected is not None and self._selected[0] == key:
             return self._selected[1]
-        outcome = self._select(pull, start, bounds, expiry)
+        outcome = self._select(pull, start, bounds, expiry, holdback)
         if plain:
             self._selected = key, outcome
         return outcome
 
+    def _holdback(self, pull: Pull) -> Holdback | None:
+        return self._context.filters.holdback(
+            pull.connection.id, pull.group, pull.topic.name, pull.filter, is_pull=True
+        )
+
     def _select(
-        self, pull: Pull, start: int, bounds: tuple[int, int], expiry: ExpiryFilter | None
+        self,
+        pull: Pull,
+        start: int,
+        bounds: tuple[int, int],
+        expiry: ExpiryFilter | None,
+        holdback: Holdback | None,
     ) -> Outcome:
-        """Select messages from `start`, which must be within `bounds`."""
+        """Select messages from `start`, which must be within `bounds`.
+
+        Raises:
+            SubscriptionDiffersError: The message at `start` must stay for another consumer.
+        """
         store = self._context.store
         offset_min, offset_max = bounds
         budget = ReadBudget(self._context.log.verified_range)
@@ -540,10 +566,13 @@ class PullHandlers(Service):
         )
         stop = offset_max
         step = pull.count_max
+        codes, withholds = pull.codes, None
         test = None if pull.sql is None else self._tester(pull.sql)
+        if holdback is not None:
+            codes, test, withholds = None, holdback.passes, holdback.withholds
         if expiry is not None:
             test = expiry.passes if test is None else _both(test, expiry.passes)
-        if pull.codes is not None or test is not None:
+        if codes is not None or test is not None:
             stop = min(stop, start + (MESSAGES_TESTED_MAX if test else UNITS_SCANNED_MAX))
             step = UNITS_PER_READ if expiry is None else UNITS_PER_CHECK
         while selection.next_offset < stop and not selection.is_full:
@@ -553,8 +582,10 @@ class PullHandlers(Service):
             units = store.read_unit_bytes(
                 pull.topic.topic_id, pull.queue_id, selection.next_offset, wanted
             )
-            selection.add(expiry.next_units(units) if expiry else units, pull.codes, test)
+            selection.add(expiry.next_units(units) if expiry else units, codes, test, withholds)
         self._pacer.charge(budget.used_bytes)
+        if holdback is not None and selection.is_withheld and selection.next_offset == start:
+            raise SubscriptionDiffersError(holdback.reason)
         if selection.count:
             code, status = ResponseCode.SUCCESS, "FOUND"
         else:
@@ -693,7 +724,7 @@ class PullHandlers(Service):
         pull.count_max = min(max(1, header.message_count_max), limits.pull_count_max)
         wanted = header.bytes_max if header.bytes_max and header.bytes_max > 0 else BYTES_DEFAULT
         pull.bytes_max = min(wanted, limits.pull_bytes_max)
-        pull.codes, pull.sql = self._filter(header, command, connection.id)
+        pull.codes, pull.sql = self._filter(pull, header)
         self._subscribers.pulled(connection.id, header.consumer_group, topic.name)
         waits = header.sys_flag & _SUSPEND and header.suspend_timeout_ms > 0
         self.polls.admit(pull, header.suspend_timeout_ms if waits else None)
@@ -708,14 +739,20 @@ class PullHandlers(Service):
             )
         return pull
 
-    def _filter(
-        self, header: PullMessageHeader, command: Command, connection_id: int
-    ) -> tuple[TagCodes, SqlFilter | None]:
+    def _adopt(self, pull: Pull, own: Filter) -> None:
+        client_id = self._context.clients.client_id_of(pull.group, pull.connection.id)
+        self._context.filters.check_guard(client_id, pull.group, pull.topic.name, own, is_pull=True)
+        pull.filter = own
+
+    def _filter(self, pull: Pull, header: PullMessageHeader) -> tuple[TagCodes, SqlFilter | None]:
+        """Set a pull's filter, and return it in compiled form.
+
+        A client that filters by tag itself may get all messages, unless it could drop some that its
+        group's filter accepts.
+        """
+        command, connection_id = pull.command, pull.connection.id
         if header.sys_flag & _SUBSCRIPTION:
-            own = header.expression_type, header.subscription
-            check_filter(
-                self._context, connection_id, header.consumer_group, header.topic, own, is_pull=True
-            )
+            self._adopt(pull, normal_filter(header.expression_type, header.subscription))
             if is_sql(header.expression_type):
                 return None, compile_sql(header.subscription)
             return parse_tag_expression(header.subscription), None
@@ -723,8 +760,9 @@ class PullHandlers(Service):
         filters_itself = command.client_language == _FILTERS_TAGS_ITSELF
         if group is None:
             # A standby attaches no filter while its own is outdated: see the version check below.
-            is_forwarded = EXT_FORWARDED in command.ext
-            if is_forwarded and filters_itself and not is_sql(header.expression_type):
+            is_uniform = len(self._context.filters.of(pull.group, header.topic)) <= 1
+            may_get_all = filters_itself and is_uniform and EXT_FORWARDED in command.ext
+            if may_get_all and not is_sql(header.expression_type):
                 return None, None
             raise SubscriptionNotFoundError("the consumer's group info not exist")
         config = self._context.store.group(header.consumer_group)
@@ -738,21 +776,19 @@ class PullHandlers(Service):
         wanted = group.subscription_of(connection_id, header.topic)
         if not isinstance(wanted, SubscriptionData):
             raise SubscriptionNotFoundError("the consumer's subscription not exist")
-        own = wanted.expression_type, wanted.expression
-        check_filter(
-            self._context, connection_id, header.consumer_group, header.topic, own, is_pull=True
-        )
+        self._adopt(pull, normal_filter(wanted.expression_type, wanted.expression))
         by_sql = is_sql(wanted.expression_type)
         if EXT_FORWARDED in command.ext and group.has_several_filters(header.topic):
             # Its member is unknown. A refusal lasts until the client finds the leader.
-            if filters_itself and not is_sql(header.expression_type):
+            if filters_itself and model == "BROADCASTING" and not is_sql(header.expression_type):
+                pull.filter = EVERYTHING
                 return None, None
             raise SubscriptionNotFoundError("the group's filters differ: pull from the leader")
         if wanted.version < header.sub_version:
             # Java 5.x bumps the version whenever its queues change and sometimes omits the
             # heartbeat that reports it. A refusal would stall it for up to 30 s, until the
             # next heartbeat. It filters by tag itself, so send it all messages meanwhile.
-            if filters_itself and not by_sql:
+            if filters_itself and not by_sql:  # with a holdback, `pull.filter` still applies
                 return None, None
             raise SubscriptionNotLatestError("the consumer's subscription not latest")
         if by_sql:

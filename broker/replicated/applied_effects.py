@@ -39,6 +39,7 @@ class AppliedEffects:
         group_ms: The value to which this call set the group clock, if it did.
         settings: Whether replicated settings, users or teams changed.
         fence: Whether the broker group was fenced or unfenced.
+        filters: Whether the filter of a consumer group was stored.
         entry_index: The log index of the latest entry.
         ids_logged: The digests of the deduplication ids that stay in the log, by log index.
         ids_added: Whether state rows of deduplication ids were added.
@@ -68,6 +69,7 @@ class AppliedEffects:
     resets: list[tuple[int, int]] = field(default_factory=list)
     settings: bool = False
     fence: bool = False
+    filters: bool = False
     clock_ms: int | None = None
     group_ms: int | None = None
     entry_index: int = 0

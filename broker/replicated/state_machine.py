@@ -21,6 +21,7 @@ from broker.replicated import (
     bindings,
     dedup_table,
     fence,
+    filter_table,
     forced_switch,
     group_clock,
     id_ranges,
@@ -128,6 +129,7 @@ _WITH_EFFECTS: Final[
     dedup_table.MoveIds: dedup_table.apply_move,
     dedup_table.ExpireIds: dedup_table.apply_expire,
     fence.SetFenced: fence.apply,
+    filter_table.PutFilters: filter_table.apply,
     fence.SetRetired: fence.apply_retired,
     forced_switch.RewindConsumers: forced_switch.apply,
     forced_switch.TrustOffsets: forced_switch.apply_trust,
@@ -292,6 +294,7 @@ class BrokerStateMachine:
             or effects.resets
             or effects.settings
             or effects.fence
+            or effects.filters
             or effects.ids_added
             or effects.ids_deleted
             or effects.lite_topics
@@ -540,6 +543,7 @@ def _delete_topic(batch: WriteBatch, name: str, effects: AppliedEffects) -> bool
     bindings.drop_topic(batch.rows, topic.topic_id)
     dedup_table.drop_topic(batch.rows, topic.topic_id)
     topic_groups.drop_topic(batch.rows, name)
+    filter_table.drop_topic(batch.rows, name)
     return batch.delete_topic(name)
 
 
@@ -554,6 +558,7 @@ def _delete_group(
     if delete_offsets or batch.level >= Level.DATA_IN_LOG:
         topic_generations.drop_group(batch.rows, name)
     topic_groups.drop_group(batch.rows, name)
+    filter_table.drop_group(batch.rows, name)
     existed = batch.delete_group(name, delete_offsets=delete_offsets)
     if existed:
         effects.groups.append(name)

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated import bindings, topic_groups
+from broker.replicated import bindings, filter_table, topic_groups
 from broker.replicated.feature_levels import Level
 from dledger.model import TopicConfig
 from store.state.feature_tables import TOPIC_GENERATIONS, RowChanges, RowReader
@@ -99,6 +99,7 @@ def drop_group(rows: RowChanges, group: str) -> None:
 def apply_release(rows: RowChanges, command: topic_groups.ReleaseTopic) -> bool:
     """Release a topic from a consumer group, in its next generation as well."""
     _remove_group(rows, command.topic.encode(), generation_of(rows, command.topic), command.group)
+    filter_table.drop(rows, command.group, command.topic)
     return topic_groups.release(rows, command.topic, command.group)
 
 

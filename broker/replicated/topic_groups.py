@@ -33,6 +33,7 @@ import msgspec
 
 from broker.replicated.feature_levels import Level
 from broker.replicated.interim_subscriptions import subscriptions_of, without_subscriptions
+from broker.replicated.metadata_commands import NAME_BYTES_MAX
 from broker.system_topics import is_tool_group
 from dledger.model import GroupConfig
 from store.state.feature_tables import POP, RowChanges, RowReader
@@ -43,7 +44,7 @@ HERE: Final = ""  # the source of a group that has used the topic in this broker
 SEEDED_PER_COMMAND: Final = 1000  # about 35 ms
 _SEEDED: Final = b"w"
 _HASH_BYTES: Final = 16
-_NAME_AT: Final = 1 + _HASH_BYTES
+NAME_AT: Final = 1 + _HASH_BYTES
 _ROWS_MAX: Final = 1 << 30
 
 Rows = RowReader | RowChanges
@@ -78,27 +79,27 @@ class ReleaseTopic(msgspec.Struct, frozen=True, array_like=True):
 
 def groups_of(rows: Rows, topic: str) -> dict[str, Sources]:
     """Return the consumer groups that a topic waits for."""
-    found = rows.scan(POP, _prefix(b"w", topic), limit=_ROWS_MAX)
-    return {key[_NAME_AT:].decode(): _decode(raw) for key, raw in found}
+    found = rows.scan(POP, name_prefix(b"w", topic), limit=_ROWS_MAX)
+    return {key[NAME_AT:].decode(): _decode(raw) for key, raw in found}
 
 
 def topics_of(rows: Rows, group: str) -> list[str]:
     """Return the topics that wait for a consumer group. They need not exist."""
-    found = rows.scan(POP, _prefix(b"W", group), limit=_ROWS_MAX)
-    return [key[_NAME_AT:].decode() for key, _ in found]
+    found = rows.scan(POP, name_prefix(b"W", group), limit=_ROWS_MAX)
+    return [key[NAME_AT:].decode() for key, _ in found]
 
 
 def all_topics(rows: Rows, page_size: int) -> Iterator[set[str]]:
     """Yield the topics that wait for any consumer group, in pages that are read on demand."""
     start = b""
     while found := rows.scan(POP, b"W", start=start, limit=page_size):
-        yield {key[_NAME_AT:].decode() for key, _ in found}
+        yield {key[NAME_AT:].decode() for key, _ in found}
         start = found[-1][0] + b"\0"
 
 
 def sources_of(rows: Rows, topic: str, group: str) -> Sources:
     """Return why a topic waits for a consumer group; empty if it does not."""
-    raw = rows.get(POP, _prefix(b"w", topic) + group.encode())
+    raw = rows.get(POP, name_prefix(b"w", topic) + group.encode())
     return [] if raw is None else _decode(raw)
 
 
@@ -233,7 +234,7 @@ def _add(rows: RowChanges, topic: str, group: str, source: str) -> None:
 
 
 def _put(rows: RowChanges, topic: str, group: str, sources: Sources) -> None:
-    key, index_key = _prefix(b"w", topic) + group.encode(), _index_key(topic, group)
+    key, index_key = name_prefix(b"w", topic) + group.encode(), _index_key(topic, group)
     if sources:
         rows.put(POP, key, _encode(sources))
         rows.put(POP, index_key, bytes(rows.get(POP, index_key) or b""))
@@ -243,8 +244,14 @@ def _put(rows: RowChanges, topic: str, group: str, sources: Sources) -> None:
 
 
 def _index_key(topic: str, group: str) -> bytes:
-    return _prefix(b"W", group) + topic.encode()
+    return name_prefix(b"W", group) + topic.encode()
 
 
-def _prefix(kind: bytes, name: str) -> bytes:
+def is_storable(name: str) -> bool:
+    """Return whether a name from a client fits into a key."""
+    return name.isascii() and 0 < len(name) <= NAME_BYTES_MAX
+
+
+def name_prefix(kind: bytes, name: str) -> bytes:
+    """Return the start of the keys that belong to a topic or a consumer group."""
     return kind + hashlib.blake2b(name.encode(), digest_size=_HASH_BYTES).digest()

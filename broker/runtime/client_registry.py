@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
+from broker.filters.group_filter import Filter, SubscriptionDiffersError, normal_filter
 from broker.messages.fair_share import exceeds_share
 from broker.runtime.member_history import MemberHistories
-from dledger.attributes import GUARD, REFUSE, WARN
-from dledger.codes import RETRY_PREFIX, ResponseCode
-from dledger.errors import FlowControlError, InvalidParameterError, RequestError
+from dledger.attributes import GUARD, REFUSE
+from dledger.codes import RETRY_PREFIX
+from dledger.errors import FlowControlError, InvalidParameterError
 from dledger.member_events import Change
-from dledger.message import trim
 
 logger = logging.getLogger(__name__)
 Key = TypeVar("Key")
@@ -98,6 +98,21 @@ class Member:
         """Whether it is a pull consumer, whose heartbeat may say `*` instead of its filter."""
         return self.kind[0] == "CONSUME_ACTIVELY"
 
+    @property
+    def is_popping(self) -> bool:
+        """Whether it leases its messages."""
+        return self.kind[0] == "CONSUME_POP"
+
+    @property
+    def is_broadcasting(self) -> bool:
+        """Whether it keeps its own offsets."""
+        return self.kind[1] == "BROADCASTING"
+
+    def filter_for(self, topic: str) -> Filter | None:
+        """Return its filter for a topic, or None if it does not subscribe to the topic."""
+        own = self.subscriptions.get(topic)
+        return None if own is None else normal_filter(own.expression_type, own.expression)
+
     def may_subscribe_to(self, topic: str) -> bool:
         """Return whether the member subscribes to a topic or has not reported its topics."""
         return self.wanted is None or any(name == topic for name, _, _ in self.wanted)
@@ -160,12 +175,6 @@ class GuardCounts:
 
     detected: int = 0
     refused: int = 0
-
-
-class SubscriptionDiffersError(RequestError):
-    """A member's subscriptions differ from its consumer group's, which is not allowed."""
-
-    response_code = ResponseCode.ILLEGAL_OPERATION
 
 
 class ClientRegistry:
@@ -343,53 +352,14 @@ class ClientRegistry:
             {m.identity.client_id for m in members if not topic or m.may_subscribe_to(topic)}
         )
 
-    def check_same_filter(
-        self, group: str, client_id: str, subscription: Subscription, *, is_pull: bool = False
-    ) -> None:
-        """Check a filter against that of the consumer group's first member that reads the topic.
-
-        Members share queues and offsets, so a message that one member filters out is skipped for
-        the whole group.
-
-        Raises:
-            SubscriptionDiffersError: That member uses a different filter.
-        """
-        if conflict := self.filter_conflict(group, client_id, subscription, is_pull=is_pull):
-            self.guard_counts.refused += 1
-            raise SubscriptionDiffersError(conflict)
-
-    def filter_conflict(
-        self, group: str, client_id: str, subscription: Subscription, *, is_pull: bool
-    ) -> str | None:
-        """Return why `check_same_filter` would refuse a filter, or None."""
+    def member(self, group: str, connection_id: int) -> Member | None:
+        """Return a consumer group's member on a connection, or None."""
         entry = self._consumers.get(group)
-        [wanted] = normalize_subscriptions([subscription])
-        members = entry.members.values() if entry else ()
-        may_be_puller = is_pull and (
-            not client_id or any(m.identity.client_id == client_id and m.is_puller for m in members)
-        )
-        for member in members:
-            theirs = member.subscriptions.get(subscription.topic)
-            if member.identity.client_id == client_id:
-                break
-            if theirs is None:
-                continue
-            [other] = normalize_subscriptions([theirs])
-            if other == wanted:
-                break
-            if not (other[2] == "*" and may_be_puller and member.is_puller):
-                return (
-                    f"member {member.identity.client_id} of consumer group "
-                    f"{group} subscribes to {_describe((other,))}, not "
-                    f"{_describe((wanted,))}: members share offsets; another "
-                    f"filter needs another group ({GUARD}={WARN} allows it)"
-                )
-        return None
+        return entry.members.get(connection_id) if entry else None
 
     def client_id_of(self, group: str, connection_id: int) -> str:
         """Return the client ID of a consumer group's member on a connection, or ""."""
-        entry = self._consumers.get(group)
-        member = entry.members.get(connection_id) if entry else None
+        member = self.member(group, connection_id)
         return member.identity.client_id if member else ""
 
     def connection_ids(self, group: str) -> list[int]:
@@ -504,8 +474,8 @@ class ClientRegistry:
             self.guard_counts.detected += 1
             logger.warning(
                 (
-                    "members of a consumer group have different subscriptions and may miss "
-                    "messages: group=%s members=%d distinct_subscriptions=%d"
+                    "members of a consumer group have different subscriptions, so messages may "
+                    "wait: group=%s members=%d distinct_subscriptions=%d"
                 ),
                 entry.name,
                 len(entry.members),
@@ -608,16 +578,9 @@ def normalize_subscriptions(subscriptions: Iterable[Subscription]) -> Subscripti
 
     The order of tags and the whitespace around them are ignored.
     """
-    return tuple(sorted((s.topic, *_filter_of(s)) for s in subscriptions))
-
-
-def _filter_of(subscription: Subscription) -> tuple[str, str]:
-    language = subscription.expression_type or "TAG"
-    text = trim(subscription.expression)
-    if language != "TAG":
-        return language, text
-    tags = sorted({tag for part in text.split("||") if (tag := trim(part))})
-    return language, "*" if not tags or "*" in tags else " || ".join(tags)
+    return tuple(
+        sorted((s.topic, *normal_filter(s.expression_type, s.expression)) for s in subscriptions)
+    )
 
 
 def _chosen(wanted: SubscriptionSet) -> SubscriptionSet:

@@ -103,6 +103,11 @@ class SendBackHandlers:
             text = f"a forced switch has lost the message at offset {header.physical_offset}"
             raise NoSuchMessageError(text)
         message.reconsume_times = max(message.reconsume_times, header.reconsume_times or 0)
+        filters, misdirection = self._context.filters, ""
+        if message.topic == system_topics.retry_topic(group.name):
+            misdirection = filters.misdirection(connection.id, group.name, message.properties)
+        if misdirection:
+            filters.warn(misdirection)
         back = dead_letters.send_back(
             message,
             group,
@@ -110,6 +115,7 @@ class SendBackHandlers:
             reconsume_max=header.max_reconsume_times,
             reason=header.reason,
             now_ms=self._context.clock.wall_ms(),
+            is_attempt=not misdirection,
         )
         if not back.is_dead:
             check_retry(self._context, message.topic, group.name)

@@ -23,7 +23,6 @@ from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry, encode_put_group
 from broker.replicated.feature_levels import Level
 from broker.replicated.interim_subscriptions import subscriptions_of, with_subscriptions
-from broker.replicated.metadata_commands import NAME_BYTES_MAX
 from broker.replicated.topic_groups import has_group_table
 from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX
 from broker.service import Service
@@ -233,7 +232,7 @@ class Subscribers(Service):
         """Like `_is_new`, but also true if a pop or a commit has added the row, without a time."""
         rows = self._context.store.rows
         return self._is_new(topic, group) or (
-            all(map(_is_storable, (topic, group)))
+            all(map(topic_groups.is_storable, (topic, group)))
             and topic_groups.HERE in topic_groups.sources_of(rows, topic, group)
             and topic_groups.subscribed_ms(rows, topic, group) is None
         )
@@ -241,7 +240,7 @@ class Subscribers(Service):
     def _is_new(self, topic: str, group: str) -> bool:
         store = self._context.store
         return (
-            all(map(_is_storable, (topic, group)))
+            all(map(topic_groups.is_storable, (topic, group)))
             and system_topics.group_of_retry_topic(topic) != group
             and not topic_groups.has_used(store, topic, group)
         )
@@ -279,7 +278,3 @@ def _interim_entries(
 
 def _subscribed_ms(context: BrokerContext, age_ms: int) -> int:
     return max(1, context.clock.wall_ms() - max(0, age_ms) - 1)
-
-
-def _is_storable(name: str) -> bool:
-    return name.isascii() and 0 < len(name) <= NAME_BYTES_MAX

@@ -1,4 +1,4 @@
-"""`dledger consumer list|progress|reset|clone|release|delete`."""
+"""`dledger consumer list|progress|reset|clone|filter|release|delete`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from cli.errors import CommandError
+from cli.errors import CommandError, UsageError
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOption
 from cli.output import confirm, duration, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin
@@ -264,6 +264,39 @@ def delete(
             f"the consumer group's members are online ({members}) and will create it "
             "again; stop them, then delete it again"
         )
+
+
+@app.command("filter")
+def filter_(
+    group: Annotated[str, typer.Option("--group", help="Consumer group.")],
+    topic: Annotated[str, typer.Option("--topic", help="The topic that it consumes.")],
+    expression: Annotated[
+        str | None, typer.Argument(metavar="FILTER", help="The new filter: * or tags joined by ||.")
+    ] = None,
+    sql: Annotated[bool, typer.Option("--sql", help="The filter is an SQL condition.")] = False,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Show or replace a consumer group's filter. The group skips the messages that it rejects."""
+    from dledger.client.consumer.filters import Sql
+
+    if sql and expression is None:
+        raise UsageError("--sql needs a condition")
+
+    async def operation(admin: AsyncAdmin) -> list[str | Sql]:
+        await require_group(admin, group)
+        if expression is not None:
+            await admin.set_group_filter(group, topic, Sql(expression) if sql else expression)
+        return await admin.group_filter(group, topic)
+
+    filters = run_admin(nameserver, operation, changes=expression is not None)
+    tags = [each for each in filters if isinstance(each, str)]
+    conditions = [each.expression for each in filters if isinstance(each, Sql)]
+    if json_output:
+        print_json({"group": group, "topic": topic, "tags": tags, "sql": conditions})
+    else:
+        for line in tags + conditions or [f"{group} has no filter for {topic} yet"]:
+            print_line(line)
 
 
 @app.command("release")

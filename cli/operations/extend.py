@@ -202,8 +202,25 @@ async def copy_topics(
                 if there.has_topic(mode.topic) and (mode.group, mode.topic) not in known:
                     await migration.set_request_mode(target, mode)
                     known.add((mode.group, mode.topic))
+    await _copy_filters(admin, sources, target, report)
     await _copy_bindings(admin, sources, target, report)
     return sorted(created)
+
+
+async def _copy_filters(
+    admin: AsyncAdmin, sources: Sequence[str], target: str, report: Report
+) -> None:
+    """Add to the target's filters, where the online members alone would leave narrower ones."""
+    migration = admin.migration()
+    tolerated = ResponseCode.NO_PERMISSION, ResponseCode.INVALID_PARAMETER
+    with _optional("the filters of consumer groups were not copied", report, *tolerated):
+        for source in sources:
+            there = await migration.metadata(target)
+            for topic, groups in (await migration.metadata(source)).filters.items():
+                for group, filters in groups.items() if there.has_topic(topic) else ():
+                    known = there.filters.get(topic, {}).get(group, [])
+                    if missing := [each for each in filters if each not in known]:
+                        await migration.set_filters(target, group, topic, known + missing)
 
 
 def consumers_of(broker_groups: Iterable[Metadata]) -> dict[str, list[str]]:

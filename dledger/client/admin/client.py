@@ -23,6 +23,7 @@ from dledger.client.admin.backlogs import Parts, Waiting, query_leaders
 from dledger.client.admin.dead_letters import DeadLetters
 from dledger.client.admin.duplicates import query_duplicates
 from dledger.client.admin.group_config import group_config
+from dledger.client.admin.group_filters import get_filters, set_filters
 from dledger.client.admin.inspector import Inspector
 from dledger.client.admin.lite_parents import lite_parent_groups
 from dledger.client.admin.lite_topics import (
@@ -46,6 +47,7 @@ from dledger.client.cluster.routes import TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import AdminConfig, nameserver_addresses, one_of
 from dledger.client.consumer.decompression import decode_messages, decompress_body
+from dledger.client.consumer.filters import SQL, Sql, subscribe
 from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.credentials import client_credentials
 from dledger.client.results import QueueBounds, QueueProgress, TopicDescription
@@ -577,6 +579,36 @@ class AsyncAdmin(AsyncLifetime):
             await self._session.call_leader(group, code, None, encode_group_config(wanted))
 
         await fan_out(await self._broker_groups(None), put)
+
+    async def group_filter(self, group: str, topic: str) -> list[str | Sql]:
+        """Return a consumer group's filter: it skips only messages that match none of these.
+
+        The list is empty until a member has subscribed to the topic.
+        """
+        names = sorted((await self._session.route(topic, refresh=True)).groups)
+        found = [await get_filters(self._session, name, group, topic) for name in names]
+        distinct = dict.fromkeys(each for filters in found for each in filters)
+        return [Sql(text) if type_ == SQL else text for type_, text in distinct]
+
+    async def set_group_filter(self, group: str, topic: str, expression: str | Sql) -> None:
+        """Replace a consumer group's filter, so that it skips the messages that do not match.
+
+        Members widen the filter themselves. Use this to narrow it. The call can be repeated.
+
+        Raises:
+            RouteNotFoundError: The topic does not exist. Nothing took effect.
+            BrokerResponseError: A member with a wider filter is online, the filter is invalid, or
+                a broker group is below feature level 5.
+
+        Durability:
+            On return, a majority of each of the topic's broker groups has committed the change.
+        """
+        wanted = subscribe(topic, expression, 0)
+        filters = [(wanted.expression_type, wanted.expression)]
+        route = await self._session.route(topic, refresh=True)
+        await self._session.change_groups(
+            lambda name: set_filters(self._session, name, group, topic, filters), route.groups
+        )
 
     async def delete_group(self, name: str, *, clean_offsets: bool = True) -> None:
         """Delete a consumer group and, if `clean_offsets` is true, its committed offsets."""

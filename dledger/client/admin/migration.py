@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final, TypeVar
 
 from dledger.access.audit import EXT_OPERATION_MESSAGE
+from dledger.client.admin.group_filters import set_filters
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
@@ -31,6 +32,7 @@ from dledger.remoting.bodies.migration import (
     encode_body,
 )
 from dledger.remoting.bodies.pop import BindingChange, RequestMode, encode_request_mode
+from dledger.remoting.bodies.topic_groups import Filters
 from dledger.remoting.broker_groups import key_values, remembered_groups
 from dledger.remoting.commands import Ext
 from dledger.remoting.headers import HoldCommitsHeader, to_ext
@@ -77,6 +79,10 @@ class Migration:
         """Set whether a consumer group pulls or pops a topic in one broker group."""
         code = Code.SET_MESSAGE_REQUEST_MODE
         await self._session.call_leader(broker_name, code, None, encode_request_mode(mode))
+
+    async def set_filters(self, broker_name: str, group: str, topic: str, filters: Filters) -> None:
+        """Replace a consumer group's filter for a topic in one broker group."""
+        await set_filters(self._session, broker_name, group, topic, filters)
 
     async def remaining(self, broker_name: str, consumers: dict[str, list[str]]) -> Remaining:
         """Count the messages that would be lost with a broker group.

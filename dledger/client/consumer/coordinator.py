@@ -158,8 +158,8 @@ class ConsumerCoordinator:
         """Join the consumer group and start pulling. The brokers need not be running yet.
 
         Raises:
-            BrokerResponseError: A broker rejects an SQL filter, or other members of the group use a
-                different filter for a topic.
+            BrokerResponseError: A broker rejects an SQL filter, or a filter would narrow the
+                group's.
             NotAdmittedError, NotPermittedError: Authentication failed, or the user lacks a
                 permission.
             ConfigError: The offset file of a broadcasting consumer cannot be used.
@@ -172,6 +172,9 @@ class ConsumerCoordinator:
             await prefetch_route(self._session, topic)
             self._ignored.check_pulled(self._session.routes.route(topic))
             await check_subscription(self._session, self.group, subscription)
+        is_shared = self._message_model is MessageModel.CLUSTERING
+        check = check_consistent_filters if is_shared else check_access
+        await check(self._session, self.group, self._subscriptions.values())
         data = ConsumerData(
             group=self.group,
             consume_type="CONSUME_PASSIVELY",
@@ -186,9 +189,6 @@ class ConsumerCoordinator:
         )
         self._register_request_handlers(data)
         await self._session.heartbeat_now()
-        is_shared = self._message_model is MessageModel.CLUSTERING
-        check = check_consistent_filters if is_shared else check_access
-        await check(self._session, self.group, self._subscriptions.values())
         topics = [topic for topic in self._subscriptions if topic != self._retry_topic]
         await self._initial_offsets.record_all(self._queues.offsets, topics)
         if self._tracer is not None:

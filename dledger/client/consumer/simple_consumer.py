@@ -191,8 +191,8 @@ class AsyncSimpleConsumer(LeasingConsumer):
         If this fails, the consumer is closed.
 
         Raises:
-            BrokerResponseError: A broker refuses an SQL filter, or other members of the group use a
-                different filter for a topic.
+            BrokerResponseError: A broker refuses an SQL filter, or a filter would narrow the
+                group's.
             NotAdmittedError, PermissionDeniedError: Authentication failed, or the user lacks a
                 permission.
             ClientClosedError: The consumer has been closed.
@@ -206,7 +206,6 @@ class AsyncSimpleConsumer(LeasingConsumer):
                 await self._validate(subscription)
             self._member = self._session.join(self._data(), list(self._subscriptions), lambda: None)
             await self._session.heartbeat_now()
-            await check_consistent_filters(self._session, self.group, self._subscriptions.values())
             await self._initial_offsets.record_all(self._offsets, self._subscriptions)
         except BaseException:
             await self.close()
@@ -230,7 +229,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
 
         Raises:
             ConfigError, InvalidParameterError: The topic name or the filter is invalid.
-            BrokerResponseError: A broker refuses the SQL filter.
+            BrokerResponseError: A broker refuses the SQL filter, or it would narrow the group's.
         """
         subscription = subscribe(topic, expression, self._clock.wall_ms())
         await self._validate(subscription)
@@ -318,6 +317,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
     async def _validate(self, subscription: Subscription) -> None:
         await prefetch_route(self._session, subscription.topic)
         await check_subscription(self._session, self.group, subscription)
+        await check_consistent_filters(self._session, self.group, [subscription])
 
     def _data(self) -> ConsumerData:
         return consumer_data(self.group, self._subscriptions.values(), self._consume_from)

@@ -80,13 +80,13 @@ async def check_subscription(
 async def check_consistent_filters(
     session: ClientSession, group: str, subscriptions: Iterable[Subscription]
 ) -> None:
-    """Check that the consumer group's members use the same filters and access is allowed.
+    """Check that no filter would narrow the consumer group's, and that access is allowed.
 
-    Call this after joining, so that one of two members that join at the same time gets the error.
-    The check passes if the broker is unreachable or is Apache RocketMQ.
+    Call this before the heartbeat, which adds the filters to the group's. The check passes if the
+    broker is unreachable. It only fails early: no message is skipped without it either.
 
     Raises:
-        BrokerResponseError: Another member uses a different filter; the remark names both.
+        BrokerResponseError: A filter is refused; the remark names the group's and the remedy.
         NotAdmittedError, NotPermittedError: See `check_access`.
     """
     for subscription in subscriptions:

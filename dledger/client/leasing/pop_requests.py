@@ -25,6 +25,7 @@ from dledger.codes import (
     EXT_NO_FORWARD,
     EXT_POP_ID,
     EXT_RENEWAL,
+    EXT_WITHHELD,
     RETRY_PREFIX,
     RequestCode,
     ResponseCode,
@@ -72,6 +73,7 @@ logger = logging.getLogger(__name__)
 
 ANY_QUEUE = -1
 _GRACE_S = 5.0  # added to the broker's long-poll timeout
+_WARNING_INTERVAL_MS = 60_000
 _TURN_S = 1.0  # the longest wait for a message's earlier requests
 _NOTHING = frozenset(
     {ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL, ResponseCode.PULL_NOT_FOUND}
@@ -125,6 +127,7 @@ class Popper:
         self.session = session
         self.group = group
         self.can_withdraw: set[str] = set()
+        self._warned_ms = -math.inf
         self._tasks = TaskSet()
         self._acks = AckBatcher(session, group)
         self._changes = ChangeBatcher(session, group, {})
@@ -181,6 +184,7 @@ class Popper:
         )
         if response.code not in _NOTHING:
             return self._messages(source, response)
+        self._warn_if_withheld(response)
         if EXT_POP_ID in response.ext:
             self.can_withdraw.add(source.broker_name)
         else:
@@ -233,7 +237,14 @@ class Popper:
         response = await self._request(
             source, RequestCode.NOTIFICATION, to_ext(header), wait_s=wait_s, timeout_s=wait_s
         )
+        self._warn_if_withheld(response)
         return response.header(NotificationResponse).has_message
+
+    def _warn_if_withheld(self, response: Command) -> None:
+        reason = response.ext.get(EXT_WITHHELD)
+        if reason and (now_ms := self.session.now_ms()) >= self._warned_ms + _WARNING_INTERVAL_MS:
+            self._warned_ms = now_ms
+            logger.warning("a message waits for another consumer: reason=%s", reason)
 
     async def ack(self, message: ReceivedMessage) -> None:
         """Acknowledge a message. See `AsyncSimpleConsumer.ack`."""

@@ -51,6 +51,8 @@ class Admin(BlockingClient[AsyncAdmin]):
     committed = blocking(AsyncAdmin.committed)
     set_committed = blocking(AsyncAdmin.set_committed)
     create_group = blocking(AsyncAdmin.create_group)
+    group_filter = blocking(AsyncAdmin.group_filter)
+    set_group_filter = blocking(AsyncAdmin.set_group_filter)
     delete_group = blocking(AsyncAdmin.delete_group)
     groups = blocking(AsyncAdmin.groups)
     topic_consumers = blocking(AsyncAdmin.topic_consumers)

@@ -11,6 +11,7 @@ from dledger.codes import RETRY_PREFIX
 from dledger.errors import MalformedBodyError
 from dledger.model import GroupConfig, TopicConfig
 from dledger.remoting.bodies.pop import RequestMode
+from dledger.remoting.bodies.topic_groups import Filters
 from dledger.teams import Team
 
 T = TypeVar("T")
@@ -25,6 +26,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
             which accept users' messages. Older versions do not report them.
         consumers: The consumer groups that each topic waits for.
         request_modes: The request modes that an operator has set.
+        filters: The filters of the consumer groups, by topic and group.
         settings: The effective settings that should be equal in all broker groups.
         live_settings: The settings that were changed at run time.
         users: The properties of each user that the caller may see. A secret appears as a
@@ -40,6 +42,7 @@ class Metadata(Struct, frozen=True, kw_only=True):
     groups: dict[str, GroupConfig] = {}
     consumers: dict[str, list[str]] = {}
     request_modes: list[RequestMode] = []
+    filters: dict[str, dict[str, Filters]] = {}
     settings: dict[str, str] = {}
     live_settings: dict[str, str] = {}
     users: dict[str, dict[str, str]] = {}

@@ -11,9 +11,18 @@ from dledger.message.binding_rules import BindingRule
 EXT_RELEASED: Final = "released"  # in the response of RELEASE_TOPIC: "1" if the topic was waiting
 ALL_TOPICS: Final = ""  # in `TopicReport.released`: the consumer group was deleted
 
+Filters = list[tuple[str, str]]  # the type and the expression of each
+
 
 class ReleaseTopicHeader(Struct, kw_only=True):
     """Header of RELEASE_TOPIC."""
+
+    topic: str
+    group: str
+
+
+class GroupFilterHeader(Struct, kw_only=True):
+    """Header of GET_GROUP_FILTER and SET_GROUP_FILTER, whose bodies are `Filters`."""
 
     topic: str
     group: str

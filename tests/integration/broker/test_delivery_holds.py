@@ -129,13 +129,24 @@ async def quota_that_has_refused_nothing_yet(rig):
 @scenario(Kind.SUBSCRIPTIONS, pops=False)
 async def refused_filter(rig):
     other = TestClient(rig.client.address)
-    await other.heartbeat("d", "g", {"t": "red"})
+    await other.heartbeat("d", "g", {"t": "*"})
     await rig.set_group(attributes={GUARD: REFUSE})
+    await other.heartbeat("d", "g", {"t": "red"}, version=2)
     yield "reads of d are refused"
     assert (await other.pull("t", expression="red")).code == ResponseCode.ILLEGAL_OPERATION
     await rig.set_group(attributes={GUARD: WARN})
+    await other.heartbeat("d", "g", {"t": "*"}, version=3)
     assert not await rig.holds()
     await other.close()
+
+
+@scenario(Kind.SUBSCRIPTIONS)
+async def filter_narrower_than_the_groups(rig):
+    await rig.client.create_topic("t", queues=2, attributes="+keep.until.consumed=true")
+    await rig.client.heartbeat("c", "g", {"t": "red"}, version=2, consume_type="CONSUME_POP")
+    assert not await rig.popper.pop(expression="red")
+    yield 'dledger consumer filter --group g --topic t "red"'
+    await rig.client.heartbeat("c", "g", {"t": "*"}, version=3, consume_type="CONSUME_POP")
 
 
 @scenario(Kind.PRIORITY)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 
 import pytest
@@ -97,3 +98,98 @@ async def test_a_redelivered_message_is_not_handled_by_a_non_subscriber() -> Non
                 await producer.send(Message("payments", b"payment"))
                 found: ReceivedMessage | None = await payments.poll(60)
                 assert found is not None and found.body == b"payment"
+
+
+def worker(cluster: AsyncLocalCluster, **subscriptions: str) -> AsyncSimpleConsumer:
+    return AsyncSimpleConsumer(
+        "billing", subscriptions=subscriptions, nameserver=cluster.nameserver
+    )
+
+
+async def send(cluster: AsyncLocalCluster, topic: str, *tags: str) -> None:
+    async with AsyncProducer("shop", nameserver=cluster.nameserver) as producer:
+        for tag in tags:
+            await producer.send(Message(topic, tag.encode(), tags=tag))
+
+
+@pytest.mark.parametrize("way", ["late topic", "subscribe"])
+async def test_two_versions_with_different_filters_lose_no_job(way, caplog) -> None:
+    async with (
+        AsyncLocalCluster(replicas=1) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        if way == "subscribe":
+            await admin.create_topic("jobs", queue_count=1, keep_until_consumed=True)
+        async with (
+            worker(cluster, jobs="mail") as old,
+            worker(cluster, jobs="mail" if way == "subscribe" else "mail || sms") as new,
+        ):
+            if way == "subscribe":
+                await new.subscribe("jobs", "mail || sms")
+            else:
+                await admin.create_topic("jobs", queue_count=1, keep_until_consumed=True)
+            await send(cluster, "jobs", "mail", "fax", "sms")
+            assert [job.body for job in await old.receive()] == [b"mail"]
+            assert not await old.receive(wait_s=0)
+            assert "but not this consumer's" in caplog.text
+            assert [(job.body, job.reconsume_times) for job in await new.receive()] == [(b"sms", 0)]
+        with pytest.raises(BrokerResponseError, match="dledger consumer filter --group billing"):
+            await worker(cluster, jobs="fax").start()
+        assert await admin.group_filter("billing", "jobs") == ["mail || sms"]
+        await admin.set_group_filter("billing", "jobs", "fax")
+        async with worker(cluster, jobs="fax") as last:
+            await send(cluster, "jobs", "sms", "fax")
+            assert [job.body for job in await last.receive()] == [b"fax"]
+
+
+async def test_a_wider_filter_is_deployed_while_the_old_version_finishes_a_job() -> None:
+    started, finished = asyncio.Event(), asyncio.Event()
+
+    async def long_job(_job: ReceivedMessage) -> None:
+        started.set()
+        await finished.wait()
+
+    async with AsyncLocalCluster(replicas=1) as cluster:
+        await cluster.create_topic("jobs", queue_count=1)
+        await send(cluster, "jobs", "mail")
+        async with worker(cluster, jobs="mail") as old, asyncio.TaskGroup() as tasks:
+            tasks.create_task(old.run(long_job))
+            await started.wait()
+            tasks.create_task(old.close())
+            async with worker(cluster, jobs="mail || sms") as new:
+                await send(cluster, "jobs", "sms")
+                assert [job.body for job in await new.receive()] == [b"sms"]
+            finished.set()
+
+
+@pytest.mark.parametrize("other", [{"orders": "mail"}, {"payments": "*"}])
+async def test_a_retry_keeps_its_attempts_while_only_other_members_run(other) -> None:
+    def has_met_the_retry(consumer: AsyncPushConsumer) -> bool:
+        return any(
+            window.queue.topic == "%RETRY%billing" and (window.pull_error or window.commit_offset)
+            for window in consumer.reader._current_windows().values()
+        )
+
+    async with (
+        AsyncLocalCluster(replicas=1) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await admin.create_group(GroupConfig(name="billing", retry_max=1))
+        for topic in ("orders", "payments"):
+            await cluster.create_topic(topic, queue_count=1)
+        async with member(cluster, **other):
+            pass
+        await send(cluster, "orders", "sms")
+        async with member(cluster, orders="mail || sms") as new:
+            message = await new.poll(60)
+            assert message is not None
+            message.nack(3600)
+            await new.commit()
+        await cluster.advance(3601)
+        async with member(cluster, **other) as old:
+            await until(lambda: has_met_the_retry(old))
+            assert await old.poll(0) is None
+        await cluster.advance(60)
+        async with member(cluster, orders="mail || sms") as new:
+            message = await new.poll(60)
+            assert message is not None and (message.body, message.reconsume_times) == (b"sms", 1)

@@ -54,6 +54,7 @@ REFUSALS = {
         ("check_lease: InvalidParameterError", BAD_REQUEST),
         ("check_lease: InvalidParameterError", BAD_REQUEST),
         ("_admit: InvalidParameterError", BAD_REQUEST),
+        ("_admit: check_guard", Kind.SUBSCRIPTIONS),
         ("_scan: TopicNotFoundError", NOTHING),
         ("_propose: check", Kind.DISK),
     ],
@@ -66,7 +67,6 @@ REFUSALS = {
         ("check_group: check_pull", Kind.DELIVERY_QUOTA),
         ("check_group_may_consume: group_refusal", Kind.NO_GROUP),
         ("check_not_lite: PermissionDeniedError", Kind.NO_CONSUMER),
-        ("check_filter: check_same_filter", Kind.SUBSCRIPTIONS),
     ],
     "pull/expired_messages.py": [
         ("dead_letter: check", Kind.COPIES),
@@ -80,6 +80,8 @@ REFUSALS = {
         ("_start: check", Kind.COPIES),
         ("_complete_reset: NotLeaderError", REPEATED),
         ("_filter: SubscriptionNotFoundError", Kind.NO_CONSUMER),
+        ("_select: SubscriptionDiffersError", Kind.SUBSCRIPTIONS),
+        ("_adopt: check_guard", Kind.SUBSCRIPTIONS),
         ("_filter: PermissionDeniedError", Kind.DISABLED),
         ("_filter: SubscriptionNotFoundError", Kind.NO_CONSUMER),
         ("_filter: SubscriptionNotFoundError", BAD_REQUEST),  # forwarded; the leader serves it
@@ -115,7 +117,7 @@ EXITS = {
         RESULT,
     ],
     ("pop/selection.py", "choose"): [RESULT],
-    ("pop/selection.py", "_take_new"): [RESULT, REPEATED, RESULT],
+    ("pop/selection.py", "_take_new"): [RESULT, Kind.SUBSCRIPTIONS, REPEATED, RESULT],
     ("pull/handler.py", "pull"): [],
     ("pull/handler.py", "_evaluate"): [
         REPEATED,

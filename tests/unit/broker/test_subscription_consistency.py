@@ -97,18 +97,3 @@ def test_a_topics_members_include_those_with_unknown_subscriptions():
     identity = ClientIdentity(3, "client-3", "127.0.0.1:1", "PYTHON", 477)
     group.registry.register_consumer(identity, "g", kind=KIND, subscriptions=None, now_ms=0)
     assert group.registry.client_ids("g", "b") == ["client-2", "client-3"], "it has not said"
-
-
-def test_the_later_of_two_conflicting_filters_is_rejected():
-    group = Group()
-    group.join(1, ("a", "x"))
-    group.join(2, ("a", "y"))
-    check = group.registry.check_same_filter
-    check("g", "client-1", Subscribed("a", "x"))
-    with pytest.raises(
-        SubscriptionDiffersError, match="client-1 of consumer group g subscribes to a: x"
-    ):
-        check("g", "client-2", Subscribed("a", "y"))
-    check("g", "client-3", Subscribed("a", "x"))
-    check("g", "client-2", Subscribed("b", "y"))
-    check("unknown", "client-2", Subscribed("a", "y"))

@@ -1,0 +1,362 @@
+"""Consumer groups' filters: how members change them, and what they make a read withhold.
+
+Members share offsets, so a message that one of them passes is gone for all. A read therefore passes
+a message only if the group's filter rejects it. It stops at a message that only the reader's own
+filter rejects, which stays for another member.
+
+Members state their filters in heartbeats and pops. A new filter is added to the group's. It
+replaces the group's only if no other member is left, and the topic does not keep messages until
+they are consumed. Pulls state nothing: an application may choose a filter for each of them.
+
+While a group has no stored filter, as below `Level.GROUP_FILTERS`, its online members' count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Final
+
+from broker import system_topics
+from broker.filters.group_filter import (
+    EVERYTHING,
+    FILTERS_MAX,
+    Filter,
+    SubscriptionDiffersError,
+    describe,
+    widest,
+    with_filter,
+)
+from broker.filters.sql import Properties
+from broker.filters.tags import SQL
+from broker.interfaces import LogView, RaftView
+from broker.messages.retention_policy import policy_of
+from broker.replicated import filter_table
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from broker.replicated.topic_groups import is_storable
+from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX, ClientRegistry, Member
+from broker.service import Service
+from broker.task_health import FATAL_ERRORS
+from dledger.attributes import GUARD, REFUSE, WARN, value_of
+from dledger.clock import Clock
+from dledger.errors import DLedgerError, RequestError
+from dledger.message import decode_properties, stored_properties
+from dledger.message.dead_letter_ids import input_topics
+from store.state.state_store import StateStore
+
+logger = logging.getLogger(__name__)
+
+WARNING_INTERVAL_S: Final = 60.0
+
+
+class Holdback:
+    """The test of messages for a reader whose filter is narrower than its group's.
+
+    Attributes:
+        reason: Why `withholds` has last returned True, and the remedy.
+    """
+
+    def __init__(self, log: LogView, own: Filter, reason_for: Callable[[Properties], str]) -> None:
+        """`reason_for` returns why a message is for another member, or an empty text."""
+        self._read = log.read
+        self._own = own
+        self._reason_for = reason_for
+        self.reason = ""
+
+    def passes(self, physical_offset: int, size_bytes: int) -> bool:
+        """Return whether the reader gets a message."""
+        properties = self._properties(physical_offset, size_bytes)
+        return self._own.accepts(properties) and not self._reason_for(properties)
+
+    def withholds(self, physical_offset: int, size_bytes: int) -> bool:
+        """Return whether a message must stay for another member."""
+        reason = self._reason_for(self._properties(physical_offset, size_bytes))
+        self.reason = reason or self.reason
+        return bool(reason)
+
+    def _properties(self, physical_offset: int, size_bytes: int) -> Properties:
+        return decode_properties(stored_properties(self._read(physical_offset, size_bytes)))
+
+
+class GroupFilters(Service):
+    """The filters of all consumer groups. Any replica reads them, and the leader changes them."""
+
+    def __init__(
+        self, store: StateStore, log: LogView, raft: RaftView, clients: ClientRegistry, clock: Clock
+    ) -> None:
+        self._store = store
+        self._log = log
+        self._raft = raft
+        self._clients = clients
+        self._clock = clock
+        self._proposed: dict[tuple[str, str], list[Filter]] = {}  # by group and topic
+        self._warned_s = -math.inf
+
+    def stored(self, group: str, topic: str) -> list[Filter]:
+        """Return a group's replicated filter, including the changes that this leader proposed."""
+        if not is_storable(topic):  # heartbeats and the properties of retries may name anything
+            return []
+        return self._proposed.get((group, topic)) or [
+            Filter(*each) for each in filter_table.filters_of(self._store.rows, group, topic)
+        ]
+
+    def online(self, group: str, topic: str) -> list[Filter]:
+        """Return the distinct filters that a group's online members have stated."""
+        stated = (own for each, own in self._members(group, topic) if _is_binding(each, own))
+        return list(filter(_is_valid, dict.fromkeys(stated)))
+
+    def of(self, group: str, topic: str) -> list[Filter]:
+        """Return the filter that decides which messages a group may skip."""
+        return self.stored(group, topic) or self.online(group, topic)
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    def holdback(
+        self, connection_id: int, group: str, topic: str, own: Filter, *, is_pull: bool
+    ) -> Holdback | None:
+        """Return the test for a read, or None if its own filter is all that it needs."""
+        if topic == system_topics.retry_topic(group):
+            member = self._clients.member(group, connection_id)
+            if member is None or not member.subscriptions:
+                return None
+            # A pull must not stop at another topic's retry: no other member reads its queue.
+            takes_all = is_pull or topic in member.subscriptions
+            return Holdback(self._log, own, partial(self._retry_reason, group, member, takes_all))
+        if own == EVERYTHING or self._keeps_own_offsets(connection_id, group):
+            return None
+        if others := [each for each in self.of(group, topic) if not own.covers(each)]:
+            return Holdback(self._log, own, partial(_reason, group, topic, own, others))
+        return None
+
+    def misdirection(self, connection_id: int, group: str, properties: Properties) -> str:
+        """Return why a retry that a member has pulled is for other members, or an empty text."""
+        member = self._clients.member(group, connection_id)
+        topics = member.subscriptions.keys() if member else None
+        if not topics or not topics.isdisjoint(input_topics(properties)):
+            return ""
+        return self._other_topic_reason(group, properties)
+
+    def warn(self, reason: str) -> None:
+        """Log why a message is withheld, at most once in `WARNING_INTERVAL_S`."""
+        if (now_s := self._clock.monotonic()) >= self._warned_s + WARNING_INTERVAL_S:
+            self._warned_s = now_s
+            logger.warning("a message waits for another consumer: reason=%s", reason)
+
+    def _retry_reason(
+        self, group: str, member: Member, takes_all: bool, properties: Properties
+    ) -> str:
+        for topic in input_topics(properties):
+            if (own := member.filter_for(topic)) is not None:
+                return _reason(group, topic, own, self.of(group, topic), properties)
+        return "" if takes_all else self._other_topic_reason(group, properties)
+
+    def _other_topic_reason(self, group: str, properties: Properties) -> str:
+        for topic in input_topics(properties):
+            if any(each.accepts(properties) for each in self.of(group, topic)):
+                return (
+                    f"the next retry of consumer group {group} is from {topic}, to which this "
+                    "consumer does not subscribe: start one that does, or run "
+                    f"`dledger consumer release --group {group} --topic {topic}`"
+                )
+        return ""
+
+    def _keeps_own_offsets(self, connection_id: int, group: str) -> bool:
+        member = self._clients.member(group, connection_id)
+        broadcasts = member.is_broadcasting if member else self._clients.is_broadcasting(group)
+        return broadcasts or system_topics.is_tool_group(group)
+
+    # --- changes --------------------------------------------------------------------------------
+
+    def check_start(self, client_id: str, group: str, topic: str, own: Filter) -> None:
+        """Refuse a dledger client that is about to subscribe, if it would stop at some messages.
+
+        Raises:
+            SubscriptionDiffersError: The filter is new and too narrow, or the guard refuses it.
+        """
+        self.check_guard(client_id, group, topic, own, is_pull=False)
+        filters = self.of(group, topic)
+        if own in filters or self._guard(group) == WARN or not any(map(own.omits, filters)):
+            return
+        if not self._may_replace(client_id, group, topic, own):
+            self._clients.guard_counts.refused += 1
+            raise SubscriptionDiffersError(
+                f"filter {describe([own])} would narrow {describe(widest(filters))}, with which "
+                f"consumer group {group} reads {topic}: another filter needs another group, or "
+                f"stop the other members and run {_narrowing(group, topic, own)}"
+            )
+
+    def check_guard(
+        self, client_id: str, group: str, topic: str, own: Filter, *, is_pull: bool
+    ) -> None:
+        """Raise `SubscriptionDiffersError` for the result of `guard_refusal`, if there is one."""
+        if refusal := self.guard_refusal(client_id, group, topic, own, is_pull=is_pull):
+            self._clients.guard_counts.refused += 1
+            raise SubscriptionDiffersError(refusal)
+
+    def guard_refusal(
+        self, client_id: str, group: str, topic: str, own: Filter, *, is_pull: bool
+    ) -> str:
+        """Return why a group's guard refuses a new filter beside its members', or an empty text."""
+        if self._guard(group) != REFUSE or own in self.of(group, topic):
+            return ""
+        for member, theirs in self._rivals(client_id, group, topic, own):
+            if not is_pull or _is_binding(member, theirs):
+                return (
+                    f"member {member.identity.client_id} of consumer group {group} reads {topic} "
+                    f"with the filter {describe([theirs])}, not {describe([own])}: another filter "
+                    f"needs another group ({GUARD}={WARN} allows it)"
+                )
+        return ""
+
+    def announced(self, group: str, member: Member, *, is_changed: bool = True) -> None:
+        """Record the filters of a member's heartbeat. The next heartbeat repeats what fails.
+
+        A member that pops may announce a change late, so its pops have the last word.
+        """
+        if not self._can_record(group):
+            return
+        client_id, retries, room = member.identity.client_id, system_topics.retry_topic(group), None
+        for topic, type_, text in member.wanted or ():
+            own, stored = Filter(type_, text), self.stored(group, topic)
+            is_outdated = stored and member.is_popping and not is_changed
+            if own in stored or is_outdated or not _is_binding(member, own) or topic == retries:
+                continue
+            if not stored and self._store.topic(topic) is None:
+                if room is None:
+                    used = len(filter_table.topics_of(self._store.rows, group))
+                    room = TOPICS_PER_GROUP_MAX - used - len(self._proposed)
+                if not is_storable(topic) or (room := room - 1) < 0:
+                    continue
+            try:
+                if not self.guard_refusal(client_id, group, topic, own, is_pull=False):
+                    self.record(client_id, group, topic, own)
+            except FATAL_ERRORS:
+                raise
+            except DLedgerError as error:
+                logger.debug("cannot record a filter: group=%s reason=%s", group, error)
+
+    def record(self, client_id: str, group: str, topic: str, own: Filter) -> None:
+        """Make a reader's filter part of its group's. `client_id` is empty unless it is a member.
+
+        Raises:
+            DLedgerError: The filter is invalid, the group has too many, or nothing was proposed.
+        """
+        if topic == system_topics.retry_topic(group) or not self._can_record(group):
+            return
+        if own in (stored := self.stored(group, topic)):
+            return
+        own.validate()
+        # Without a heartbeat, nothing shows that the reader is the only one.
+        may_replace = bool(client_id) and self._may_replace(client_id, group, topic, own)
+        filters = stored or [each for each in self.online(group, topic) if each != own]
+        filters = with_filter(filters[-FILTERS_MAX:], own, may_replace=may_replace)
+        self._propose(group, topic, filters, lambda _error: None)
+
+    async def replace(self, group: str, topic: str, filters: list[Filter]) -> None:
+        """Commit a group's filter.
+
+        Raises:
+            DLedgerError: As for `RaftNode.submit`.
+        """
+        errors: asyncio.Queue[DLedgerError | None] = asyncio.Queue()
+        self._propose(group, topic, filters, errors.put_nowait)
+        if error := await errors.get():
+            raise error
+
+    def _propose(
+        self,
+        group: str,
+        topic: str,
+        filters: list[Filter],
+        decided: Callable[[DLedgerError | None], None],
+    ) -> None:
+        """Propose a filter, which applies to this leader's reads at once.
+
+        The write gate is not asked: even on a full disk, pulls go on and would skip messages.
+        """
+        key, former = (group, topic), widest(self.stored(group, topic))
+
+        def done(_result: object, error: DLedgerError | None) -> None:
+            if self._proposed.get(key) is filters:
+                del self._proposed[key]
+            decided(error)
+
+        self._raft.propose(encode_entry(filter_table.PutFilters(group, topic, [*filters])), done)
+        self._proposed[key] = filters
+        if former and former != (new := widest(filters)):
+            text = "filter of a consumer group changed: group=%s topic=%s from=%s to=%s"
+            logger.info(text, group, topic, describe(former), describe(new))
+
+    def on_serving(self, term: int) -> None:
+        """Record the filters that members announced while there was no leader."""
+        asyncio.get_running_loop().call_soon(self._record_online)
+
+    def _record_online(self) -> None:
+        for group in self._clients.consumer_groups():
+            entry = self._clients.consumer_group(group)
+            for member in entry.members.values() if entry else ():
+                self.announced(group, member)
+
+    def _can_record(self, group: str) -> bool:
+        is_ready = self._raft.is_serving and self._store.level >= Level.GROUP_FILTERS
+        return is_ready and not system_topics.is_tool_group(group)
+
+    def _may_replace(self, client_id: str, group: str, topic: str, own: Filter) -> bool:
+        config = self._store.topic(topic)
+        is_kept = config is not None and policy_of(config).keep_until_consumed
+        return not is_kept and not any(self._rivals(client_id, group, topic, own))
+
+    def _guard(self, group: str) -> str | None:
+        config = self._store.group(group)
+        return None if config is None else value_of(config.attributes, GUARD)
+
+    def _rivals(
+        self, client_id: str, group: str, topic: str, own: Filter
+    ) -> Iterator[tuple[Member, Filter]]:
+        """Yield the other clients that subscribe to a topic with another filter."""
+        for member, theirs in self._members(group, topic):
+            if theirs != own and member.identity.client_id != client_id:
+                yield member, theirs
+
+    def _members(self, group: str, topic: str) -> Iterator[tuple[Member, Filter]]:
+        """Yield the members that share the group's offsets in a topic, with their filters."""
+        entry = self._clients.consumer_group(group)
+        for member in entry.members.values() if entry else ():
+            if not member.is_broadcasting and (own := member.filter_for(topic)) is not None:
+                yield member, own
+
+
+def _is_binding(member: Member, own: Filter) -> bool:
+    """Return whether a heartbeat's filter says what the member wants of the group's messages."""
+    return not (member.is_broadcasting or (member.is_puller and own == EVERYTHING))
+
+
+def _is_valid(filter_: Filter) -> bool:
+    try:
+        filter_.validate()
+    except RequestError:
+        return False
+    return True
+
+
+def _reason(
+    group: str, topic: str, own: Filter, filters: Sequence[Filter], properties: Properties
+) -> str:
+    if own.accepts(properties):
+        return ""
+    if (wider := next((each for each in filters if each.accepts(properties)), None)) is None:
+        return ""
+    return (
+        f"the next message of {topic} matches the filter {describe([wider])} of consumer group "
+        f"{group}, but not this consumer's {describe([own])}: start a consumer with that filter, "
+        f"or skip such messages with {_narrowing(group, topic, own)}"
+    )
+
+
+def _narrowing(group: str, topic: str, own: Filter) -> str:
+    option = "--sql " if own.type == SQL else ""
+    return f"`dledger consumer filter --group {group} --topic {topic} {option}{describe([own])}`"
