@@ -185,11 +185,11 @@ async def test_a_retry_keeps_its_attempts_while_only_other_members_run(other) ->
             assert message is not None
             message.nack(3600)
             await new.commit()
-        await cluster.advance(3601)
+        await cluster.advance(seconds=3601)
         async with member(cluster, **other) as old:
             await until(lambda: has_met_the_retry(old))
             assert await old.poll(0) is None
-        await cluster.advance(60)
+        await cluster.advance(seconds=60)
         async with member(cluster, orders="mail || sms") as new:
             message = await new.poll(60)
             assert message is not None and (message.body, message.reconsume_times) == (b"sms", 1)
