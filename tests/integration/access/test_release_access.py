@@ -1,4 +1,4 @@
-"""Who may list and release the consumer groups that a topic waits for."""
+"""Who may list and release the consumer groups that a topic waits for, or narrow a filter."""
 
 import pytest
 
@@ -32,3 +32,16 @@ def test_a_release_needs_delete_on_the_group_and_is_audited(tmp_path):
                 with pytest.raises(DLedgerError, match="ann"):
                     ann._loop.run(ann._inner._session.call_leader("broker-a", code, header))
         assert owner.retention().waiting_for("orders") == {"broker-a": ["hidden"]}
+
+
+def test_narrowing_a_filter_needs_update_on_the_group_and_is_audited(tmp_path):
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as owner:
+        rights.user("ann", ("Topic:orders", "All"), ("Group:shop", "All"))
+        rights.user("ben", ("Topic:orders", "All"), ("Group:shop", "Sub"))
+        owner.create_topic("orders", queue_count=1)
+        with Admin(**rights.known["ann"]) as ann, Admin(**rights.known["ben"]) as ben:
+            ann.set_group_filter("shop", "orders", "paid")
+            assert any("user=ann " in line and "SET_GROUP_FILTER" in line for line in rights.audit)
+            with pytest.raises(DLedgerError, match="ben"):
+                ben.set_group_filter("shop", "orders", "sent")
+            assert ben.group_filter("shop", "orders") == ["paid"]

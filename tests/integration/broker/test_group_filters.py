@@ -7,7 +7,7 @@ import pytest
 
 from broker.filters.group_filter import FILTERS_MAX
 from broker.replicated import filter_table
-from dledger.codes import EXT_WITHHELD, ResponseCode
+from dledger.codes import EXT_LANGUAGE, EXT_WITHHELD, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.message import iter_stored
 from dledger.remoting.bodies.migration import decode_body, encode_body
@@ -91,6 +91,18 @@ async def test_reads_stop_at_a_message_for_a_member_that_is_offline(
             await until(lambda: broker._services.context.long_poll_count)
             assert await popped(client, wide, count=1, **kind) == [owed]
             assert await waiting == ["Aa"]
+
+
+async def test_a_client_that_filters_tags_itself_gets_no_message_of_other_members(tmp_path):
+    """It would drop the message, and commit its offset."""
+    outdated = {"sys_flag": 0, "sub_version": 2, "ext": {EXT_LANGUAGE: "JAVA"}}
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=1)
+        await send(client, "mail", "sms")
+        async with member(broker, "mail") as old:
+            assert await pulled(old, "", **outdated) == (["mail", "sms"], 2)
+            async with member(broker, "mail || sms"):
+                assert await pulled(old, "", **outdated) == (["mail"], 1)
 
 
 async def test_a_redelivery_waits_for_a_member_that_wants_it(tmp_path):
@@ -196,3 +208,15 @@ async def test_followers_and_a_new_leader_know_the_filter(tmp_path):
             assert await group_filter(old) == ["sms", "mail", "fax"]
             assert await popped(old, "mail") == ["mail"]
             assert await popped(old, "sms") == ["sms"]
+
+
+async def test_the_online_members_count_at_a_lower_level(tmp_path, older_release, monkeypatch):
+    monkeypatch.setattr("tests.support.brokers.NEWEST", older_release)
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=1)
+        await send(client, "mail", "sms")
+        async with member(broker, "mail") as old, member(broker, "mail || sms"):
+            assert await pulled(old, "mail") == (["mail"], 1)
+            assert await popped(old, "mail") == ["mail"]
+            assert await popped(client, "mail || sms") == ["sms"]
+        assert "requires feature level 5" in (await set_filter(client, "mail")).remark

@@ -125,6 +125,7 @@ def test_a_new_broker_group_gets_all_of_the_clusters_state(one: Operator, comman
     one.call(lambda a: a.create_group(GroupConfig(name="g", retry_max=2, attributes={"a": "b"})))
     mode = RequestMode(topic="t", group="g", mode="POP", share_queue_count=1)
     one.call(lambda admin: admin.migration().set_request_mode("broker-a", mode))
+    assert "a > 1" in one.run("consumer filter --group g --topic t --sql", "a > 1")
     name = one.cluster.add_group(1)
     found = one.disagreements(code=4)
     assert "user shop is missing in broker-b; to copy it: dledger broker-group add" in found
@@ -137,6 +138,7 @@ def test_a_new_broker_group_gets_all_of_the_clusters_state(one: Operator, comman
     assert new.topics["t"].attributes == old.topics["t"].attributes != {}
     assert (new.users, new.groups, new.settings) == (old.users, old.groups, old.settings)
     assert new.users["former"]["status"] == "disabled" and new.request_modes == [mode]
+    assert new.filters == {"t": {"g": [("SQL92", "a > 1")]}}
     assert one.disagreements() == ""
     with Producer(**one.place, access_key="shop", secret_key=SECRET) as producer:
         assert producer.send(Message("t", b"x"), queue=queue_b()).queue == queue_b()
