@@ -35,6 +35,7 @@ MODULES = {
     "messages/priorities.py": REQUEST,
     "runtime/bulk_changes.py": NO_SEND,
     "runtime/client_registry.py": NO_SEND,
+    "runtime/group_filters.py": NO_SEND,
     "runtime/missed_switch.py": NO_SEND,
     "runtime/rewinds.py": NO_SEND,
     "runtime/timer_bodies.py": NO_SEND,
