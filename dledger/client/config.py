@@ -214,6 +214,8 @@ class SimpleConsumerConfig:
         redelivery_min_s, redelivery_max_s: Range of the delay before a failed message of `run` or
             an iterator is redelivered. It doubles with each failure, and is at most 3 days.
         drain_timeout_s: How long `close` waits for running handlers. None waits until they finish.
+        unacknowledged_max: How many messages can await `ack` or the end of their `with` block after
+            their loop or handler has moved on. The consumer leases no more until one has ended.
         session: Connection settings.
     """
 
@@ -224,10 +226,17 @@ class SimpleConsumerConfig:
     redelivery_min_s: float = 1.0
     redelivery_max_s: float = 60.0
     drain_timeout_s: float | None = None
+    unacknowledged_max: int = 32
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def __post_init__(self) -> None:
-        for name in ("poll_s", "leader_wait_s", "receive_max", "redelivery_min_s"):
+        for name in (
+            "poll_s",
+            "leader_wait_s",
+            "receive_max",
+            "redelivery_min_s",
+            "unacknowledged_max",
+        ):
             _require(name, getattr(self, name), getattr(self, name) > 0, "must be above 0")
         for name, least in (("lease_s", 1), ("redelivery_max_s", self.redelivery_min_s)):
             value, rule = getattr(self, name), f"must be from {least} to {INVISIBLE_MAX_S}"

@@ -7,7 +7,6 @@ lambda, a `partial` or a callable object.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
 import logging
@@ -17,6 +16,7 @@ from collections.abc import Sequence
 
 from dledger.errors import LocalProtocolError
 from dledger.message import ReceivedMessage
+from dledger.message.delivery_state import Phase
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ def is_async(callback: object) -> bool:
 
 
 def check_ran(result: object, what: str) -> None:
-    """Check that a callback's return value is not an unstarted coroutine or generator.
+    """Check that a callback's return value is not an awaitable or an unstarted generator.
 
     Raises:
         LocalProtocolError: The callback's body did not run.
@@ -68,7 +68,7 @@ def check_ran(result: object, what: str) -> None:
         raise LocalProtocolError(f"{what} did not run: {_GENERATOR}")
     if inspect.isasyncgen(result):
         raise LocalProtocolError(f"{what} did not run: {_GENERATOR}")
-    if inspect.isawaitable(result) and not asyncio.isfuture(result):  # a future is already running
+    if inspect.isawaitable(result):
         raise LocalProtocolError(f"{what} did not run: {_ASYNC}")
 
 
@@ -94,6 +94,9 @@ class FailureLog:
     ) -> None:
         """Log the exception that a handler raised for a message or a batch. Thread-safe."""
         message = given if isinstance(given, ReceivedMessage) else given[0]
+        state = message.delivery_state
+        if state is not None and state.phase is Phase.BLOCK_FAILED:
+            return  # already logged
         now = time.monotonic()
         if now >= self._due:
             self._left = _TRACES

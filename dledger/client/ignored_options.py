@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from dledger.client.cluster.routes import TopicRoute
 from dledger.message import ReceivedMessage
+from dledger.message.delivery_state import Phase
 from dledger.model import ConsumeFrom
 
 logger = logging.getLogger(__name__)
@@ -54,13 +55,16 @@ class NackWatch:
 
     def __init__(self, ignored: IgnoredOptions, remedy: str) -> None:
         self._ignored = ignored
-        self._reason = f"only handlers, iterators and poll() act on message.nack(); {remedy}"
+        self._reason = (
+            f"only handlers, iterators, poll() and `with message:` act on message.nack(); {remedy}"
+        )
         self._messages: Sequence[ReceivedMessage] = ()
 
     def watch(self, messages: Sequence[ReceivedMessage] = ()) -> None:
         """Warn if a watched message was rejected, then watch `messages` instead, if any."""
         for message in self._messages:
-            if message.rejection is not None:
+            state = message.delivery_state
+            if message.rejection is not None and (state is None or state.phase is Phase.RECEIVED):
                 self._ignored.warn("nack", self._reason, message.topic)
         if messages:
             self._messages = tuple(messages)

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import datetime
 import enum
 import itertools
 import os
 import uuid
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakValueDictionary, ref
 
 import msgspec
+
+from dledger.errors import InvalidParameterError
+
+if TYPE_CHECKING:
+    from dledger.message.records import ReceivedMessage
 
 _SET_ONCE: Final = (
     "rejection",
@@ -22,6 +28,17 @@ _SET_ONCE: Final = (
 )
 
 next_delivery_number: Final = itertools.count(1).__next__
+
+
+class Phase(enum.Enum):
+    """How far a delivery has got with regard to its `with` block."""
+
+    DELIVERED = "delivered"  # to a handler, a loop or `poll`
+    RECEIVED = "received"  # the application manages its lease
+    RELEASED = "released"  # given back, because the application had not read it
+    IN_BLOCK = "in block"
+    BLOCK_ENDED = "block ended"
+    BLOCK_FAILED = "block failed"  # with an `Exception`
 
 
 class OutputPhase(enum.Enum):
@@ -55,6 +72,17 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True):
     reason: str = ""
     dead_letter: bool = False
 
+    @classmethod
+    def of(
+        cls, delay: float | datetime.timedelta | None, reason: object, dead_letter: bool
+    ) -> Rejection:
+        """Convert the arguments of `nack`, or raise `InvalidParameterError`."""
+        seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
+        if seconds is not None and not 0 <= seconds < 2**31:
+            raise InvalidParameterError(f"a delay of {seconds} s is out of range")
+        delay_ms = None if seconds is None else round(seconds * 1000)
+        return cls(delay_ms=delay_ms, reason=str(reason or ""), dead_letter=dead_letter)
+
 
 class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     """The state that all copies of a delivered message share within a process, even pickled ones.
@@ -73,6 +101,11 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         was_given_back: The broker has stated that the previous delivery did not end in a crash.
         is_give_back_requested: A method that gives it back was called, but may not have run.
         ignores_nack: Its leasing consumer has acknowledged it, or has left it to the application.
+        settler_id: Identifies the consumer within this process; see `settler_of`.
+        phase: The progress of its `with` block.
+        is_acked_implicitly: A handler or loop has acknowledged it by moving on.
+        awaits_ack: A handler or loop of a consumer with `manual_ack` has moved on.
+        reading_thread: The thread that first accessed the watched message, or 0.
     """
 
     number: int = 0
@@ -88,6 +121,11 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     was_given_back: bool = False
     is_give_back_requested: bool = False
     ignores_nack: bool = False
+    settler_id: int = 0
+    phase: Phase = Phase.DELIVERED
+    is_acked_implicitly: bool = False
+    awaits_ack: bool = False
+    reading_thread: int = 0
 
     def __post_init__(self) -> None:
         _states.add(_IdentityRef(self, _states.discard))
@@ -127,6 +165,39 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         return _unpickle, msgspec.structs.astuple(self)
 
 
+class Settler(Protocol):
+    """The part of a consumer to which its messages report."""
+
+    def enter(self, message: ReceivedMessage, state: DeliveryState) -> None:
+        """Begin a `with` block."""
+
+    def exit(
+        self, message: ReceivedMessage, state: DeliveryState, error: BaseException | None
+    ) -> None:
+        """End a `with` block."""
+
+    def on_nack(self, message: ReceivedMessage, state: DeliveryState) -> None:
+        """Handle a call of `nack`."""
+
+    def on_late_read(self, message: ReceivedMessage, state: DeliveryState) -> None:
+        """Handle an access to a watched message that already has an outcome."""
+
+
+# Messages refer to these by number, so that they stay plain data and keep no consumer alive.
+_settlers: WeakValueDictionary[int, Settler] = WeakValueDictionary()
+
+
+def register_settler(settler: Settler) -> int:
+    """Return the `settler_id` for a consumer's messages."""
+    _settlers[settler_id := next_delivery_number()] = settler
+    return settler_id
+
+
+def settler_of(state: DeliveryState) -> Settler | None:
+    """Return the consumer of a delivery, or `None` if it is gone or in another process."""
+    return _settlers.get(state.settler_id)
+
+
 class _IdentityRef(ref[DeliveryState]):
     __slots__ = ()
     __hash__ = object.__hash__
@@ -151,13 +222,14 @@ def _share_all() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_share_all)
+    os.register_at_fork(before=_share_all, after_in_child=_settlers.clear)
 
 
 def _unpickle(*fields: Any) -> DeliveryState:
     """Return this process's state, with what another process has done to the copy."""
     copy = DeliveryState(*fields)
     copy.number = copy.number and next_delivery_number()
+    copy.settler_id = 0
     state = _shared.setdefault(copy.id, copy)
     state.merge(copy)
     return state

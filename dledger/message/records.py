@@ -20,9 +20,12 @@ topics of more than 127 bytes, because several clients always read one byte. Hos
 from __future__ import annotations
 
 import datetime
+import logging
 import math
 import struct
 from collections.abc import Iterator, Sequence
+from types import TracebackType
+from typing import Self
 
 import msgspec
 
@@ -31,15 +34,18 @@ from dledger.codes import DEDUP_ID_PROPERTY, PROPERTIES_BYTES_MAX, TTL_PROPERTY,
 from dledger.dedup import check_dedup_id
 from dledger.errors import (
     InvalidParameterError,
+    LocalProtocolError,
     MessageRejectedError,
     ReceiptHandleError,
     RemoteProtocolError,
 )
 from dledger.lite import check_lite_name
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX, decompress_body
-from dledger.message.delivery_state import DeliveryState, Rejection
+from dledger.message.delivery_state import DeliveryState, Rejection, settler_of
 from dledger.message.ids import format_host, offset_message_id, pack_host
 from dledger.message.properties import RESERVED_PROPERTIES, Property, decode_properties
+
+logger = logging.getLogger(__name__)
 
 STORED_SIZE_AT = 0
 QUEUE_OFFSET_AT = 20
@@ -233,6 +239,13 @@ def before_hooks(message: ReceivedMessage) -> ReceivedMessage:
 class ReceivedMessage(msgspec.Struct, gc=False):
     """A message as a consumer receives it.
 
+    `with message:` acknowledges the message if the block ends normally, and fails it if the block
+    raises an exception or calls `nack`. The block can be in any thread or task of the consumer's
+    process, and `async with` does the same. If it may begin after the handler has returned or the
+    loop has moved on, create the consumer with `manual_ack=True`. A block that is cancelled fails
+    the message too, unless the consumer stops within a second. The block does not run, and a
+    `DLedgerError` is raised, if the message already has an outcome or its consumer is closed.
+
     Construct instances with keyword arguments, because the field order may change.
 
     Attributes:
@@ -292,9 +305,10 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     ) -> None:
         """Mark the message as failed, so that `run`, an iterator or `poll` has it redelivered.
 
-        This takes effect when the handler returns or the iterator advances. The message is then
-        sent back to the broker and redelivered to the group later, as after an exception. A call
-        on a copy counts too; a copy in another process must be returned to this one first.
+        This takes effect when the handler returns, the iterator advances or the message's `with`
+        block ends. The message is then sent back to the broker and redelivered to the group later,
+        as after an exception. A call on a copy counts too; a copy in another process must be
+        returned to this one first. A call after the acknowledgement is logged as an error.
 
         Args:
             delay: Seconds, or a timedelta, until redelivery. By default the broker increases the
@@ -308,20 +322,55 @@ class ReceivedMessage(msgspec.Struct, gc=False):
             InvalidParameterError: The delay is negative or too large.
             ReceiptHandleError: The handler or loop of a simple or lite consumer has moved on.
         """
-        if self.delivery_state is not None and self.delivery_state.ignores_nack:
+        rejection, state = Rejection.of(delay, reason, dead_letter), self.delivery_state
+        if state is None:
+            self.rejection = rejection
+            return
+        if not state.ignores_nack:
+            self.rejection = state.rejection = rejection
+        if settler := settler_of(state):
+            settler.on_nack(self, state)
+        if state.ignores_nack:
             raise ReceiptHandleError(
                 f"it is too late to nack message {self.message_id}, because its handler or loop "
-                "has moved on: to process messages elsewhere, get them with receive()"
+                "has moved on: to process messages elsewhere, pass manual_ack=True to the consumer"
             )
-        seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
-        if seconds is not None and not 0 <= seconds < 2**31:
-            raise InvalidParameterError(f"a delay of {seconds} s is out of range")
-        delay_ms = None if seconds is None else round(seconds * 1000)
-        self.rejection = Rejection(
-            delay_ms=delay_ms, reason=str(reason or ""), dead_letter=dead_letter
-        )
-        if self.delivery_state is not None:
-            self.delivery_state.rejection = self.rejection
+
+    def __enter__(self) -> Self:
+        """Begin the block that decides the message's outcome."""
+        state = self.delivery_state
+        if state is None or (settler := settler_of(state)) is None:
+            text = (
+                "`with message:` needs a message of a push, simple or lite consumer that is "
+                "running in this process: wait for other processes inside the block"
+            )
+            logger.error("%s", text)  # a pool would hide the exception
+            raise LocalProtocolError(text)
+        settler.enter(self, state)
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Acknowledge the message, or fail it after an exception, which propagates."""
+        if (state := self.delivery_state) is not None and (settler := settler_of(state)):
+            settler.exit(self, state, error)
+
+    async def __aenter__(self) -> Self:
+        """Do the same as `with`."""
+        return self.__enter__()
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Do the same as `with`."""
+        self.__exit__(kind, error, trace)
 
     @property
     def is_nacked(self) -> bool:

@@ -83,6 +83,7 @@ async def read(reader: AsyncPushConsumer, count: int) -> list[ReceivedMessage]:
     """Consume exactly `count` messages and assert that no more follow."""
     found: list[ReceivedMessage] = []
     async for message in reader:
+        assert message.topic  # an unread message would be released after `break`
         found.append(message)
         if len(found) == count:
             break

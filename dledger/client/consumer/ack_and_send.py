@@ -52,7 +52,7 @@ from dledger.errors import (
 )
 from dledger.message import Message, Property, ReceivedMessage, UniqueKeyGenerator, validate_topic
 from dledger.message.dead_letter_ids import dead_letter_id, retry_properties
-from dledger.message.delivery_state import DeliveryState, OutputPhase, OutputState
+from dledger.message.delivery_state import DeliveryState, OutputPhase, OutputState, settler_of
 from dledger.message.records import before_hooks
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.dedup import OUTPUTS_MAX, AckAndSend, AckAndSendResult, Output
@@ -63,6 +63,10 @@ logger = logging.getLogger(__name__)
 UNSENT_REASON: Final = "its ack_and_send did not succeed"
 PLACEMENTS_MAX: Final = 3  # after the first
 _ROUTE_PAUSES_S: Final = (0.0, 0.02, 0.08)  # the nameservers learn of a change after the broker
+_FOREIGN_FAILURE: Final = (
+    "ack_and_send has failed for a message of another process, which acknowledges it unless the "
+    "error or the message is returned to it: id=%s error=%s"
+)
 _STALE_ROUTE_CODES: Final = frozenset(
     {ResponseCode.TOPIC_NOT_EXIST, ResponseCode.NO_PERMISSION, ResponseCode.INVALID_PARAMETER}
 )
@@ -175,6 +179,8 @@ class Call:
                 outcome = state(OutputPhase.REJECTED)
             elif isinstance(error, DLedgerError) and error.definite:
                 outcome = state(OutputPhase.INTERRUPTED, refusal=str(error))
+            if self.state.number and settler_of(self.state) is None:
+                logger.warning(_FOREIGN_FAILURE, message.message_id, error)
             raise
         finally:
             self.state.outputs = outcome

@@ -13,7 +13,9 @@ in doubt   an iterator that ended for   `commit()`
            an unknown reason
 =========  ===========================  ====================================================
 
-Any other message is redelivered, and so is one whose `ack_and_send` has not succeeded.
+Any other message is redelivered, and so is one whose `ack_and_send` has not succeeded. A completed
+message that the application has never read is released, as after `if stopping: break`. A message
+with a `with` block is left to that block; see `settlements`.
 
 An exception that ends a loop fails its message, unless it is the cancellation of the whole task.
 The iterator cannot see the exception, and `Task.cancelling` is also set by `asyncio.timeout` and by
@@ -34,6 +36,7 @@ from dledger.client.consumer.delivery_source import Delivered, DeliverySource
 from dledger.client.consumer.handler_runner import HookRunner
 from dledger.client.consumer.loop_exit import LoopExit, LoopSite, loop_exit, loop_site
 from dledger.message import ReceivedMessage
+from dledger.message.read_tracking import is_unread, watch
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +52,7 @@ class Unacked:
         "_deliveries",
         "_in_doubt",
         "_interrupted",
+        "_polled",
         "owner_exited",
     )
 
@@ -56,6 +60,7 @@ class Unacked:
         self._deliveries = deliveries
         self._active: dict[Delivered, None] = {}  # an ordered set
         self._completed: list[Delivered] = []
+        self._polled: Delivered | None = None  # the completed message that `poll` returned last
         self._in_doubt: list[Delivered] = []
         self._interrupted: list[Delivered] = []
         self.owner_exited = False
@@ -66,6 +71,11 @@ class Unacked:
 
     def add_polled(self, delivery: Delivered) -> None:
         """Track a message returned by `poll`."""
+        self._polled = delivery
+        self.add_completed(delivery)
+
+    def add_completed(self, delivery: Delivered) -> None:
+        """Track a message that the owner's next request acknowledges."""
         self._completed.append(delivery)
         if self.owner_exited:
             self.requeue_all()
@@ -127,25 +137,42 @@ class Unacked:
         whose loop ended for an unknown reason.
         """
         while self._completed:
-            self._deliveries.finish(self._completed.pop(0))
+            self._complete(self._completed.pop(0))
+        self._polled = None
         while self._in_doubt:
             self._deliveries.abandon(self._in_doubt.pop(0))
         if self._interrupted:
             self.resolve_interrupted()
 
-    def on_commit(self) -> list[Any]:
-        """Acknowledge all messages of this thread or task, and return their deliveries."""
-        deliveries = self._take_all()
+    def on_commit(self, counts: Callable[[Any], bool]) -> bool:
+        """Acknowledge the messages of this thread or task; return whether all of them count."""
+        deliveries = [*self._active, *self._in_doubt]
+        self._active.clear()
+        self._in_doubt.clear()
         for delivery in deliveries:
             self._deliveries.finish(delivery)
-        return deliveries
+        is_complete = True
+        while self._completed:
+            deliveries.append(self._completed.pop(0))
+            is_complete &= self._complete(deliveries[-1])
+        return is_complete and all(map(counts, deliveries))
 
     def on_consumer_exit(self) -> None:
         """Acknowledge the messages left by `poll` or `break`, on a normal exit from `with`."""
         # A live iterator is no evidence: an exception may have ended a loop over a saved one.
         self._in_doubt.extend(self._active)
         self._active.clear()
+        self._polled = None  # unlike a further `poll`, this does not pass over an unread message
         self.on_next_request()
+
+    def on_consumer_error(self) -> None:
+        """Fail the messages that were being processed when an exception closes the consumer."""
+        running = [*self._active, *self._in_doubt]
+        if self._polled in self._completed:
+            running.append(self._polled)
+        for delivery in running:
+            if not is_unread(delivery.message):
+                self._deliveries.fail_silently(delivery)
 
     def on_task_return(self, hand_over: Callable[[Delivered], None]) -> None:
         """Resolve the messages of a task that has returned.
@@ -168,8 +195,22 @@ class Unacked:
 
     def requeue_all(self) -> None:
         """Make all messages available again at once, in their original order."""
+        for delivery in self._completed:
+            if is_unread(delivery.message):
+                self._deliveries.uncount(delivery)
         for delivery in reversed(self._take_all()):
             self._deliveries.requeue(delivery)
+
+    def _complete(self, delivery: Delivered) -> bool:
+        """Acknowledge a completed message, or release it and return `False` if it is unread."""
+        deliveries = self._deliveries
+        is_passed_over = deliveries.is_manual or delivery is self._polled
+        if not is_passed_over and deliveries.settlements.release_unread(delivery):
+            return False
+        if not deliveries.is_manual:
+            deliveries.settlements.check_reader(delivery)
+        deliveries.finish(delivery)
+        return True
 
     def _fail_if_held(self, delivery: Delivered) -> None:
         if delivery in self._interrupted:
@@ -247,11 +288,16 @@ class TaskAcks:
         while delivery := deliveries.take_nowait() or await deliveries.take(timeout_s):
             if hooked is None or hooked.before_delivery(delivery):
                 return delivery
+        deliveries.settlements.check()
         return None
 
-    def on_commit(self) -> list[Any]:
-        """Acknowledge all messages of the running task, and return their deliveries."""
-        return self._existing().on_commit() + self._shared.on_commit()
+    def on_commit(self, counts: Callable[[Any], bool]) -> bool:
+        """Acknowledge all messages of the running task; see `Unacked.on_commit`."""
+        return self._existing().on_commit(counts) & self._shared.on_commit(counts)
+
+    def on_consumer_error(self) -> None:
+        """Fail the messages that the running task was processing."""
+        self._existing().on_consumer_error()
 
     def on_consumer_exit(self) -> None:
         """Acknowledge the messages left by `poll` or `break` when a task exits `async with`."""
@@ -291,7 +337,7 @@ class TaskAcks:
         if delivery is None:
             return None
         unacked.add_polled(delivery)
-        return delivery.message
+        return watch(delivery.message)
 
     def _existing(self) -> Unacked:
         """Return the running task's unacknowledged messages without registering the task.
@@ -319,14 +365,14 @@ class TaskAcks:
         if task.cancelled() or getattr(task, "_exception", True) is not None:
             unacked.on_task_error(is_cancelled=task.cancelled())
         else:
-            unacked.on_task_return(self._hand_over or self._shared.add_polled)
+            unacked.on_task_return(self._hand_over or self._shared.add_completed)
 
     def _warn_of_sharing(self) -> None:
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "acknowledging the message of a task that has returned, which is unsafe if another "
-                "task still processes it; request it in that task, or use manual_ack=True"
+                "task still processes it; pass manual_ack=True and use `with message:`"
             )
 
 
@@ -395,7 +441,7 @@ class AsyncMessageIterator(MessageIterator):
         if delivery is None:
             raise StopAsyncIteration
         self._set_current(unacked, delivery)
-        return delivery.message
+        return watch(delivery.message)
 
 
 def _may_be_cancelled() -> bool:

@@ -13,6 +13,7 @@ from dledger.errors import ConfigError
 from dledger.message import ReceivedMessage
 
 COUNT_MAX = 100_000
+_NO_BLOCKS = "`with message:` is not available in the batches of an ordered consumer: call nack()"
 
 
 @dataclass(eq=False, slots=True)
@@ -158,6 +159,7 @@ class OrderedBatchCollector:
 
     def take_nowait(self) -> Batch | None:
         """Return a batch, or `None` if no message is available."""
+        self._deliveries.settlements.refusal = _NO_BLOCKS
         first = self._deliveries.take_nowait()
         if first is None:
             return None

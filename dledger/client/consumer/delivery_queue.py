@@ -22,16 +22,19 @@ import msgspec
 from dledger.client.consumer.ack_and_send import UNSENT_REASON
 from dledger.client.consumer.admin_handlers import OutcomeCallback
 from dledger.client.consumer.decompression import decompress_body
+from dledger.client.consumer.fatal_errors import is_shutdown
 from dledger.client.consumer.ordering import OrderedBuffer
 from dledger.client.consumer.process_gate import PROCESS_GATE
 from dledger.client.consumer.process_queue import LocalFailure, ProcessQueue
 from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
+from dledger.client.consumer.settlements import Settlements
 from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.handler_validation import failure_reason
 from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
 from dledger.message.delivery_state import DeliveryState, OutputPhase, next_delivery_number
+from dledger.message.read_tracking import is_unread
 from dledger.message.records import Content
 
 logger = logging.getLogger(__name__)
@@ -47,6 +50,7 @@ class Delivery:
             that an admin tool requested (CONSUME_MESSAGE_DIRECTLY).
         handed: The trace record of an unacknowledged delivery, if tracing is on.
         waits: How often the message came again because of a passing obstacle to its outputs.
+        is_sent_back: It has failed, and has been passed to `BrokerRedelivery`.
     """
 
     window: ProcessQueue
@@ -57,6 +61,8 @@ class Delivery:
     stored: Content | None = None
     waits: int = 0
     is_isolated: bool = False
+    is_sent_back: bool = False
+    number: int = 0  # that of its `DeliveryState`
 
     @property
     def is_retry(self) -> bool:
@@ -76,12 +82,14 @@ class Delivery:
         state = self.message.delivery_state
         return (state and state.rejection) or self.message.rejection
 
-    def open(self, group: str) -> None:
+    def open(self, group: str, settler_id: int) -> None:
         """Mark the message as delivered, and decompress it. Changes do not reach a redelivery."""
         message = self.message
         self.is_open = True
         self.stored = Content.of(message)
-        message.delivery_state = DeliveryState(next_delivery_number(), group)
+        self.number = next_delivery_number()
+        state = message.delivery_state = DeliveryState(self.number, group)
+        state.settler_id = settler_id
         if message.sys_flag & _COMPRESSED:
             decompress_body(message)
 
@@ -119,6 +127,8 @@ class DeliveryQueue:
         broker: Sends failed messages back to the broker, or decides that they stay.
     """
 
+    is_manual = False
+
     def __init__(
         self,
         *,
@@ -131,6 +141,10 @@ class DeliveryQueue:
         tracer: Tracer | None,
     ) -> None:
         self.is_crashing = False
+        self.exit_error: BaseException | None = None  # the exception that closes the consumer
+        self._failed_loop: Delivery | None = None  # the latest one that has ended a loop
+        self._pending: dict[int, Delivery] = {}
+        self.settlements = Settlements(self, self._pending, broker.group)
         self._ordered_buffer = ordered_buffer
         self._lost = lost
         self._check_resets = check_resets
@@ -199,6 +213,7 @@ class DeliveryQueue:
     def close(self) -> None:
         """Stop delivery and cancel the scheduled redeliveries. Call on the event loop."""
         self.stop()
+        self._count_failed_loop()
         self.is_closed = True
         self.gate.leave(self)
         for timer in self._timers:
@@ -419,6 +434,17 @@ class DeliveryQueue:
     # --- outcomes -----------------------------------------------------------------------------
 
     def finish(self, delivery: Delivery) -> None:
+        """Complete a message whose handler or loop has moved on, unless a block has claimed it."""
+        message = delivery.message
+        was_unread = is_unread(message)
+        state = message.delivery_state
+        if state is None or self.settlements.claim(message, state, was_unread):
+            self.complete(delivery)
+
+    def adopt(self, message: ReceivedMessage, state: DeliveryState) -> None:
+        """Return `None`: a push consumer has no leases."""
+
+    def complete(self, delivery: Delivery) -> None:
         """Acknowledge a message, or reject it if its `nack` was called."""
         if not delivery.is_open:
             return
@@ -481,8 +507,9 @@ class DeliveryQueue:
         """Fail a delivery whose `for` loop ended with an exception that the client cannot see.
 
         The first such failure causes a local redelivery. A further one is treated like the failure
-        of a handler.
+        of a handler. If the consumer closes first, it has the broker count the failure.
         """
+        self._failed_loop = delivery
         self._retry(delivery, "its loop ended without `break`, probably by an exception")
 
     def abandon(self, delivery: Delivery) -> None:
@@ -490,7 +517,10 @@ class DeliveryQueue:
 
         The first redelivery is local. Further ones are treated like the failure of a handler.
         """
-        self._retry(delivery, "its iterator ended without `break`; commit() would acknowledge it")
+        if self._pending.pop(delivery.number, None) is not None:  # else a block has claimed it
+            self._retry(
+                delivery, "its iterator ended without `break`; commit() would acknowledge it"
+            )
 
     def record_crash(self) -> None:
         """Have the brokers count the consumer's end as a crash."""
@@ -542,9 +572,35 @@ class DeliveryQueue:
     def _hand_out(self, delivery: Delivery) -> None:
         if self._tracer is not None:
             delivery.handed = self._tracer.handed(delivery.message)
-        delivery.open(self._broker.group)
+        delivery.open(self._broker.group, self.settlements.id)
+        self._pending[delivery.number] = delivery
         if self.unsent.is_used:
             self.unsent.discard((delivery.message,))
+
+    def _count_failed_loop(self) -> None:
+        """Make the failure that has ended a loop count, or each restart would begin with it.
+
+        The consumer's end counts as a crash, so the message keeps its place at first. Repeated
+        crashes cause an isolated delivery. A known exception in that is a handler's failure.
+        """
+        delivery, error = self._failed_loop, self.exit_error
+        self._failed_loop = self.exit_error = None
+        self.apply_finished()
+        if delivery is None or is_shutdown(error) or delivery.window.dropped:
+            return
+        if not delivery.window.is_unfinished(delivery.message):
+            return
+        may_leave_queue = delivery.is_isolated and not self._broker.dead_letters_only
+        if not (may_leave_queue and isinstance(error, Exception)):
+            self.record_crash()
+        elif not delivery.is_sent_back:
+            self._broker.spawn(
+                delivery.as_sent(),
+                delivery.window.queue.broker_name,
+                Rejection(reason=failure_reason(error)),
+                taken=lambda: self._settle(delivery),
+                kept=self.record_crash,
+            )
 
     def _refusal(self, delivery: Delivery) -> str:
         """Return the transient, definite error of `ack_and_send`, if `nack` was not called."""
@@ -555,6 +611,7 @@ class DeliveryQueue:
 
     def _record_outcome(self, delivery: Delivery, *, success: bool) -> None:
         self._in_progress.discard(delivery)
+        self._pending.pop(delivery.number, None)
         if self._tracer is not None and delivery.handed is not None:
             self._tracer.finished(delivery.handed, delivery.message, success=success)
             delivery.handed = None
@@ -623,6 +680,7 @@ class DeliveryQueue:
             # Its handler may have waited in vain for a suspended consumer.
             self._offer_later(delivery, rejection, is_failure=False)
             return
+        delivery.is_sent_back = True
         self._broker.spawn(
             delivery.as_sent(),
             delivery.window.queue.broker_name,

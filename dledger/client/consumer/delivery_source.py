@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol, TypeVar
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from dledger.client.consumer.fatal_errors import is_exiting_unattributed, is_fatal, mark_attributed
+from dledger.errors import LocalProtocolError
 from dledger.message import ReceivedMessage
+from dledger.message.delivery_state import DeliveryState
+
+if TYPE_CHECKING:
+    from dledger.client.consumer.settlements import Settlements
 
 
 class Work(Protocol):
@@ -36,7 +44,7 @@ class WorkSource(Protocol[W]):
         """Wait for the next item; return `None` when the consumer stops."""
 
     def finish(self, delivery: W, /) -> None:
-        """Acknowledge an item."""
+        """Acknowledge an item implicitly, because its handler or loop has moved on."""
 
     def fail(self, delivery: W, error: BaseException, /) -> None:
         """Fail an item, so that it is redelivered later."""
@@ -47,6 +55,9 @@ class WorkSource(Protocol[W]):
 
 class DeliverySource(WorkSource[Any], Protocol):
     """A consumer's deliveries. The methods that do not wait are thread-safe, except `stop`."""
+
+    settlements: Settlements
+    is_manual: bool  # `finish` acknowledges nothing
 
     @property
     def is_stopping(self) -> bool:
@@ -67,6 +78,15 @@ class DeliverySource(WorkSource[Any], Protocol):
     async def wait_ready(self, timeout_s: float | None = None) -> bool:
         """Wait until a delivery may be available; return `False` on timeout or when stopping."""
 
+    def call_soon(self, callback: Callable[..., object], *args: object) -> None:
+        """Schedule a callback on the consumer's event loop."""
+
+    def adopt(self, message: ReceivedMessage, state: DeliveryState) -> Delivered | None:
+        """Return a delivery for a message whose lease the application has managed so far."""
+
+    def complete(self, delivery: Any, /) -> None:
+        """Acknowledge a message explicitly, or reject it if its `nack` was called."""
+
     def record_crash(self) -> None:
         """Record that a handler is ending the process with an error status."""
 
@@ -78,3 +98,17 @@ class DeliverySource(WorkSource[Any], Protocol):
 
     def abandon(self, delivery: Any, /) -> None:
         """Redeliver a message whose iterator ended without showing whether it was processed."""
+
+
+def interrupt(
+    deliveries: DeliverySource, source: WorkSource[W], work: W, error: BaseException
+) -> None:
+    """Requeue the work of a handler or hook whose exception ends the delivery of messages."""
+    if isinstance(error, LocalProtocolError | asyncio.CancelledError | KeyboardInterrupt):
+        deliveries.uncount(work)
+        if is_exiting_unattributed():
+            deliveries.record_crash()
+    elif is_fatal(error):
+        mark_attributed(error)
+        deliveries.record_crash()
+    source.requeue(work)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from typing import Final
 
@@ -13,6 +14,13 @@ def is_fatal(error: BaseException) -> bool:
     if isinstance(error, SystemExit):
         return bool(error.code)
     return type(error).__name__ not in ("GeneratorExit", "GreenletExit")
+
+
+def is_shutdown(error: BaseException | None) -> bool:
+    """Return whether an exception ends the program on request, so that no message is to blame."""
+    if error is None or isinstance(error, Exception):
+        return False
+    return isinstance(error, KeyboardInterrupt | asyncio.CancelledError) or not is_fatal(error)
 
 
 def mark_attributed(error: BaseException) -> None:

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Awaitable, Callable, Sequence
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from typing import Any
 
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.delivery_source import Delivered, DeliverySource, W, Work, WorkSource
-from dledger.client.consumer.fatal_errors import is_exiting_unattributed, is_fatal, mark_attributed
+from dledger.client.consumer.delivery_source import (
+    Delivered,
+    DeliverySource,
+    W,
+    Work,
+    WorkSource,
+    interrupt,
+)
+from dledger.client.consumer.handler_results import awaited, waited
 from dledger.client.handler_validation import FailureLog, check_ran
 from dledger.client.hooks import AsyncHookError, HandleHook, Incoming, around, handle_hooks
 from dledger.errors import ConfigError, LocalProtocolError
@@ -18,20 +24,6 @@ from dledger.message import ReceivedMessage
 
 AsyncHandler = Callable[[ReceivedMessage], Awaitable[object] | None]
 _WORK: ContextVar[Work | None] = ContextVar("work of the handler call", default=None)
-
-
-def interrupt(
-    deliveries: DeliverySource, source: WorkSource[W], work: W, error: BaseException
-) -> None:
-    """Requeue the work of a handler or hook whose exception ends the delivery of messages."""
-    if isinstance(error, LocalProtocolError | asyncio.CancelledError | KeyboardInterrupt):
-        deliveries.uncount(work)
-        if is_exiting_unattributed():
-            deliveries.record_crash()
-    elif is_fatal(error):
-        mark_attributed(error)
-        deliveries.record_crash()
-    source.requeue(work)
 
 
 class HookRunner:
@@ -58,14 +50,13 @@ class HookRunner:
     def call(self, handler: Callable[[Any], object], work: Work) -> object:
         """Call a synchronous handler inside the hooks."""
         with around(self._hooks, self._incoming(work, has_handler=True)):
-            return handler(work.message)
+            return waited(handler(work.message))
         return None  # a hook suppressed the exception
 
     async def await_call(self, handler: Callable[[Any], object], work: Work) -> object:
         """Call a handler inside the hooks, and await its result if it is awaitable."""
         with around(self._hooks, self._incoming(work, has_handler=True)):
-            result = handler(work.message)
-            return await result if inspect.isawaitable(result) else result
+            return await awaited(handler(work.message))
         return None
 
     def before_delivery(self, delivery: Delivered) -> bool:
@@ -106,7 +97,6 @@ class HandlerRunner:
         self._running: dict[asyncio.Task[object] | None, Work] = {}
         self._idle = asyncio.Event()
         self._idle.set()
-        self.misuse: LocalProtocolError | None = None  # set if a handler's body did not run
 
     @property
     def in_handler(self) -> bool:
@@ -134,7 +124,10 @@ class HandlerRunner:
         concurrency: int,
         group: str,
     ) -> None:
-        """Call `handler` in `concurrency` tasks, each with a `source`, until the consumer stops."""
+        """Call `handler` with the items of `concurrency` sources until the consumer stops.
+
+        Each call has its own task and its own copy of the caller's context variables.
+        """
         if concurrency < 1:
             raise ConfigError("concurrency", concurrency, "must be at least 1")
         caller = asyncio.current_task()
@@ -143,58 +136,60 @@ class HandlerRunner:
         def is_cancelled() -> bool:
             return caller is None or caller.cancelling() > earlier
 
+        async def work(source: WorkSource[Any], name: str) -> None:
+            if await self._call(handler, source, is_cancelled):
+                spawn(source, name)
+
+        def spawn(source: WorkSource[Any], name: str) -> None:
+            tasks.create_task(work(source, name), name=name, context=context.copy())
+
+        context = copy_context()
         async with asyncio.TaskGroup() as tasks:
             for number in range(concurrency):
-                tasks.create_task(
-                    self._work(handler, source(), is_cancelled), name=f"handler {group} {number}"
-                )
+                spawn(source(), f"handler {group} {number}")
 
-    async def _work(
+    async def _call(
         self,
         handler: Callable[[Any], object],
         source: WorkSource[W],
         is_cancelled: Callable[[], bool],
-    ) -> None:
-        """Call `handler` with each item of `source` until the consumer stops."""
-        me = asyncio.current_task()
-        running, hooked = self._running, self._hooked if self._hooked else None
-        while delivery := source.take_nowait() or await source.take():
-            running[me] = delivery
-            _WORK.set(delivery)
-            self._idle.clear()
-            try:
-                if hooked is None:
-                    result: object = handler(delivery.message)
-                else:
-                    result = hooked.await_call(handler, delivery)
-                if result is not None and inspect.isawaitable(result):
-                    result = await result
-            except AsyncHookError as error:
-                self._refuse(delivery, error, source)
-            except BaseException as error:
-                if isinstance(error, asyncio.CancelledError) and me and not is_cancelled():
-                    me.uncancel()  # only this call was cancelled
-                elif not _is_failure(error):
-                    ending = error
-                    break
+    ) -> bool:
+        """Call `handler` with the next item of `source`; return whether to continue."""
+        if not (delivery := source.take_nowait() or await source.take()):
+            return False
+        me, running, ending = asyncio.current_task(), self._running, None
+        running[me] = delivery
+        _WORK.set(delivery)
+        self._idle.clear()
+        try:
+            if self._hooked:
+                result = await self._hooked.await_call(handler, delivery)
+            elif (result := handler(delivery.message)) is not None:
+                result = await awaited(result)
+        except AsyncHookError as error:
+            self._refuse(delivery, error, source)
+        except BaseException as error:
+            is_own = isinstance(error, asyncio.CancelledError) and not is_cancelled()
+            if is_own or _is_failure(error):
                 self._failures.record(delivery.message, error)
                 source.fail(delivery, error)
             else:
-                if result is None:  # the common case
-                    source.finish(delivery)
-                else:
-                    self._finish(delivery, result, source)
-            finally:
-                del running[me]
-                if not running:
-                    self._idle.set()
-            if me and me.cancelling() and is_cancelled():  # the handler hid the `CancelledError`
-                return
+                ending = error
         else:
-            return
-        # Outside `except`, which would hide the exception with which the event loop has ended.
-        interrupt(self._deliveries, source, delivery, ending)
-        raise ending
+            if result is None:  # the common case
+                source.finish(delivery)
+            else:
+                self._finish(delivery, result, source)
+        finally:
+            del running[me]
+            if not running:
+                self._idle.set()
+        if ending is not None:
+            # Outside `except`, which would hide the exception with which the event loop has ended.
+            interrupt(self._deliveries, source, delivery, ending)
+            raise ending
+        # The handler may have hidden the `CancelledError`.
+        return not (me and me.cancelling() and is_cancelled())
 
     def _finish(self, delivery: W, result: object, source: WorkSource[W]) -> None:
         """Acknowledge a delivery, or stop the consumer if the handler's body did not run."""
@@ -206,9 +201,8 @@ class HandlerRunner:
             source.finish(delivery)
 
     def _refuse(self, delivery: W, error: LocalProtocolError, source: WorkSource[W]) -> None:
-        self.misuse = error
         interrupt(self._deliveries, source, delivery, error)
-        self._deliveries.stop()
+        self._deliveries.settlements.stop(error)
 
 
 def _is_failure(error: BaseException) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
+import math
+from collections import deque
 from contextvars import Token
 from dataclasses import dataclass, field
 from typing import Final
@@ -22,12 +24,14 @@ from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.message import Property, ReceivedMessage, Rejection
-from dledger.message.delivery_state import DeliveryState
+from dledger.message.delivery_state import DeliveryState, Phase
+from dledger.message.read_tracking import is_unread, peek
 from dledger.message.records import Content
 
 logger = logging.getLogger(__name__)
 
 AFTER_LOOP_S: Final = 300.0  # how long a lease is renewed after its loop has ended
+_DETACHED_MAX: Final = 1024
 
 
 @dataclass(eq=False, slots=True)
@@ -45,6 +49,7 @@ class LeasedDelivery:
         held_back: Messages of that lite topic that have arrived meanwhile, as after a purge.
         context: Identifies the `contextvars` context in which its loop has ended.
         detaching: The timer of `detach_later`.
+        is_adopted: The application has managed the lease, and then entered the message's block.
     """
 
     lease: Lease
@@ -59,6 +64,7 @@ class LeasedDelivery:
     held_back: list[LeasedDelivery] = field(default_factory=list)
     context: Token[None] | None = None
     detaching: asyncio.TimerHandle | None = None
+    is_adopted: bool = False
 
     @property
     def is_suspect(self) -> bool:
@@ -71,17 +77,26 @@ class LeasedDelivery:
         """Take over a further delivery that has arrived while this one is running."""
         self.is_replayed |= not self.lease.is_duplicate(again)
         if not self.is_replayed:  # the application can use the new receipt handle
-            self.message.properties[Property.POP_CHECKPOINT] = receipt_of(again)
-            again.properties = self.message.properties
+            properties = peek(self.message, "properties")
+            properties[Property.POP_CHECKPOINT] = receipt_of(again)
+            again.properties = properties
 
 
 class LeaseOutcomes:
-    """Renews leases, and acknowledges, retries or dead-letters. Use on the event loop only."""
+    """Renews leases, and acknowledges, retries or dead-letters. Use on the event loop only.
+
+    Attributes:
+        pending: The deliveries that nothing has claimed; see `Settlements`.
+        ended: Set whenever a delivery gets its outcome.
+    """
 
     def __init__(
         self, popper: Popper, unsent: UnsentInputs, config: SimpleConsumerConfig, *, is_lite: bool
     ) -> None:
         self.group = popper.group
+        self.pending: dict[int, LeasedDelivery] = {}
+        self.ended = asyncio.Event()
+        self._detached_unread: deque[LeasedDelivery] = deque(maxlen=_DETACHED_MAX)
         self._is_lite = is_lite
         self._popper = popper
         self._unsent = unsent
@@ -104,6 +119,7 @@ class LeaseOutcomes:
                 delivery = self._open[lease.key] = LeasedDelivery(
                     lease, copy.copy(message), state, Content.of(message)
                 )
+                self.pending[state.number] = delivery
                 if not self._is_lite or self._claim_lite_topic(delivery):
                     deliveries.append(delivery)
         try:
@@ -145,6 +161,18 @@ class LeaseOutcomes:
         if self._take_open(delivery):
             self._leases.end(delivery.lease, Disposition.REQUEUE)
 
+    def is_open(self, delivery: LeasedDelivery) -> bool:
+        """Return whether a delivery has no outcome yet."""
+        return self._open.get(delivery.lease.key) is delivery
+
+    def adopt(self, message: ReceivedMessage, state: DeliveryState) -> LeasedDelivery:
+        """Return a delivery that only serves to report a message's outcome. Thread-safe."""
+        state.ignores_nack = False
+        lease = Lease(self._popper, message, math.inf)
+        lease.until_s = -math.inf  # unknown, so a stale receipt handle is reported as expired
+        stored = message.original or Content.of(message)
+        return LeasedDelivery(lease, message, state, stored, is_adopted=True)
+
     def find(self, message: ReceivedMessage) -> LeasedDelivery | None:
         """Return the delivery of a message or a copy, if it has no outcome yet."""
         delivery = self._open.get(message_key(self.group, message)) if self._open else None
@@ -160,20 +188,24 @@ class LeaseOutcomes:
 
     def detach_later(self, delivery: LeasedDelivery) -> None:
         """Detach a message unless it ends in time: its thread may never ask for another."""
-        if self._open.get(delivery.lease.key) is delivery:
+        if self.is_open(delivery):
             loop = asyncio.get_running_loop()
             delivery.detaching = loop.call_later(AFTER_LOOP_S, self.detach, delivery)
 
     def detach(self, delivery: LeasedDelivery) -> None:
         """Stop renewing the lease of a message that has outlived its loop, unless it has failed."""
+        if self.pending.pop(delivery.state.number, None) is None:
+            return  # it has an outcome, or a block
         if delivery.state.rejection or delivery.is_replayed:
             self.end(delivery, None)
         elif self._take_open(delivery):
             self._leases.forget(delivery.lease)
-            delivery.state.ignores_nack = True
+            delivery.state.ignores_nack, delivery.state.phase = True, Phase.RECEIVED
+            if is_unread(delivery.message):
+                self._detached_unread.append(delivery)
             text = "a message has outlived its loop, and needs ack(): group=%s id=%s"
             level = logging.DEBUG if self._has_detached else logging.WARNING
-            logger.log(level, text, self.group, delivery.message.message_id)
+            logger.log(level, text, self.group, delivery.lease.message.message_id)
             self._has_detached = True
 
     def outputs_stored(self, message: ReceivedMessage, receipt: str) -> None:
@@ -190,9 +222,10 @@ class LeaseOutcomes:
         """Report the outcome of a delivery in the background. Only the first call counts."""
         if delivery.is_replayed:
             self.release(delivery)
-        if not self._take_open(delivery):
-            return
         lease, state = delivery.lease, delivery.state
+        is_completed = state.outputs is not None and not state.awaits_outputs
+        if is_completed if delivery.is_adopted else not self._take_open(delivery):
+            return
         lease.is_started = True
         call = self._unsent.state_of(delivery.message) or state
         if call.awaits_outputs:
@@ -240,6 +273,14 @@ class LeaseOutcomes:
         """Wait for the outcomes in flight. A message without one may be running, so it is kept."""
         while self._by_lite_topic:
             self._release_held_back(self._by_lite_topic.popitem()[1])
+        for delivery in [each for each in self._open.values() if is_unread(each.message)]:
+            self.release(delivery)
+        for delivery in self._detached_unread:
+            if is_unread(delivery.message):
+                lease = Lease(self._popper, delivery.lease.message, math.inf)
+                self._leases.end(lease, Disposition.REQUEUE)
+        self._detached_unread.clear()
+        self.pending.clear()
         if self._open:
             text = "unacknowledged messages return when their leases expire: group=%s count=%d"
             logger.warning(text, self.group, len(self._open))
@@ -252,13 +293,16 @@ class LeaseOutcomes:
     def abort(self) -> None:
         """Cancel all requests. The messages return when their leases expire."""
         self._open.clear()
+        self.pending.clear()
         self._retries.cancel()
         self._leases.abort()
 
     def _take_open(self, delivery: LeasedDelivery) -> bool:
         """Remove a delivery from the open ones; return False if it already has an outcome."""
-        if is_open := self._open.get(delivery.lease.key) is delivery:
+        self.pending.pop(delivery.state.number, None)
+        if is_open := self.is_open(delivery):
             del self._open[delivery.lease.key]
+            self.ended.set()
             if delivery.detaching is not None:
                 delivery.detaching.cancel()
             if self._by_lite_topic.get(delivery.lite_topic) is delivery:

@@ -17,12 +17,16 @@ from typing import Final
 
 from dledger.client.config import SimpleConsumerConfig
 from dledger.client.consumer.lease_outcomes import LeasedDelivery, LeaseOutcomes
+from dledger.client.consumer.passed_on import PassedOn
+from dledger.client.consumer.settlements import Settlements
 from dledger.client.handler_validation import failure_reason
 from dledger.client.leasing.leases import DEFER_S
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet
 from dledger.errors import DLedgerError
 from dledger.message import ReceivedMessage, Rejection
+from dledger.message.delivery_state import DeliveryState
+from dledger.message.read_tracking import is_unread
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +49,7 @@ class LeasedDeliveries:
 
     Args:
         receive: Waits for messages, and leases at most the given number for `config.lease_s`.
+        is_manual: Only `ack` and blocks acknowledge messages.
     """
 
     def __init__(
@@ -52,8 +57,13 @@ class LeasedDeliveries:
         receive: Callable[[int], Awaitable[list[ReceivedMessage]]],
         outcomes: LeaseOutcomes,
         config: SimpleConsumerConfig,
+        *,
+        is_manual: bool,
     ) -> None:
         self.is_stopping = False
+        self.is_manual = is_manual
+        self.settlements = Settlements(self, outcomes.pending, outcomes.group)
+        self._passed_on = PassedOn(outcomes, config.unacknowledged_max)
         self._receive = receive
         self._outcomes = outcomes
         self._config = config
@@ -66,6 +76,10 @@ class LeasedDeliveries:
         self._failures = 0
 
     # --- lifecycle ----------------------------------------------------------------------------
+
+    def bind(self) -> None:
+        """Report outcomes on the running event loop."""
+        self._loop = asyncio.get_running_loop()
 
     def request_stop(self) -> None:
         """Stop delivery without waking the waiters."""
@@ -81,12 +95,15 @@ class LeasedDeliveries:
     async def close(self) -> None:
         """Stop delivery, and report the outcomes so far. Other messages' leases are left to end."""
         self.stop()
+        self.settlements.close()
         if self._loop is not None:
             try:
                 await asyncio.sleep(0)  # the outcomes from `_end` arrive
                 await self._tasks.drain(_CLOSE_S)
+                self._passed_on.close()
                 await self._outcomes.close()
             except asyncio.CancelledError:
+                self._passed_on.close()
                 self._outcomes.abort()
                 raise
 
@@ -129,7 +146,8 @@ class LeasedDeliveries:
         """Lease messages while workers wait. No error ends this: a broker may return."""
         while self._waiters and not self.is_stopping:
             try:
-                messages = await self._receive(min(len(self._waiters), self._config.receive_max))
+                room = min(await self._passed_on.wait_for_room(), self._config.receive_max)
+                messages = await self._receive(max(1, min(len(self._waiters), room)))
                 deliveries = await self._outcomes.begin(messages)
             except Exception as error:
                 await self._pause_after(error)
@@ -191,18 +209,42 @@ class LeasedDeliveries:
     # --- outcomes -----------------------------------------------------------------------------
 
     def finish(self, delivery: LeasedDelivery) -> None:
-        """Acknowledge a message, unless the application has decided otherwise."""
+        """Complete a message whose handler or loop has moved on, unless a block has claimed it."""
         mark, delivery.context = delivery.context, None
-        if mark is None or _is_current_context(mark):
+        message, state = delivery.message, delivery.state
+        state.awaits_ack = self.is_manual  # first, so that a concurrent `nack` sees it or is seen
+        if self.is_manual and state.rejection is None:
+            self.call_soon(self._passed_on.add, delivery)
+        elif mark is not None and not _is_current_context(mark):
+            # A pooled thread now works for another caller, as with `asyncio.to_thread`.
+            self.call_soon(self._outcomes.detach, delivery)
+        elif self.settlements.claim(message, state, is_unread(message)):
             self._end(delivery, None)
-        else:  # a pooled thread now works for another caller, as with `asyncio.to_thread`
-            self._call_soon(self._outcomes.detach, delivery)
+        elif self.settlements.has_blocks:
+            self.call_soon(self._passed_on.add, delivery)
+
+    def adopt(self, message: ReceivedMessage, state: DeliveryState) -> LeasedDelivery:
+        """Return a delivery for a message whose lease the application has managed so far."""
+        return self._outcomes.adopt(message, state)
+
+    def complete(self, delivery: LeasedDelivery) -> None:
+        """Acknowledge a message, unless the application has decided otherwise."""
+        self._end(delivery, None)
 
     def left_loop(self, delivery: LeasedDelivery, *, is_break: bool) -> None:
         """Record that a message has outlived its loop, so that it may have been passed on."""
+        if self.is_manual:
+            return
         if is_break:  # else the garbage collector may be calling, and `set` is not reentrant
             delivery.context = _CONTEXT_MARK.set(None)
-        self._call_soon(self._outcomes.detach_later, delivery)
+        self.call_soon(self._outcomes.detach_later, delivery)
+
+    def left_task(self, delivery: LeasedDelivery) -> None:
+        """Leave a message to the application, because the task of its loop has returned."""
+        if self.is_manual:
+            self.finish(delivery)
+        else:
+            self._outcomes.detach(delivery)
 
     def fail(self, delivery: LeasedDelivery, error: BaseException) -> None:
         """Fail a delivery, so that the message is redelivered later."""
@@ -216,7 +258,10 @@ class LeasedDeliveries:
     def abandon(self, delivery: LeasedDelivery) -> None:
         """Redeliver a message whose iterator ended without showing whether it was processed."""
         reason = "its iterator ended without `break`; ack() would acknowledge it"
-        self._end(delivery, Rejection(reason=reason))
+        if self.is_manual:
+            self.finish(delivery)
+        elif self._outcomes.pending.pop(delivery.state.number, None) is not None:
+            self._end(delivery, Rejection(reason=reason))
 
     def record_crash(self) -> None:
         """Do nothing: the broker counts the deliveries of leased messages."""
@@ -231,9 +276,10 @@ class LeasedDeliveries:
         self._end(delivery, Rejection(delay_ms=delay_ms, reason="its processing was interrupted"))
 
     def _end(self, delivery: LeasedDelivery, failure: Rejection | None) -> None:
-        self._call_soon(self._outcomes.end, delivery, failure)
+        self.call_soon(self._outcomes.end, delivery, failure)
 
-    def _call_soon(self, callback: Callable[..., object], *args: object) -> None:
+    def call_soon(self, callback: Callable[..., object], *args: object) -> None:
+        """Schedule a callback on the event loop."""
         if self._loop is not None:
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(callback, *args)

@@ -51,7 +51,7 @@ from dledger.errors import (
     RouteNotFoundError,
 )
 from dledger.message import Message, ReceivedMessage, validate_group
-from dledger.message.delivery_state import DeliveryState, next_delivery_number
+from dledger.message.delivery_state import DeliveryState, Phase, next_delivery_number
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.runtime.lifecycle import AsyncLifetime, shielded, start_task
 from dledger.tls.config import TlsConfig, client_tls
@@ -96,6 +96,7 @@ class LeasingConsumer(AsyncLifetime):
         tls: TlsConfig | bool | None,
         access_key: str | None,
         secret_key: str | None,
+        manual_ack: bool,
         hooks: Sequence[HandleHook],
         config: SimpleConsumerConfig | None,
         clock: Clock | None,
@@ -122,10 +123,13 @@ class LeasingConsumer(AsyncLifetime):
         self._outcomes = LeaseOutcomes(
             self._popper, self._unsent, self.config, is_lite=self._is_lite
         )
-        self.deliveries = LeasedDeliveries(self._lease_for_handlers, self._outcomes, self.config)
+        self.deliveries = LeasedDeliveries(
+            self._lease_for_handlers, self._outcomes, self.config, is_manual=manual_ack
+        )
+        self._settlements = self.deliveries.settlements
         self.failures = FailureLog(group)
         self.hooked = HookRunner(hooks, self.deliveries, self.failures, self._session, group)
-        self._acks = TaskAcks(self.deliveries, self.hooked, self._outcomes.detach)
+        self._acks = TaskAcks(self.deliveries, self.hooked, self.deliveries.left_task)
         self._handling = HandlerRunner(self.deliveries, self.failures, self.hooked)
         self._closes_after_run = False
         self._bodies = LoopBodies()
@@ -153,11 +157,12 @@ class LeasingConsumer(AsyncLifetime):
         self.deliveries.stop()
 
     async def close(self) -> None:
-        """Stop delivery, wait for running handlers, and disconnect. Further calls do nothing.
+        """Stop delivery, wait for running handlers and `with message:` blocks, and disconnect.
 
-        Messages that no handler or iterator has started are released at once. Other unacknowledged
-        messages are redelivered when their leases expire. To limit the wait, set
-        `config.drain_timeout_s` or cancel the call, after which closing continues by itself.
+        Messages of handlers and iterators that the application has not read are released at once.
+        Other unacknowledged messages are redelivered when their leases expire. To limit the wait,
+        set `config.drain_timeout_s` or cancel the call, after which closing continues by itself.
+        Further calls do nothing.
 
         A call from a running handler, or from a task that it has started, returns immediately.
         `run` then closes the consumer after all handlers have returned. Likewise, any call during
@@ -171,6 +176,7 @@ class LeasingConsumer(AsyncLifetime):
         if self._handling.below_handler:  # the wait for it might never end
             self._closes_after_run = True
             return
+        self._settlements.begin_close()
         try:
             await self._acks.wait_for_cancelled()
             await self._wait_for_handlers()
@@ -209,17 +215,19 @@ class LeasingConsumer(AsyncLifetime):
 
     async def _loop_ends(self) -> None:
         self._bodies.abandon()
+        self._settlements.abort_wait()
         if self._closing is None:
             await self.close()
         else:
             await finish_closing(self._closing, self._session.close)
 
     async def _wait_for_handlers(self) -> None:
-        if not self._handling.is_idle and not self._closed:
+        if (self._settlements.has_blocks or not self._handling.is_idle) and not self._closed:
             logger.info("waiting for running handlers: group=%s", self.group)
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.config.drain_timeout_s):
                     await self._handling.wait_idle()
+                    await self._settlements.wait_for_blocks()
 
     async def __aenter__(self) -> Self:
         """Start the consumer and return it."""
@@ -246,7 +254,8 @@ class LeasingConsumer(AsyncLifetime):
         A message is leased when a handler is free, and the lease is renewed while the handler runs.
         It is acknowledged when the handler returns. If the handler raises or calls the message's
         `nack`, the message is redelivered after a growing delay, and dead-lettered after the
-        group's `retry_max` retries. Exceptions and errors of brokers are logged.
+        group's `retry_max` retries. Exceptions and errors of brokers are logged. If the handler
+        returns a future, `run` waits for it and takes its outcome for the handler's.
 
         The handler may end the lease itself, for example with `ack_and_send` or `reject`. If `run`
         is cancelled, the running messages are redelivered at once, without using up a retry.
@@ -268,8 +277,7 @@ class LeasingConsumer(AsyncLifetime):
         await self._handling.run(handler, lambda: self.deliveries, concurrency, self.group)
         if self._closes_after_run:
             await self.close()
-        if self._handling.misuse is not None:
-            raise self._handling.misuse
+        self._settlements.check()
 
     def __aiter__(self) -> AsyncIterator[ReceivedMessage]:
         """Iterate over messages until `stop` or `close`; see `messages`."""
@@ -283,6 +291,7 @@ class LeasingConsumer(AsyncLifetime):
         `return`, it is acknowledged when the task asks for more messages, or leaves `async with`
         without an exception. In every other case it is redelivered, like a message whose handler
         failed. This includes the last message from `next`, `islice` or `zip`, unless you `ack` it.
+        A message that the loop has not read before its `break` is released instead.
 
         If the task returns first, or 5 minutes pass, another task may be processing the message.
         Its lease is no longer renewed, and it needs an `ack`, like a message from `receive`.
@@ -494,6 +503,7 @@ class LeasingConsumer(AsyncLifetime):
         while True:
             leased = await lease(wait_s)
             self._nacks.watch(leased)
+            self._leave_to_application(leased)
             try:
                 passed, wait_s = self._hook_filter.passing(leased), deadline - now()
             except AsyncHookError:
@@ -501,6 +511,12 @@ class LeasingConsumer(AsyncLifetime):
                 raise
             if passed or not leased or wait_s <= 0:
                 return passed
+
+    def _leave_to_application(self, messages: list[ReceivedMessage]) -> None:
+        self.deliveries.bind()
+        for message in messages:
+            if message.delivery_state is not None:
+                message.delivery_state.phase = Phase.RECEIVED
 
     async def _pop_until(
         self,
@@ -547,6 +563,7 @@ class LeasingConsumer(AsyncLifetime):
         for message in messages:
             state = message.delivery_state = message.delivery_state or DeliveryState()
             state.number, state.group = next_delivery_number(), self.group
+            state.settler_id = self._settlements.id
         return messages
 
     def _check_receive(self, max_messages: int, invisible_s: float, wait_s: float) -> None:

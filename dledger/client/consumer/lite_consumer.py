@@ -58,6 +58,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         tls: TlsConfig | bool | None = None,
         access_key: str | None = None,
         secret_key: str | None = None,
+        manual_ack: bool = False,
         hooks: Sequence[HandleHook] = (),
         config: SimpleConsumerConfig | None = None,
         clock: Clock | None = None,
@@ -73,7 +74,7 @@ class AsyncLiteConsumer(LeasingConsumer):
                 one at a time and may use the consumer. An awaitable result is awaited, and an
                 exception is logged. `LiteConsumer` makes the calls in a separate thread.
             nameserver, tls, access_key, secret_key: The connection settings; see `AsyncProducer`.
-            hooks, config, clock: As for `AsyncSimpleConsumer`.
+            manual_ack, hooks, config, clock: As for `AsyncSimpleConsumer`.
 
         Raises:
             ConfigError, InvalidParameterError: An argument is invalid.
@@ -84,6 +85,7 @@ class AsyncLiteConsumer(LeasingConsumer):
             tls=tls,
             access_key=access_key,
             secret_key=secret_key,
+            manual_ack=manual_ack,
             hooks=hooks,
             config=config,
             clock=clock,

@@ -8,7 +8,7 @@ from typing import Any
 
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.client.consumer.process_queue import is_stored_at
-from dledger.message import ReceivedMessage
+from dledger.message import ReceivedMessage, Rejection
 
 _Key = tuple[str, int, int, int, bool]
 
@@ -16,10 +16,12 @@ _Key = tuple[str, int, int, int, bool]
 class ManualAckQueue(DeliveryQueue):
     """A delivery queue in which only an explicit `ack` acknowledges a message.
 
-    When a handler returns or the next message is requested, the delivery stays open until `ack` or
-    `nack`. Failures and exiting threads cause a redelivery as usual. So does a failed
-    `ack_and_send`, unless the application soon repeats it or calls `nack`.
+    When a handler returns or the next message is requested, the delivery stays open until `ack`,
+    `nack` or the end of its `with` block. Failures and exiting threads cause a redelivery as usual.
+    So does a failed `ack_and_send`, unless the application soon repeats it or calls `nack`.
     """
+
+    is_manual = True
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
@@ -58,6 +60,7 @@ class ManualAckQueue(DeliveryQueue):
             # An existing entry can only be from a queue that has since been revoked.
             if (replaced := self._open.get(key)) is not None:
                 self._in_progress.discard(replaced)
+                self._pending.pop(replaced.number, None)
             self._open[key] = delivery
         return delivery
 
@@ -67,14 +70,14 @@ class ManualAckQueue(DeliveryQueue):
             return False
         is_acknowledged = False
         for delivery in self._forget_all(message):
-            super().finish(delivery)
+            super().complete(delivery)
             is_acknowledged |= self.counts(delivery) and not delivery.message.is_nacked
         return is_acknowledged
 
     def outputs_stored(self, message: ReceivedMessage) -> None:
         """Acknowledge the unacknowledged deliveries of a message."""
         for delivery in self._forget_all(message):
-            super().finish(delivery)
+            super().complete(delivery)
 
     def outputs_failed(self, message: ReceivedMessage) -> None:
         """Redeliver a message soon, if it has left its handler or loop."""
@@ -91,7 +94,9 @@ class ManualAckQueue(DeliveryQueue):
         dead_letter: bool,
     ) -> bool:
         """Reject an unacknowledged delivery of a message; return whether that counts."""
-        message.nack(delay, reason=reason, dead_letter=dead_letter)
+        message.rejection = Rejection.of(delay, reason, dead_letter)
+        if message.delivery_state is not None:
+            message.delivery_state.rejection = message.rejection
         delivery = next(filter(None, map(self._forget, self._open_keys(message))), None)
         if delivery is None:
             return False
@@ -99,17 +104,23 @@ class ManualAckQueue(DeliveryQueue):
         if delivery.window.released and delivery.ended is None:
             self._offer_now(delivery)  # the new owner has it, so a retry would be a second copy
             return False
-        super().finish(delivery)
+        super().complete(delivery)
         return True
+
+    def complete(self, delivery: Delivery) -> None:
+        """Acknowledge the message of a block, or reject it if its `nack` was called."""
+        self._forget_this(delivery)
+        super().complete(delivery)
 
     # --- implicit outcomes --------------------------------------------------------------------
 
     def finish(self, delivery: Delivery) -> None:
         """Keep the message unacknowledged until `ack`, or reject it if its `nack` was called."""
         key = _key(delivery.message, delivery.ended is not None)
+        if state := delivery.message.delivery_state:
+            state.awaits_ack = True  # first, so that a concurrent `nack` sees it or is seen
         if delivery.rejection is not None:
-            self._forget_this(delivery)
-            super().finish(delivery)
+            self.complete(delivery)
         elif self._open.get(key) is delivery:
             self._awaiting_ack[key] = None
             if key not in self._open:  # another thread has just acknowledged it
@@ -149,7 +160,7 @@ class ManualAckQueue(DeliveryQueue):
         state = self.unsent.state_of(delivery.message)
         has_failed = state is not None and state.awaits_outputs and not state.is_sending
         if is_waiting and has_failed and self._forget(key) is not None:
-            super().finish(delivery)
+            super().complete(delivery)
 
     def _forget_all(self, message: ReceivedMessage) -> list[Delivery]:
         found = map(self._forget, self._open_keys(message))

@@ -108,10 +108,10 @@ class AsyncPushConsumer(AsyncLifetime):
             ordered: Process one message of each queue at a time, across all members. A failed
                 message blocks its queue until it succeeds or is dead-lettered. All members must use
                 the same value. Not available with `BROADCASTING`.
-            manual_ack: Require a call to `ack` or `nack` for each message, from any thread and in
-                any order. After `close`, an unacknowledged message is redelivered, as are all later
-                messages of its queue. At most `config.queue_messages_max` messages per queue can be
-                unacknowledged.
+            manual_ack: Require `with message:`, `ack` or `nack` for each message, in any thread or
+                task and in any order. After `close`, an unacknowledged message is redelivered, as
+                are all later messages of its queue. At most `config.queue_messages_max` messages
+                per queue can be unacknowledged.
             reconsume_max: The retry limit, in place of `config.reconsume_max`.
             hooks: Run around each handler call, and for each message that an iterator or `poll`
                 returns; see `dledger.client.hooks`.
@@ -223,19 +223,27 @@ class AsyncPushConsumer(AsyncLifetime):
             return
         if not self._closed:
             self._closed = True
+            self._deliveries.settlements.begin_close()
+            if (error := sys.exception()) is not None:
+                self._deliveries.exit_error = error
+                if isinstance(error, Exception):
+                    self._acks.on_consumer_error()
             if self._started:
                 self._closing = start_task(self._close(), f"close {self.group}")
         if self._closing is not None:
             await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
+        settlements = self._deliveries.settlements
         self._deliveries.stop()
         try:
             async with asyncio.timeout(self.config.drain_timeout_s):
                 await self._handling.wait_idle()
                 await self._deliveries.wait_acknowledged()
+                await settlements.wait_for_blocks()
         except TimeoutError:
             pass
+        settlements.close()
         left = self._deliveries.unacknowledged
         if left:
             logger.warning(
@@ -243,7 +251,9 @@ class AsyncPushConsumer(AsyncLifetime):
                 self.group,
                 left,
             )
-        is_idle = self._handling.is_idle and not self.handlers_outside and not left
+        is_idle = self._handling.is_idle and not (
+            self.handlers_outside or left or settlements.has_blocks
+        )
         await self._reader.close(is_idle=is_idle)
         self._deliveries.forget_open()
         await self._session.close(unregisters=not self._deliveries.is_crashing)
@@ -251,6 +261,7 @@ class AsyncPushConsumer(AsyncLifetime):
 
     async def _loop_ends(self) -> None:
         self._deliveries.abort_drain()  # no task is left to acknowledge anything
+        self._deliveries.settlements.abort_wait()
         if self._closing is None:
             await self.close()
         else:
@@ -283,7 +294,8 @@ class AsyncPushConsumer(AsyncLifetime):
 
         A message is acknowledged when the same iterator is asked for the next one, or when its task
         calls `commit`. After `break` or `return`, it is also acknowledged when the task requests
-        another message or leaves `async with` without an exception.
+        another message or leaves `async with` without an exception. If the loop has not read
+        it, it is released instead.
 
         In every other case the message is redelivered: first to this consumer after
         `redelivery_min_s`, then like a message whose handler failed. This includes the last message
@@ -438,7 +450,7 @@ class AsyncPushConsumer(AsyncLifetime):
             On return, a majority of replicas has the offsets.
         """
         self._check_started()
-        return self._commit(is_complete=all(map(self._deliveries.counts, self._acks.on_commit())))
+        return self._commit(is_complete=self._acks.on_commit(self._deliveries.counts))
 
     async def _commit(self, *, is_complete: bool) -> bool:
         await self._reader.commit()
@@ -452,7 +464,8 @@ class AsyncPushConsumer(AsyncLifetime):
         A message is acknowledged when the handler returns. If the handler raises or calls the
         message's `nack`, the message is sent back to the broker and redelivered later, while other
         messages continue. Exceptions are logged. A `CancelledError` counts as a failure too, unless
-        `run` was cancelled.
+        `run` was cancelled. If the handler returns a future, `run` waits for it and takes its
+        outcome for the handler's. Each call has its own task and its own context variables.
 
         An exception that ends the program, such as `SystemExit`, propagates, and its message is
         redelivered. If `run` is cancelled, the messages being processed are redelivered, and `run`
@@ -528,8 +541,7 @@ class AsyncPushConsumer(AsyncLifetime):
         await self._handling.run(handler, source, concurrency, self.group)
         if self._closes_after_run:
             await self.close()
-        if self._handling.misuse is not None:
-            raise self._handling.misuse
+        self._deliveries.settlements.check()
 
     # --- assignment ---------------------------------------------------------------------------
 

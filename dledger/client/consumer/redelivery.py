@@ -80,7 +80,7 @@ class BrokerRedelivery:
         self.group = group
         self._reconsume_max = reconsume_max
         self._timeout_s = timeout_s
-        self._dead_letters_only = dead_letters_only
+        self.dead_letters_only = dead_letters_only
         self._tasks = TaskSet()
         self.failure_count = 0  # of the messages passed to `spawn`
 
@@ -99,7 +99,7 @@ class BrokerRedelivery:
         Afterwards, call `taken` if the broker has accepted the message, and `kept` otherwise.
         Unless it `may_stay`, it is returned even by a consumer that retries locally.
         """
-        dead_letters_only = self._dead_letters_only and may_stay
+        dead_letters_only = self.dead_letters_only and may_stay
         self.failure_count += 1
 
         async def work() -> None:

@@ -139,6 +139,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
         access_key: str | None = None,
         secret_key: str | None = None,
         consume_from: ConsumeFrom | str = ConsumeFrom.EARLIEST,
+        manual_ack: bool = False,
         hooks: Sequence[HandleHook] = (),
         config: SimpleConsumerConfig | None = None,
         clock: Clock | None = None,
@@ -151,6 +152,9 @@ class AsyncSimpleConsumer(LeasingConsumer):
             nameserver, tls, access_key, secret_key: The connection settings; see `AsyncProducer`.
             consume_from: The initial offset in a queue that the group has never consumed:
                 `EARLIEST` or `LATEST`.
+            manual_ack: Require `with message:` or `ack` for each message of a handler or loop,
+                in any thread or task. Its lease is renewed until then. At most
+                `config.unacknowledged_max` messages can be waiting.
             hooks: Run around each handler call, and on the messages that an iterator or `receive`
                 returns; see `dledger.client.hooks`. `receive` logs and leaves out a message for
                 which a hook raises, and it is redelivered after `invisible_s`.
@@ -166,6 +170,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
             tls=tls,
             access_key=access_key,
             secret_key=secret_key,
+            manual_ack=manual_ack,
             hooks=hooks,
             config=config,
             clock=clock,

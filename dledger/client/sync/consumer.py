@@ -8,12 +8,20 @@ import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
+from contextvars import copy_context
 from types import FrameType, TracebackType
 from typing import Any, Generic, Never, Protocol, TypeVar
 
 from dledger.client.consumer.auto_ack import MessageIterator, ThreadAcks, Unacked
-from dledger.client.consumer.delivery_source import Delivered, DeliverySource, W, WorkSource
-from dledger.client.consumer.handler_runner import HookRunner, interrupt
+from dledger.client.consumer.delivery_source import (
+    Delivered,
+    DeliverySource,
+    W,
+    WorkSource,
+    interrupt,
+)
+from dledger.client.consumer.handler_results import waited
+from dledger.client.consumer.handler_runner import HookRunner
 from dledger.client.consumer.loop_exit import LoopExit, loop_site
 from dledger.client.handler_validation import FailureLog, check_handler, check_ran
 from dledger.client.hooks import AsyncHookError
@@ -22,6 +30,7 @@ from dledger.client.sync.handler_threads import HandlerThreads
 from dledger.client.sync.primitives import ActivityCounter
 from dledger.errors import ClientClosedError, LocalProtocolError
 from dledger.message import ReceivedMessage
+from dledger.message.read_tracking import watch
 
 Handler = Callable[[ReceivedMessage], object]
 CoroutineHandler = Callable[[ReceivedMessage], Coroutine[Any, Any, object]]
@@ -91,17 +100,25 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
         ctrl_c: KeyboardInterrupt | None = None
         if self._loop.is_running and not self._loop.is_here:
             self.stop()
+            self._deliveries.settlements.begin_close()
             try:
                 if not self._workers.is_drain_aborted:
                     self._handling.wait_idle(self._drain_timeout_s)
             except KeyboardInterrupt as error:  # skip the handlers, but still close
                 ctrl_c = error
+            if ctrl_c is not None or self._workers.is_drain_aborted:
+                self._deliveries.settlements.abort_wait()
         self._disconnect()
         if ctrl_c is not None:
             raise ctrl_c
 
     def _disconnect(self) -> None:
         super().close()
+
+    def interpreter_ends(self) -> None:
+        """Close the consumer at exit without waiting for blocks. Called automatically."""
+        self._deliveries.settlements.abort_wait()
+        super().interpreter_ends()
 
     def __exit__(
         self,
@@ -154,6 +171,7 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
             self.close()
         if error is not None:
             raise error
+        self._deliveries.settlements.check()
 
     def _is_interrupted(self) -> bool:
         """Return whether this thread is already inside a call that delivers messages.
@@ -199,8 +217,9 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
         """Take the next delivery that passes the consumer's hooks."""
         while (delivery := self._take(timeout_s)) is not None:
             if self._hooked is None or self._hooked.before_delivery(delivery):
-                break
-        return delivery
+                return delivery
+        self._deliveries.settlements.check()
+        return None
 
     def _poll(self, timeout_s: float | None) -> ReceivedMessage | None:
         unacked = self._acks.unacked
@@ -210,7 +229,7 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
             self._close_if_requested()
             return None
         unacked.add_polled(delivery)
-        return delivery.message
+        return watch(delivery.message)
 
     def _work(
         self,
@@ -223,9 +242,10 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
             work = handling.begin()
             try:
                 if hooked is None:
-                    result = handler(delivery.message)
+                    result = copy_context().run(handler, delivery.message)
+                    result = result if result is None else waited(result)
                 else:
-                    result = hooked.call(handler, delivery)
+                    result = copy_context().run(hooked.call, handler, delivery)
             except AsyncHookError as error:
                 interrupt(self._deliveries, source, delivery, error)
                 raise
@@ -277,7 +297,7 @@ class BlockingMessages(MessageIterator):
         if delivery is None or self._is_withdrawn:
             self._consumer._close_if_requested()
             raise StopIteration
-        return delivery.message
+        return watch(delivery.message)
 
 
 # A thread with one of these functions on its stack is delivering a consumer's messages.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Coroutine
 from typing import Any, overload
 
@@ -60,6 +61,9 @@ class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
         super().close()
 
     def _disconnect(self) -> None:
+        self._deliveries.exit_error = error = sys.exception()
+        if isinstance(error, Exception):
+            self._acknowledge(Unacked.on_consumer_error)
         self._inner.handlers_outside = len(self._handling)
         super()._disconnect()
 
@@ -99,7 +103,8 @@ class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
 
         A message is acknowledged when the handler returns. If the handler raises or calls the
         message's `nack`, the message is sent back to the broker and redelivered later, while other
-        messages continue. Exceptions are logged.
+        messages continue. Exceptions are logged. If the handler returns a future, `run` waits for
+        it and takes its outcome for the handler's.
 
         An exception that ends the program, such as `SystemExit`, propagates from any handler
         thread, and its message is redelivered. The other handlers then have
@@ -185,7 +190,7 @@ class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
         See `AsyncPushConsumer.commit` for the result, the errors and durability.
         """
         self._loop.check_running()
-        is_complete = all(map(self._deliveries.counts, self._acknowledge(Unacked.on_commit)))
+        is_complete = self._acknowledge(lambda each: each.on_commit(self._deliveries.counts))
         self._loop.run(self._inner.reader.commit())
         return is_complete
 

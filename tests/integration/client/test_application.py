@@ -65,8 +65,7 @@ asyncio.run(main())
 }
 CHECK = """
 with PushConsumer("service", **everything) as consumer:
-    again = consumer.poll(20)
-tell(len(done), again.body.decode())
+    tell(len(done), consumer.poll(20).body.decode())
 """
 
 

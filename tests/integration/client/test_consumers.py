@@ -224,10 +224,8 @@ def test_prefetching_stops_at_the_queue_message_limit() -> None:
                 await until(lambda: pulls.count(RequestCode.PULL_MESSAGE) >= 4)
                 await asyncio.sleep(0.1)  # time for dozens of pulls without the limit
                 assert pulls.count(RequestCode.PULL_MESSAGE) == 4
-                count = 0
-                async for _ in consumer:
-                    count += 1
-                    if count == 3000:
+                async for message in consumer:
+                    if message.queue_offset == 2999:
                         break
             assert offsets(cluster) == {0: 3000}
 

@@ -40,6 +40,35 @@ SEED = int(os.environ.get("SEED", "1"))
 HISTORIES = int(os.environ.get("HISTORIES", "4"))
 
 
+async def plain_loop(consumer, handle):
+    async for message in consumer:
+        await handle(message)
+
+
+async def caught_loop(consumer, handle):
+    with contextlib.suppress(ValueError):
+        await plain_loop(consumer, handle)
+
+
+async def loop_with_blocks(consumer, handle):
+    async for message in consumer:
+        with message:
+            await handle(message)
+
+
+async def polling_loop(consumer, handle):
+    while message := await consumer.poll(3600):
+        await handle(message)
+
+
+FAILING_LOOPS = {
+    "with": plain_loop,
+    "caught": caught_loop,
+    "block": loop_with_blocks,
+    "poll": polling_loop,
+}
+
+
 class Service:
     """A process with a consumer of topic t for each group. It restarts after a crash."""
 
@@ -101,15 +130,13 @@ class Service:
             await consumer.run(handle, concurrency=4)
         elif self.way == "batches":
             await consumer.run_batches(lambda batch: asyncio.gather(*map(handle, batch)))
-        elif self.way == "with":
-            with contextlib.suppress(ValueError):
+        elif self.way != "loop":
+            with contextlib.suppress(ValueError, asyncio.CancelledError):
                 async with consumer:
-                    async for message in consumer:
-                        await handle(message)
+                    await FAILING_LOOPS[self.way](consumer, handle)
             await self.crash()
         else:
-            async for message in consumer:
-                await handle(message)
+            await plain_loop(consumer, handle)
 
 
 def simulated(*queues, replicas=1):
@@ -546,12 +573,46 @@ def test_a_blocking_consumer_gets_past_a_fatal_message(end):
         assert "died 3 times" in letter.properties["DL_RETRY_REASON"]
 
 
-def test_a_loop_that_stops_during_an_outage_dead_letters_nothing():
-    async def handle(*_):
-        raise ValueError("the database is down")
+@pytest.mark.parametrize(
+    ("way", "options", "restarts", "reason"),
+    [
+        ("with", {}, 3, "ValueError: bad"),
+        ("poll", {}, 3, "ValueError: bad"),
+        ("block", {}, 1, "ValueError: bad"),
+        ("with", {"ordered": True}, 5, "died 3 times"),
+        ("with", {"failed_messages": "local"}, 5, "died 3 times"),
+        ("caught", {}, 5, "died 3 times"),
+    ],
+)
+def test_a_message_whose_exception_ends_the_program_becomes_a_dead_letter(
+    way, options, restarts, reason
+):
+    async def handle(_service, name, _message):
+        if name == "bad":
+            raise ValueError(name)
 
-    @simulated("a b")
+    @simulated("a bad b")
     async def _(cluster):
+        service = Service(cluster, handle, way=way, **options)
+        await until(lambda: "b" in service.done and dead_letters(cluster))
+        assert (service.done, service.crashes) == (["a", "b"], restarts)
+        assert dead_letters(cluster) == ["bad"]
+        place = {"nameserver": NAMESERVER_ADDRESS, "clock": cluster.clock}
+
+        async def read_reason():
+            async with AsyncSimpleConsumer("r", subscriptions={"%DLQ%g": "*"}, **place) as reader:
+                [letter] = await reader.receive(wait_s=20)
+            return letter.properties["DL_RETRY_REASON"]
+
+        assert reason in await cluster.process("operator").spawn(read_reason())
+
+
+def test_ctrl_c_in_a_loop_counts_against_no_message():
+    @simulated("a")
+    async def _(cluster):
+        async def handle(*_):
+            raise asyncio.CancelledError  # as `asyncio.run` does on Ctrl-C
+
         service = Service(cluster, handle, way="with")
         await until(lambda: service.crashes == 8)
         assert dead_letters(cluster) == []

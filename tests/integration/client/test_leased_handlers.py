@@ -1,7 +1,6 @@
 """Tests for handlers and iteration on simple and lite consumers, on virtual time."""
 
 import asyncio
-import functools
 import itertools
 from collections import Counter
 
@@ -9,14 +8,10 @@ import pytest
 
 from dledger import (
     AsyncAdmin,
-    AsyncLiteConsumer,
-    AsyncProducer,
     AsyncSimpleConsumer,
-    ConsumeFrom,
     DLedgerError,
     GroupConfig,
     Message,
-    SimpleConsumerConfig,
 )
 from dledger.client.admin.dead_letters import dead_letter
 from dledger.client.consumer import lease_outcomes
@@ -24,116 +19,13 @@ from dledger.client.consumer.ack_and_send import OutputSender
 from dledger.client.consumer.redelivery import BrokerRedelivery
 from dledger.client.leasing import crash_suspects, pop_requests
 from dledger.errors import FlowControlError, LocalProtocolError, RequestTimeoutError
-from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
-from jepsen_tests.sim.application.operator import Operator
+from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS
 from jepsen_tests.sim.application.payloads import body_of, id_of
-from jepsen_tests.sim.application.scenario import Cluster, Scenario, Topic
-from jepsen_tests.sim.scenario import Settings, run_isolated
+from tests.support import leasing
+from tests.support.leasing import LEASE_S, only_lite, only_plain
 from tests.support.waiting import until
 
-LEASE_S = 3.0
-
-
-class Rig:
-    """Topic t and consumer group g. A job's lite topic is the first letter of its name."""
-
-    def __init__(self, cluster, kind):
-        self.cluster, self.kind, self.now = cluster, kind, cluster.loop.time
-        self.place = {"nameserver": NAMESERVER_ADDRESS, "clock": cluster.clock}
-        self.began, self.began_s, self.done = [], [], []
-        self._ids = itertools.count()
-
-    async def send(self, names):
-        async with AsyncProducer("p", **self.place) as producer:
-            for name in names.split():
-                message = Message("t", body_of(name))
-                is_lite = self.kind == "lite"
-                await producer.send(message.with_lite_topic(name[0]) if is_lite else message)
-
-    def consumer(self, hooks=(), **settings):
-        session = self.cluster.session(f"c{next(self._ids)}")
-        config = SimpleConsumerConfig(session=session, lease_s=LEASE_S, **settings)
-        options = {"config": config, "hooks": hooks, **self.place}
-        if self.kind == "lite":
-            return AsyncLiteConsumer("g", "t", lite_topics="*", **options)
-        return AsyncSimpleConsumer("g", subscriptions={"t": "*"}, **options)
-
-    def start(self, work, concurrency=4, **settings):
-        """Run `work(consumer, message)` in a new process. `consumer.crash()` restarts it."""
-        process, consumer = self.cluster.process("consumer-0"), self.consumer(**settings)
-
-        async def crash():
-            process.kill()
-            self.cluster.network.process_died(process)
-            self.cluster.network.after(0.3, lambda: self.start(work, concurrency, **settings))
-            await asyncio.Future()
-
-        async def handle(message):
-            self.began.append(name := id_of(message.body))
-            self.began_s.append(self.now())
-            await work(consumer, message)
-            self.done.append(name)
-
-        async def main():
-            await consumer.start()
-            await consumer.run(handle, concurrency=concurrency)
-
-        consumer.crash = crash
-        process.spawn(main())
-        return consumer
-
-    async def rest(self, wait_s=2 * LEASE_S):
-        """Return the next jobs of the group, with their numbers of earlier deliveries."""
-        async with self.consumer() as consumer:
-            found = await consumer.receive(wait_s=wait_s)
-        return {id_of(each.body): each.reconsume_times for each in found}
-
-    async def replay(self):
-        async with AsyncAdmin(**self.place) as admin:
-            await admin.reset_offsets("g", "t", ConsumeFrom.EARLIEST)
-
-    async def read(self, topic):
-        async with AsyncSimpleConsumer("r", subscriptions={topic: "*"}, **self.place) as reader:
-            return [each async for each in reader.messages(idle_timeout_s=2 * LEASE_S)]
-
-
-@pytest.fixture(params=["plain", "lite"])
-def simulated(request):
-    """Return a decorator that runs a coroutine function with a `Rig` that has some jobs."""
-
-    def run(jobs, test, *, replicas=1, retries=2):
-        topics = Topic(name="t", kind=request.param), Topic(name="out")
-        scenario = Scenario(
-            seed=1,
-            seconds=0,
-            cluster=Cluster(replicas=replicas),
-            topics=topics,
-            groups=(),
-            steps=(),
-        )
-
-        async def prepare_and_test(rig):
-            await rig.cluster.start(["broker-a"])
-            await Operator(rig.cluster, None, {}).set_up()
-            async with AsyncAdmin(**rig.place) as admin:
-                await admin.create_group(GroupConfig(name="g", retry_max=retries))
-            await rig.send(jobs)
-            await test(rig)
-
-        async def main(loop, _result):
-            cluster = SimulatedCluster(loop, scenario, Settings())
-            with cluster.opened():
-                rig = Rig(cluster, request.param)
-                await cluster.process("operator").spawn(prepare_and_test(rig))
-            assert loop.problems == []
-
-        assert run_isolated(1, Settings(), main).violations == []
-
-    return lambda jobs, **options: functools.partial(run, jobs, **options)
-
-
-only_plain = pytest.mark.parametrize("simulated", ["plain"], indirect=True)
-only_lite = pytest.mark.parametrize("simulated", ["lite"], indirect=True)
+simulated = leasing.simulated
 
 
 async def reject(_consumer, message):
@@ -344,8 +236,8 @@ def test_only_a_successful_ack_and_send_completes_a_job(simulated):
 def test_a_loop_acknowledges_after_break_but_not_after_an_exception(simulated):
     async def take_one(rig, error=None):
         async with rig.consumer() as consumer:
-            async for _ in consumer:
-                await long_job()
+            async for job in consumer:
+                await long_job(job.body)
                 if error:
                     raise error
                 break
@@ -477,7 +369,8 @@ def test_receive_acknowledges_the_message_that_a_break_has_left(simulated):
     @simulated("a1 a2")
     async def _(rig):
         async with rig.consumer() as consumer:
-            async for _ in consumer:
+            async for job in consumer:
+                assert id_of(job.body) == "a1"
                 break
             assert [id_of(each.body) for each in await consumer.receive()] == ["a2"]
 
@@ -618,7 +511,8 @@ def test_close_during_a_loop_body_keeps_the_lease_until_the_loop_ends(simulated,
     @simulated("a1 a2")
     async def _(rig):
         await (consumer := rig.consumer()).start()
-        async for _ in consumer.messages():
+        async for job in consumer.messages():
+            assert id_of(job.body) == "a1"
             await asyncio.create_task(consumer.close())
             assert await rig.rest() == {}
             if breaks:
@@ -647,7 +541,7 @@ def test_a_saved_loop_defers_close_only_for_a_while(simulated):
     async def _(rig):
         await (consumer := rig.consumer(drain_timeout_s=1)).start()
         jobs = (job async for job in consumer)
-        await anext(jobs)
+        assert id_of((await anext(jobs)).body) == "a1"
         await consumer.close()
         assert await rig.rest() == {"a1": 1}
         await jobs.aclose()

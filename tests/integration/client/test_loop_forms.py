@@ -133,7 +133,8 @@ def test_an_iterator_that_is_still_alive_does_not_commit_the_failed_message():
 def test_break_commits(wrap):
     with running(3) as cluster:
         with sync_consumer(cluster) as reader:
-            for _ in wrap(reader):
+            for item in wrap(reader):
+                print(item)
                 break
         assert committed(cluster) == {0: 1}
 

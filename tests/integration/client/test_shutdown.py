@@ -102,13 +102,13 @@ async def main():
     consumer = AsyncPushConsumer("loop", consume_from="earliest", **everything)
     await consumer.start()
     for _ in range(4):
-        await consumer.poll(60)
+        assert (await consumer.poll(60)).body
 
 asyncio.run(main())
 consumer = PushConsumer("thread", consume_from="earliest", **everything)
 consumer.start()
 for _ in range(4):
-    consumer.poll(60)
+    assert consumer.poll(60).body
 """,
     )
     assert output == []
@@ -202,7 +202,7 @@ for turn in range(30):
 
     def handle(message):
         global seen
-        seen += 1
+        seen += len(message.body)
         if seen == 20:
             signal.setitimer(signal.ITIMER_REAL, 0.001 + turn * 0.00007)
 

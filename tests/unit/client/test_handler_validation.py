@@ -1,6 +1,5 @@
 """Tests for handler validation and rate-limited logging of handler failures."""
 
-import asyncio
 import functools
 import logging
 
@@ -77,10 +76,8 @@ def test_an_unstarted_coroutine_or_generator_result_is_rejected(made):
 def test_any_other_result_is_accepted():
     begun = generator(None)
     next(begun)
-    loop = asyncio.new_event_loop()
-    for result in (None, 5, "text", [1], begun, iter([1]), loop.create_future()):
+    for result in (None, 5, "text", [1], begun, iter([1])):
         check_ran(result, "the handler")
-    loop.close()
 
 
 def message(offset):

@@ -1,0 +1,75 @@
+"""Waiting for the work that a handler has started and returned, such as a `Future`.
+
+The message's outcome is the outcome of that work. Both functions return its result, or raise its
+exception. They accept a list or tuple of futures too, as a batch handler may return.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import inspect
+import sys
+from contextlib import ExitStack
+from typing import Any
+
+
+def waited(result: Any) -> object:
+    """Block until a handler's result is complete. Return an asyncio task that cannot run."""
+    if _is_collection(result):
+        with ExitStack() as waits:  # waits for all, even if one fails
+            outcomes: list[object] = []
+            for each in result:
+                waits.callback(lambda each: outcomes.append(waited(each)), each)
+        return next(filter(inspect.isawaitable, outcomes), None)
+    while True:
+        is_done = asyncio.isfuture(result) and result.done()
+        if is_done or isinstance(result, concurrent.futures.Future):
+            result = result.result()
+        elif asyncio.isfuture(result) and _runs_elsewhere(loop := result.get_loop()):
+            result = asyncio.run_coroutine_threadsafe(asyncio.wait_for(result, None), loop)
+        elif _is_pool_result(result):
+            result = result.get()
+        else:
+            return result
+
+
+async def awaited(result: Any) -> object:
+    """Wait until a handler's result is complete. A coroutine is awaited once."""
+    if inspect.isawaitable(result) and (result := await result) is None:
+        return None
+    if _is_collection(result):
+        for outcome in await asyncio.gather(*map(awaited, result), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+        return None
+    while True:
+        if isinstance(result, concurrent.futures.Future) or asyncio.isfuture(result):
+            result = await asyncio.wrap_future(result)  # type: ignore[arg-type]
+        elif _is_pool_result(result):
+            result = await asyncio.to_thread(result.get)
+        else:
+            return result
+
+
+def _is_collection(result: object) -> bool:
+    return isinstance(result, list | tuple | set) and any(map(_is_future, result))
+
+
+def _is_future(result: object) -> bool:
+    is_concurrent = isinstance(result, concurrent.futures.Future)
+    return is_concurrent or inspect.isawaitable(result) or _is_pool_result(result)
+
+
+def _is_pool_result(result: object) -> bool:
+    """Return whether `result` comes from `multiprocessing.Pool`, without importing that."""
+    pool = sys.modules.get("multiprocessing.pool")
+    return pool is not None and isinstance(result, pool.AsyncResult)
+
+
+def _runs_elsewhere(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether an event loop is running in another thread."""
+    try:
+        return asyncio.get_running_loop() is not loop and loop.is_running()
+    except RuntimeError:
+        return loop.is_running()

@@ -1,0 +1,71 @@
+"""The leased messages that a handler or loop has passed on to other threads or tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final
+
+from dledger.client.consumer.lease_outcomes import LeasedDelivery, LeaseOutcomes
+
+logger = logging.getLogger(__name__)
+
+OVERDUE_S: Final = 300.0
+_CHECK_S: Final = 1.0
+
+
+class PassedOn:
+    """A bounded set of deliveries that await `ack` or the end of a block. Use on the event loop.
+
+    Their leases are renewed for as long as that takes.
+    """
+
+    def __init__(self, outcomes: LeaseOutcomes, count_max: int) -> None:
+        self._outcomes = outcomes
+        self._count_max = count_max
+        self._due_s: dict[LeasedDelivery, float] = {}  # when to warn about each
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, delivery: LeasedDelivery) -> None:
+        """Count a delivery until it has an outcome."""
+        if self._outcomes.is_open(delivery):
+            loop = asyncio.get_running_loop()
+            self._due_s.setdefault(delivery, loop.time() + OVERDUE_S)
+            self._timer = self._timer or loop.call_later(_CHECK_S, self._check)
+
+    async def wait_for_room(self) -> int:
+        """Wait until the set is not full, and return how many more deliveries it can take."""
+        if self._due_s:
+            await asyncio.sleep(0)  # a worker that is waiting may have just scheduled `add`
+        while self._due_s and self._prune() >= self._count_max:
+            self._outcomes.ended.clear()
+            await self._outcomes.ended.wait()
+        return self._count_max - len(self._due_s)
+
+    def close(self) -> None:
+        """Stop the periodic check."""
+        self._due_s.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _prune(self) -> int:
+        is_open = self._outcomes.is_open
+        self._due_s = {each: due_s for each, due_s in self._due_s.items() if is_open(each)}
+        return len(self._due_s)
+
+    def _check(self) -> None:
+        """Retry the messages whose `ack_and_send` has failed, and report forgotten ones."""
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(_CHECK_S, self._check) if self._prune() else None
+        unclaimed = [each for each in self._due_s if each.state.number in self._outcomes.pending]
+        for delivery in unclaimed:
+            if delivery.state.awaits_outputs and not delivery.state.is_sending:
+                self._outcomes.end(delivery, None)
+        if overdue := [each for each in unclaimed if self._due_s[each] <= loop.time()]:
+            logger.warning(
+                "messages are waiting for `with message:` or ack(): group=%s count=%d oldest_id=%s",
+                self._outcomes.group,
+                len(overdue),
+                overdue[0].lease.message.message_id,
+            )
+            self._due_s.update(dict.fromkeys(unclaimed, loop.time() + OVERDUE_S))
