@@ -270,7 +270,8 @@ CATALOG: Final[Mapping[str, Advice]] = {
     ),
     Kind.PRIORITY: Advice(
         f"{_CONSUMERS}#messages-that-go-first",
-        "add consumers, or send fewer messages with a high priority",
+        "add consumers, send fewer messages with a high priority, or let lower priorities "
+        "through with `dledger consumer priority`",
     ),
     Kind.REDELIVERIES: Advice(
         f"{_CONSUMERS}#messages-that-go-first",

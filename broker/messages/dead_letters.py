@@ -63,12 +63,14 @@ class SendBack(NamedTuple):
         delay_level: The redelivery delay level, or 0 for a dead letter.
         properties: The properties to store.
         reconsume_times: The number of failures, including the current failure.
+        forgoes_retries: Whether it is a dead letter only because its properties allow no retry.
     """
 
     topic: str
     delay_level: int
     properties: dict[str, str]
     reconsume_times: int
+    forgoes_retries: bool = False
 
     @property
     def is_dead(self) -> bool:
@@ -116,8 +118,8 @@ def send_back(
         if cleaned := clean_reason(reason):
             properties[RETRY_REASON] = cleaned
     origin = properties[Property.RETRY_TOPIC], properties[Property.ORIGIN_MESSAGE_ID]
-    is_dead |= any("\x01" in value for value in properties.values())  # it cannot be scheduled
-    if not is_dead and free_property_space(properties, SCHEDULE_BYTES + len(retry_topic)):
+    may_retry = not is_dead and not any("\x01" in value for value in properties.values())
+    if may_retry and free_property_space(properties, SCHEDULE_BYTES + len(retry_topic)):
         level = delay_level or FIRST_RETRY_LEVEL + (message.reconsume_times if is_attempt else 0)
         properties[Property.DELAY] = str(level)
         return SendBack(retry_topic, level, properties, times)
@@ -126,7 +128,7 @@ def send_back(
     dead_letter_topic = system_topics.dead_letter_topic(group.name)
     drop_dead_letter_id(properties, dead_letter_topic)
     make_fit(properties)
-    return SendBack(dead_letter_topic, 0, properties, times)
+    return SendBack(dead_letter_topic, 0, properties, times, forgoes_retries=not is_dead)
 
 
 def is_beyond_retries(

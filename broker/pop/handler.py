@@ -89,6 +89,7 @@ from dledger.message import (
     stored_reconsume_times,
     with_reconsume_times,
 )
+from dledger.model import TopicConfig
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.pop_headers import (
@@ -455,7 +456,7 @@ class PopHandlers(Service):
             for dead in choice.dead:
                 self._dead_letters.dead_letter(criteria.group, topic.name, queue_id, dead)
             if choice.is_full:
-                self._full.add(topic.topic_id)
+                self._record_full(topic, criteria.group, queue_id)
             if choice.is_withheld and holdback is not None:
                 request.withheld = holdback.reason
                 self._withheld.setdefault(topic.topic_id, set()).add(criteria.group)
@@ -673,6 +674,18 @@ class PopHandlers(Service):
         positions = ((at, each.offset) for at, choice in found for each in choice.messages)
         ext |= self._leases.given_back.take(request, positions)
         request.connection.reply(request.command, 0, ext, "FOUND", body)
+
+    def _record_full(self, topic: TopicConfig, group: str, queue_id: int) -> None:
+        """Record that a queue's next acknowledgement must wake the waiting pops."""
+        if topic.topic_id not in self._full:
+            self._full.add(topic.topic_id)
+            logger.warning(
+                "a queue delivers no new messages, because too many are running or wait for a "
+                "retry; fix the failing ones: group=%s topic=%s queue=%d",
+                group,
+                topic.name,
+                queue_id,
+            )
 
     def _respond_to_notification(
         self, request: PopRequest, *, has_message: bool, is_full: bool = False

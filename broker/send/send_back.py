@@ -124,6 +124,14 @@ class SendBackHandlers:
                 f"consumer group {group.name} has no retry queue, or the message's properties are "
                 "too large for a retry or contain the byte 0x01: send the message again instead"
             )
+        if back.forgoes_retries:
+            logger.warning(
+                "a failed message becomes a dead letter without a retry; keep its properties below "
+                "32,000 bytes and free of the byte 0x01: group=%s topic=%s id=%s",
+                group.name,
+                message.topic,
+                message.message_id,
+            )
         queue = GroupQueue(group.name, message.topic, message.queue_id)
         committed = self._context.store.consumer_offset(*queue)
         is_oldest = committed is None or message.queue_offset <= committed

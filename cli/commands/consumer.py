@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
@@ -14,6 +13,7 @@ from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOpti
 from cli.output import confirm, duration, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin
 from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
+from dledger.units import parse_time_ms
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -353,9 +353,8 @@ def parse_target(text: str, *, has_queue: bool) -> ConsumeFrom | int | Offset:
             )
         return Offset(int(number))
     try:
-        moment = datetime.fromisoformat(text)
-        return max(0, int(moment.timestamp() * 1000))
-    except (ValueError, OverflowError, OSError):
+        return max(0, parse_time_ms(text))
+    except ValueError as error:
         raise typer.BadParameter(
-            "must be earliest, latest, a time or an offset", param_hint="--to"
+            f"must be earliest, latest, a time or an offset; a time {error}", param_hint="--to"
         ) from None

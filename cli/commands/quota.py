@@ -1,4 +1,4 @@
-"""`dledger topic quota`, `dledger consumer quota` and `dledger consumer guard`."""
+"""`dledger topic quota` and `dledger consumer quota|guard|priority`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from cli.runner import require_group, run_admin
 from dledger.attributes import (
     ATTRIBUTES,
     GUARD,
+    PRIORITY_FACTOR,
     QUOTA_BYTES,
     QUOTA_MESSAGES,
     REFUSE,
@@ -98,6 +99,28 @@ def group_guard(
         print_json({"group": group, "guard": found})
     else:
         print_line(f"{group}: {found}")
+
+
+def group_priority(
+    group: Group,
+    percent: Annotated[
+        int | None, typer.Argument(min=0, max=100, help=ATTRIBUTES[PRIORITY_FACTOR].help)
+    ] = None,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Set or show how strictly a consumer group follows priorities. Below 100, none starves."""
+
+    async def operation(admin: AsyncAdmin) -> int:
+        if percent is not None:
+            await admin.inspector().change_group(group, {PRIORITY_FACTOR: str(percent)})
+        return int(value_of(await _attributes(admin, group), PRIORITY_FACTOR, 100))
+
+    found = run_admin(nameserver, operation, changes=percent is not None)
+    if json_output:
+        print_json({"group": group, "priority_factor": found})
+    else:
+        print_line(f"{group}: {found}%")
 
 
 # --- private ------------------------------------------------------------------------------------

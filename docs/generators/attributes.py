@@ -19,8 +19,8 @@ Pass the option to `dledger topic create` or `dledger topic update`, or the argu
 the quotas. RocketMQ's `mqadmin updateTopic -a +NAME=VALUE` sets any attribute."""
 GROUPS: Final = """## Consumer groups
 
-Pass them to `Admin.create_group` in `GroupConfig.attributes`, or use `dledger consumer quota` and
-`dledger consumer guard`."""
+Pass them to `Admin.create_group` in `GroupConfig.attributes`, or use `dledger consumer quota`,
+`dledger consumer guard` and `dledger consumer priority`."""
 
 
 def pages() -> dict[str, str]:

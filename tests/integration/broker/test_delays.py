@@ -236,6 +236,18 @@ async def test_send_back_accepts_nearly_full_properties_and_huge_delays(tmp_path
         assert answer.code == 0, "longer than any delay"
 
 
+async def test_a_dead_letter_that_forgoes_its_retries_is_logged(tmp_path, caplog):
+    async with single_broker(tmp_path, ready_topic=PARKING) as (broker, client):
+        await client.heartbeat("c", "g", {"t": "*"})
+        await until(lambda: broker.store.topic("%RETRY%g"), "the retry topic")
+        sent = await client.send("t", b"x", properties={"manifest": "x" * 32_650})
+        assert sent.code == 0, sent.remark
+        (message,) = await pulled(client, "t")
+        assert (await send_back(client, "g", message)).code == 0
+        await wait_for(client, "%DLQ%g", 1)
+        assert "becomes a dead letter without a retry" in caplog.text
+
+
 async def test_send_back_rejects_unknown_groups_and_invalid_offsets(tmp_path):
     async with single_broker(tmp_path, ready_topic=PARKING) as (broker, client):
         await client.send("t", b"x")

@@ -664,7 +664,7 @@ def test_a_waiting_pop_sees_newly_added_queues(tmp_path):
     with_broker(tmp_path, scenario)
 
 
-def test_an_ack_frees_capacity_for_a_waiting_pop(tmp_path, monkeypatch):
+def test_an_ack_frees_capacity_for_a_waiting_pop(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(pop_choice, "RUNS_MAX", 1)
 
     async def scenario(broker, client, popper):
@@ -672,6 +672,7 @@ def test_an_ack_frees_capacity_for_a_waiting_pop(tmp_path, monkeypatch):
         ((_, handle),) = await popper.pop(count=1)
         waiting = asyncio.create_task(popper.pop(poll_ms=20_000))
         await until(lambda: broker._services.pops._full, "the pop waits")
+        assert "a queue delivers no new messages" in caplog.text
         assert await popper.ack(handle) == 0
         assert bodies(await waiting) == ["b"]
 

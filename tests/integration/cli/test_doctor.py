@@ -138,6 +138,9 @@ def test_quotas_and_the_subscription_guard_are_set_independently(cluster: LocalC
     with Admin(nameserver=cluster.nameserver) as admin:
         (config,) = [group for group in admin.groups() if group.name == "guarded"]
     assert len(config.attributes) == 2, "neither has taken away the other"
+    priority = "consumer", "priority", "--group", "guarded"
+    assert run(*priority, *place)["priority_factor"] == 100
+    assert run(*priority, "80", *place)["priority_factor"] == 80
 
 
 @pytest.mark.parametrize(

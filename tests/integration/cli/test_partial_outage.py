@@ -70,6 +70,8 @@ COMMANDS = [
     Command("consumer quota --group g --messages 1000", UNKNOWN),
     Command("consumer guard --group g", FAILED),
     Command("consumer guard --group g warn", UNKNOWN),
+    Command("consumer priority --group g", FAILED),
+    Command("consumer priority --group g 80", UNKNOWN),
     Command("message get {id} --topic t", DONE),
     Command("message query t --key k", FAILED),
     Command("message explain {id} --topic t", FAILED),

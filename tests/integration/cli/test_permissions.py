@@ -51,6 +51,7 @@ ROLE_COMMANDS = {
         "consumer clone --from-group orders-g --to-group orders-h",
         "consumer quota --group orders-g --messages 1000",
         "consumer guard --group orders-g",
+        "consumer priority --group orders-g 80",
         "consumer delete --group orders-g --yes",
         "dlq list",
     ],

@@ -21,7 +21,9 @@ def test_keywords_timestamps_and_offsets_are_parsed(text, target):
     assert parse_target(text, has_queue=True) == target
 
 
-@pytest.mark.parametrize("text", ["", "soon", "-5", "12x", "2026-13-01", "9" * 20])
+@pytest.mark.parametrize(
+    "text", ["", "soon", "-5", "12x", "2026-13-01", "2026-01-31 12.30", "9" * 20]
+)
 def test_invalid_targets_are_rejected(text):
     with pytest.raises(typer.BadParameter):
         parse_target(text, has_queue=True)
