@@ -34,8 +34,10 @@ from broker.topics import topic_handlers
 from broker.topics.consumption import Consumption, implicit_groups
 from broker.topics.task_queues import TaskQueues
 from cli.diagnosis.reasons import Reasons
+from dledger.client.consumer import handler_runner
 from dledger.client.consumer.leased_deliveries import LeasedDeliveries
 from dledger.client.consumer.pulled_inputs import PulledInputs
+from dledger.client.consumer.settlements import Settlements
 from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.leasing.leases import LeaseManager
 from dledger.message import ReceivedMessage
@@ -51,6 +53,7 @@ _visit: Any = sweeper._Pass._visit
 _check_messages: Any = WriteGate.check_messages
 _from_log: Any = TimerBodies._from_log
 _complete: Any = PulledInputs._complete
+_exit: Any = Settlements.exit
 _unverified = patched((Segment, "_check", lambda *_: None))
 
 
@@ -178,6 +181,10 @@ async def _raise_lost_queues(self: PulledInputs, call: Any, sender: Any) -> Any:
         self._is_manual = is_manual
 
 
+async def _drop_result(call: Any) -> None:
+    await call
+
+
 def _lagging_even_if_broadcasting(self: Reasons) -> Iterator[tuple[str, Any]]:
     for name, backlog in self._status.backlogs.found.items():
         yield from ((name, queue) for queue in backlog.queues if queue.lag)
@@ -268,6 +275,21 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "a simple or lite consumer acknowledges a message whose handler has failed",
         "leased-handler failed-handler",
         (LeasedDeliveries, "fail", lambda self, delivery, _error: self.finish(delivery)),
+    ),
+    "unread-job-acknowledged": application_fault(
+        "a loop acknowledges the message that it has not read before its `break`",
+        "early-break",
+        (Settlements, "release_unread", lambda *_: False),
+    ),
+    "returned-task-not-awaited": application_fault(
+        "a message is acknowledged while the task that its handler has returned still runs",
+        "returned-task failed-handler",
+        (handler_runner, "awaited", _drop_result),
+    ),
+    "failed-block-acknowledged": application_fault(
+        "`with message:` acknowledges the message after an exception",
+        "block failed-handler",
+        (Settlements, "exit", lambda self, message, state, _: _exit(self, message, state, None)),
     ),
     "running-job-not-renewed": application_fault(
         "a handler's lease is not renewed",

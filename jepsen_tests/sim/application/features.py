@@ -62,6 +62,7 @@ FAULTS: Final = {
 Draw = Callable[[Draft], None]
 _STORING: Final[tuple[ConsumerKind, ...]] = ("push", "ordered", "pull", "simple", "lite")
 _ALL: Final[tuple[ConsumerKind, ...]] = (*_STORING, "broadcasting")
+_ITERATING: Final = tuple(kind for kind in _ALL if kind != "pull")
 _ORDINARY: Final = tuple(kind for kind in _ALL if kind != "lite")
 
 
@@ -172,6 +173,32 @@ def _leased_handlers(draft: Draft) -> None:
     if not draft.groups_of("simple", "lite"):
         _consumer("simple")(draft)
     draft.change_groups(("simple", "lite"), automatic=("handler", "handler", "loops"))
+
+
+def _returned_tasks(draft: Draft) -> None:
+    draft.change_groups(
+        _ITERATING, automatic=("handler",), manual_ack=(False,), returns_tasks=(True,)
+    )
+
+
+def _early_breaks(draft: Draft) -> None:
+    draft.change_groups(
+        _ITERATING,
+        automatic=("loops",),
+        manual_ack=(False,),
+        returns_tasks=(False,),
+        breaks=(0.1, 0.4),
+    )
+
+
+def _blocks(draft: Draft) -> None:
+    """Add blocks to any way to consume. Most consumers then pass their messages to other tasks."""
+    groups = draft.groups_of(*_ITERATING)
+    for group in (groups[at] for at in draft.some(len(groups))):
+        changed = replace(group, has_blocks=True)
+        if not (group.returns_tasks or group.breaks) and draft.random.random() < 0.7:
+            changed = replace(changed, automatic="loops", manual_ack=True)
+        draft.groups[draft.groups.index(group)] = changed
 
 
 def _start_members(draft: Draft) -> None:
@@ -435,6 +462,11 @@ FEATURES: Final = (
         "leased-handler", _leased_handlers, evidence.delivered(lambda group, _: group.automatic)
     ),
     Feature("manual-ack", _manual_ack, evidence.delivered(lambda group, _: group.manual_ack)),
+    Feature(
+        "returned-task", _returned_tasks, evidence.delivered(lambda group, _: group.returns_tasks)
+    ),
+    Feature("early-break", _early_breaks, evidence.delivered(lambda group, _: group.breaks)),
+    Feature("block", _blocks, evidence.delivered(lambda group, _: group.has_blocks), 1.5),
     Feature(
         "filter",
         lambda draft: draft.change_groups(_ORDINARY, tag=("red",)),

@@ -14,7 +14,7 @@ from dledger.client.consumer.lite_consumer import AsyncLiteConsumer
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.consumer.push_consumer import AsyncPushConsumer
 from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
-from dledger.errors import DLedgerError, OffsetOutOfRangeError
+from dledger.errors import DLedgerError, LocalProtocolError, OffsetOutOfRangeError
 from dledger.message import Message, Property, ReceivedMessage
 from dledger.model import MessageQueue
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, OFFSET_FILES, SimulatedCluster
@@ -34,6 +34,7 @@ _CLOSE_S: Final = 10.0
 _CONCURRENCY: Final = 4
 _INVALID: Final = 0.1  # of the first calls of ack-and-send
 _CANCELLED: Final = 0.1
+_DEPLOYS: Final = 0.2  # of the breaks, after which the member closes and starts again
 _FAILURES_MAX: Final = 2  # per message, so that a replayed dead letter can succeed
 
 _Leasing = AsyncSimpleConsumer | AsyncLiteConsumer
@@ -53,6 +54,7 @@ class Member:
         self._number = number
         self._name = f"{group.name}/{number}"
         self._topics = group.members[number]
+        self._random = Random(f"member/{cluster.scenario.seed}/{self._name}")
         self._starts = 0
         self._started_s = 0.0
         self._process: Process | None = None
@@ -102,7 +104,7 @@ class Member:
     @property
     def _has_handler(self) -> bool:
         is_pushed = isinstance(self._consumer, AsyncPushConsumer) and not self._group.manual_ack
-        return is_pushed or self._group.automatic == "handler"
+        return self._group.automatic == "handler" or (is_pushed and not self._group.automatic)
 
     async def _close(self, task: asyncio.Task[None]) -> None:
         if not self._has_handler:
@@ -130,9 +132,10 @@ class Member:
             for topic in self._topics:
                 self._journal.starts[self._group.name, topic].append(self._journal.now())
             if self._group.manual_ack:
-                await self._poll(consumer)
+                await (self._dispatch if self._group.automatic else self._poll)(consumer)
             elif self._has_handler:
-                await consumer.run(partial(self._process_one, consumer), concurrency=_CONCURRENCY)
+                handler = self._start_task if self._group.returns_tasks else self._process_one
+                await consumer.run(partial(handler, consumer), concurrency=_CONCURRENCY)
             elif self._group.automatic:
                 await asyncio.gather(*(self._iterate(consumer) for _ in range(_CONCURRENCY)))
             elif isinstance(consumer, AsyncPullConsumer):
@@ -141,6 +144,8 @@ class Member:
                 await self._receive(consumer)
         except DLedgerError as error:
             self._cluster.trace.note(self._name, f"failed: {type(error).__name__}: {error}")
+            if isinstance(error, LocalProtocolError):  # every member uses the client correctly
+                self._cluster.loop.problems.append(f"{self._name} was stopped: {error}")
             await self._crash()
 
     async def _crash(self) -> None:
@@ -166,13 +171,16 @@ class Member:
                 group.name,
                 self._topics[0],
                 lite_topics=KEYS if group.by_name else "*",
+                manual_ack=group.manual_ack,
                 config=leasing,
                 **shared,
             )
         shared["subscriptions"] = dict.fromkeys(self._topics, group.tag)
         shared["consume_from"] = group.consume_from
         if group.kind == "simple":
-            return AsyncSimpleConsumer(group.name, config=leasing, **shared)
+            return AsyncSimpleConsumer(
+                group.name, manual_ack=group.manual_ack, config=leasing, **shared
+            )
         is_broadcasting = group.kind == "broadcasting"
         config = PushConsumerConfig(
             session=session,
@@ -195,18 +203,47 @@ class Member:
     # --- The ways to consume ------------------------------------------------------------------
 
     async def _process_one(self, consumer: Any, message: ReceivedMessage) -> None:
-        delivery = self._record(message)
+        await self._process_recorded(consumer, message, self._record(message))
+
+    async def _process_recorded(
+        self, consumer: Any, message: ReceivedMessage, delivery: Delivery
+    ) -> None:
         try:
-            await self._handle(consumer, message, delivery)
+            with message if self._group.has_blocks else contextlib.nullcontext():
+                await self._handle(consumer, message, delivery)
         finally:
             delivery.end_s = self._journal.tick()
 
-    async def _iterate(self, consumer: _Leasing) -> None:
-        async for message in consumer:
-            try:
-                await self._process_one(consumer, message)
-            except (HandlerError, DLedgerError):
-                message.nack()
+    async def _start_task(self, consumer: Any, message: ReceivedMessage) -> asyncio.Task[None]:
+        return asyncio.create_task(self._process_one(consumer, message))
+
+    async def _iterate(self, consumer: Any) -> None:
+        while True:
+            async for message in consumer:
+                if self._random.random() < self._group.breaks:
+                    break
+                try:
+                    await self._process_one(consumer, message)
+                except (HandlerError, DLedgerError):
+                    if not self._group.has_blocks:
+                        message.nack()
+            else:
+                return
+            self._cluster.trace.note(self._name, "left a loop before reading its message")
+            if self._random.random() < _DEPLOYS and self._journal.drain_s == math.inf:
+                self._cluster.process("operator").spawn(self._end(is_killed=False))
+                return
+
+    async def _dispatch(self, consumer: Any) -> None:
+        async with asyncio.TaskGroup() as workers:
+            async for message in consumer:
+                workers.create_task(self._work_in_block(consumer, message, self._record(message)))
+
+    async def _work_in_block(
+        self, consumer: Any, message: ReceivedMessage, delivery: Delivery
+    ) -> None:
+        with contextlib.suppress(HandlerError, DLedgerError):
+            await self._process_recorded(consumer, message, delivery)
 
     async def _poll(self, consumer: AsyncPushConsumer) -> None:
         async def work(message: ReceivedMessage, delivery: Delivery) -> None:
@@ -218,10 +255,11 @@ class Member:
                 consumer.ack(message)  # refused after a failed ack-and-send
             delivery.end_s = self._journal.tick()
 
+        worker = partial(self._work_in_block, consumer) if self._group.has_blocks else work
         async with asyncio.TaskGroup() as workers:
             while True:
                 if (message := await consumer.poll(5.0)) is not None:
-                    workers.create_task(work(message, self._record(message)))
+                    workers.create_task(worker(message, self._record(message)))
 
     async def _pull(self, consumer: AsyncPullConsumer) -> None:
         while True:
@@ -252,8 +290,11 @@ class Member:
         slots = asyncio.Semaphore(_CONCURRENCY)
 
         async def work(message: ReceivedMessage, delivery: Delivery) -> None:
-            with contextlib.suppress(DLedgerError):
-                await self._handle_leased(consumer, message, delivery)
+            if self._group.has_blocks:
+                await self._work_in_block(consumer, message, delivery)
+            else:
+                with contextlib.suppress(DLedgerError):
+                    await self._handle_leased(consumer, message, delivery)
             delivery.end_s = self._journal.tick()
             slots.release()
 

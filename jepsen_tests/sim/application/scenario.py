@@ -82,8 +82,12 @@ class Group:
         members: The topics to which each member subscribes.
         tag: The filter of all subscriptions.
         by_name: Lite consumers subscribe to each lite topic, not with a wildcard.
-        manual_ack: Push consumers poll, and workers acknowledge in any order.
-        automatic: Simple and lite consumers use a handler or loops, which renew their leases.
+        manual_ack: Consumers pass their messages to workers, which acknowledge in any order.
+        automatic: Consumers use a handler or loops, which renew leases. Otherwise simple and lite
+            consumers call `receive`, and push consumers use a handler, or `poll` with `manual_ack`.
+        has_blocks: Messages are processed in `with message:`.
+        returns_tasks: The handler starts a task for each message, and returns it.
+        breaks: The share of the messages at which a loop ends without reading the message.
         output: The topic to which the handler passes each message with ack-and-send.
         fails, hangs, crashes: The share of the messages for which the handler does that at first.
         fatal_max: The most messages that kill a member at every delivery.
@@ -97,6 +101,9 @@ class Group:
     by_name: bool = False
     manual_ack: bool = False
     automatic: Literal["", "handler", "loops"] = ""
+    has_blocks: bool = False
+    returns_tasks: bool = False
+    breaks: float = 0.0
     output: str = ""
     retry_max: int = 16
     lease_s: float = 2.0
