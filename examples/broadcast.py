@@ -34,7 +34,8 @@ def main() -> None:
             with listener(directory) as consumer:
                 heard = set()
                 for message in consumer.messages(idle_timeout_s=30):
-                    heard.add(message.body.decode())
+                    with message:
+                        heard.add(message.body.decode())
                     if len(heard) == 2:
                         break
             print(name, *sorted(heard))

@@ -25,7 +25,8 @@ async def listen(name: str, directory: str) -> str:
         config=PushConsumerConfig(offset_directory=directory),
     ) as consumer:
         async for message in consumer.messages(idle_timeout_s=30):
-            heard.add(message.body.decode())
+            with message:
+                heard.add(message.body.decode())
             if len(heard) == 2:
                 break
     return " ".join([name, *sorted(heard)])

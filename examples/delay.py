@@ -24,8 +24,9 @@ def main() -> None:
         consume_from=ConsumeFrom.EARLIEST,
     ) as consumer:
         for message in consumer.messages(idle_timeout_s=30):
-            assert time.time() >= began + 1, "early"
-            print(message.body.decode())
+            with message:
+                assert time.time() >= began + 1, "early"
+                print(message.body.decode())
             if message.body.startswith(b"half"):
                 break
 

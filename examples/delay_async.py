@@ -24,7 +24,8 @@ async def main() -> None:
         consume_from=ConsumeFrom.EARLIEST,
     ) as consumer:
         async for message in consumer.messages(idle_timeout_s=30):
-            print(message.body.decode())
+            with message:
+                print(message.body.decode())
             if message.body.startswith(b"half"):
                 break
 

@@ -1,6 +1,6 @@
 """Send messages and consume them in a consumer group. Needs DLEDGER_NAMESERVER=host:port."""
 
-from dledger import ConsumeFrom, Message, Producer, PushConsumer
+from dledger import ConsumeFrom, Message, Producer, PushConsumer, ReceivedMessage
 
 TOPIC = "example-hello"
 
@@ -11,16 +11,20 @@ def main() -> None:
             result = producer.send(Message(TOPIC, b"hello %d" % number, keys=[str(number)]))
             assert result.queue.topic == TOPIC  # committed: on disk on a majority of replicas
 
-    with PushConsumer(
+    bodies = []
+    consumer = PushConsumer(
         "example-hello-readers",
         subscriptions={TOPIC: "*"},
         consume_from=ConsumeFrom.EARLIEST,
-    ) as consumer:
-        bodies = []
-        for message in consumer:  # acknowledged at the next iteration or when the loop ends
-            bodies.append(message.body.decode())
-            if len(bodies) == 5:
-                break
+    )
+
+    def handle(message: ReceivedMessage) -> None:
+        bodies.append(message.body.decode())  # an exception would cause a redelivery
+        if len(bodies) == 5:
+            consumer.stop()
+
+    with consumer:
+        consumer.run(handle)
     print(*sorted(bodies), sep="\n")
 
 

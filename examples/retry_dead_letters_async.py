@@ -14,12 +14,13 @@ async def consume(count: int, *, repaired: bool) -> list[str]:
         GROUP, subscriptions={TOPIC: "*"}, consume_from=ConsumeFrom.EARLIEST
     ) as consumer:
         async for message in consumer:
-            if message.body == b"fails once" and not message.reconsume_times:
-                message.nack(delay=1, reason="not yet")
-            elif message.body == b"broken" and not repaired:
-                message.nack(dead_letter=True, reason="no address")
-            else:
-                done.append(message.body.decode())
+            with message:
+                if message.body == b"fails once" and not message.reconsume_times:
+                    message.nack(delay=1, reason="not yet")
+                elif message.body == b"broken" and not repaired:
+                    message.nack(dead_letter=True, reason="no address")
+                else:
+                    done.append(message.body.decode())
             if len(done) == count:
                 break
     return sorted(done)

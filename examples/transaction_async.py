@@ -42,7 +42,8 @@ async def main() -> None:
         consume_from=ConsumeFrom.EARLIEST,
     ) as consumer:
         async for message in consumer.messages(idle_timeout_s=3):
-            seen.append(message.body.decode())
+            with message:
+                seen.append(message.body.decode())
     print("consumed:", *sorted(seen))
 
 
