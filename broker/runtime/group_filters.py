@@ -212,6 +212,11 @@ class GroupFilters(Service):
                 )
         return ""
 
+    def room(self, group: str) -> int:
+        """Return for how many more topics that do not exist a group may get a filter."""
+        used = len(filter_table.topics_of(self._store.rows, group))
+        return TOPICS_PER_GROUP_MAX - used - len(self._proposed)
+
     def announced(self, group: str, member: Member, *, is_changed: bool = True) -> None:
         """Record the filters of a member's heartbeat. The next heartbeat repeats what fails.
 
@@ -226,10 +231,8 @@ class GroupFilters(Service):
             if own in stored or is_outdated or not _is_binding(member, own) or topic == retries:
                 continue
             if not stored and self._store.topic(topic) is None:
-                if room is None:
-                    used = len(filter_table.topics_of(self._store.rows, group))
-                    room = TOPICS_PER_GROUP_MAX - used - len(self._proposed)
-                if not is_storable(topic) or (room := room - 1) < 0:
+                room = (self.room(group) if room is None else room) - 1
+                if room < 0 or not is_storable(topic):
                     continue
             try:
                 if not self.guard_refusal(client_id, group, topic, own, is_pull=False):

@@ -7,6 +7,7 @@ from broker.context import BrokerContext
 from broker.filters.group_filter import FILTERS_MAX, Filter, describe, normal_filter, widest
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.feature_levels import Level, LevelTooLowError
+from broker.runtime.client_registry import TOPICS_PER_GROUP_MAX
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
 from dledger.message import validate_group, validate_topic
@@ -36,7 +37,7 @@ class FilterHandlers:
         requires=[on_group(UPDATE, "group"), on_topic(USE)],
     )
     async def set(self, connection: Connection, command: Command) -> None:
-        """Replace a group's filter, unless the topic is missing in this broker group. Idempotent.
+        """Replace a group's filter, if the group or the topic exists. Idempotent.
 
         Durability: committed on a majority and applied here before the response.
         """
@@ -54,12 +55,16 @@ class FilterHandlers:
                 f"members of consumer group {group} read {topic} with the filter "
                 f"{describe(online)}, which they would add again: stop those consumers first"
             )
-        if context.store.topic(topic) is not None or context.filters.stored(group, topic):
-            # Members with a covered filter stay known, or they would replace the new one.
-            known = [each for each in context.filters.of(group, topic) if _covers(new, each)]
-            await context.filters.replace(group, topic, [*dict.fromkeys(new + known)][:FILTERS_MAX])
-            context.audit(command, f"set the filter of group {group} for {topic}: {describe(new)}")
-            await context.raft.apply_barrier()
+        if context.store.topic(topic) is None and context.filters.room(group) <= 0:
+            raise InvalidParameterError(
+                f"topic {topic} does not exist, and consumer group {group} has filters for "
+                f"{TOPICS_PER_GROUP_MAX} topics: create the topic first"
+            )
+        # Members with a covered filter stay known, or they would replace the new one.
+        known = [each for each in context.filters.of(group, topic) if _covers(new, each)]
+        await context.filters.replace(group, topic, [*dict.fromkeys(new + known)][:FILTERS_MAX])
+        context.audit(command, f"set the filter of group {group} for {topic}: {describe(new)}")
+        await context.raft.apply_barrier()
         connection.reply(command)
 
 

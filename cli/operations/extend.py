@@ -184,8 +184,10 @@ async def copy_topics(
     configs: Sequence[TopicConfig],
     report: Report,
 ) -> list[str]:
-    """Create topics with their request modes and bindings; return the new ones' sorted names."""
+    """Create topics with their filters, request modes and bindings; return the new ones' names."""
     topology, migration = admin.topology(), admin.migration()
+    # First, because consumers may read as soon as a topic exists.
+    await _copy_filters(admin, sources, target, {config.name for config in configs}, report)
     created: list[str] = []
     for start in range(0, len(configs), _TOPICS_PER_REPORT):
         if start:
@@ -202,25 +204,25 @@ async def copy_topics(
                 if there.has_topic(mode.topic) and (mode.group, mode.topic) not in known:
                     await migration.set_request_mode(target, mode)
                     known.add((mode.group, mode.topic))
-    await _copy_filters(admin, sources, target, report)
     await _copy_bindings(admin, sources, target, report)
     return sorted(created)
 
 
 async def _copy_filters(
-    admin: AsyncAdmin, sources: Sequence[str], target: str, report: Report
+    admin: AsyncAdmin, sources: Sequence[str], target: str, topics: set[str], report: Report
 ) -> None:
-    """Add to the target's filters, where the online members alone would leave narrower ones."""
+    """Add to the target's filters, which would otherwise be only those of the online members."""
     migration = admin.migration()
     tolerated = ResponseCode.NO_PERMISSION, ResponseCode.INVALID_PARAMETER
     with _optional("the filters of consumer groups were not copied", report, *tolerated):
+        there = (await migration.metadata(target)).filters
         for source in sources:
-            there = await migration.metadata(target)
             for topic, groups in (await migration.metadata(source)).filters.items():
-                for group, filters in groups.items() if there.has_topic(topic) else ():
-                    known = there.filters.get(topic, {}).get(group, [])
+                for group, filters in groups.items() if topic in topics else ():
+                    known = there.setdefault(topic, {}).setdefault(group, [])
                     if missing := [each for each in filters if each not in known]:
-                        await migration.set_filters(target, group, topic, known + missing)
+                        known += missing
+                        await migration.set_filters(target, group, topic, known)
 
 
 def consumers_of(broker_groups: Iterable[Metadata]) -> dict[str, list[str]]:
