@@ -10,7 +10,9 @@ Inbox tables store these digests. A change to them makes every recorded message 
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import logging
 import re
 from typing import Final
 
@@ -18,6 +20,8 @@ from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.errors import InvalidParameterError
 from dledger.message import Property, ReceivedMessage, inflate
 from dledger.message.records import before_hooks
+
+logger = logging.getLogger(__name__)
 
 ID_LENGTH: Final = 32
 # Instrumentation rewrites these each time that it sees a message being sent. They are the fields of
@@ -29,8 +33,8 @@ _TRACE_PROPERTY: Final = re.compile(
 )
 
 
-def row_id(message: ReceivedMessage, scope: str, key: str | None) -> str:
-    """Return the id that all copies of a message share within a scope.
+def row_id(message: ReceivedMessage, scope: str | None, key: str | None) -> str:
+    """Return the id that all copies of a message share within a scope, by default its group.
 
     It is lowercase hexadecimal, so no collation can make two ids equal.
 
@@ -41,16 +45,33 @@ def row_id(message: ReceivedMessage, scope: str, key: str | None) -> str:
         raise InvalidParameterError(
             f"cannot record a {type(message).__name__}: pass one ReceivedMessage"
         )
+    group = message.delivery_state.group if message.delivery_state else ""
+    if scope is None and group:
+        scope = group
     if not (isinstance(scope, str) and scope):
         raise InvalidParameterError(
             f"invalid scope {scope!r:.40}: pass the name of the consumer group or the handler"
         )
+    if group and group not in (groups := _groups_with(scope, message.topic)):
+        if groups:
+            logger.warning(
+                "two consumer groups share an inbox scope, so each skips the messages that the "
+                "other has recorded; omit `scope`, or pass one for each: scope=%r groups=%s,%s",
+                *(scope, groups[0], group),
+            )
+        groups.append(group)
     message = before_hooks(message)
     if key is None:
         return _digest(scope, _original_topic(message), "message", *_content(message))
     if not (isinstance(key, str) and key):
         raise InvalidParameterError(f"invalid key {key!r:.40}: pass a string that is not empty")
     return _digest(scope, _original_topic(message), "key", key)
+
+
+@functools.lru_cache(maxsize=1024)
+def _groups_with(scope: str, topic: str) -> list[str]:
+    """Return the list of this process's consumer groups that use a scope for a topic."""
+    return []
 
 
 def _original_topic(message: ReceivedMessage) -> str:

@@ -3,7 +3,7 @@
 inbox = Inbox(Base.metadata)
 
 with Session.begin() as session:
-    if inbox.record(session, message, scope="ledger"):
+    if inbox.record(session, message):
         session.add(Posting(...))
 """
 
@@ -18,6 +18,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.orm import Session, scoped_session
 
 from dledger.errors import InvalidParameterError
+from dledger.inbox.commit_guard import CommitGuard
 from dledger.inbox.identity import ID_LENGTH, row_id
 from dledger.inbox.table import (
     CLEAN_UP_ROWS,
@@ -29,9 +30,12 @@ from dledger.inbox.table import (
 )
 from dledger.inbox.watch import Watch
 from dledger.message import ReceivedMessage
+from dledger.prepared_statements import unprepared
 
 if TYPE_CHECKING:  # these need greenlet
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
+
+_guards: WeakKeyDictionary[sa.Connection, CommitGuard] = WeakKeyDictionary()
 
 
 class Inbox:
@@ -51,14 +55,13 @@ class Inbox:
             mysql_engine="InnoDB",  # the server's default engine may lack transactions
             mariadb_engine="InnoDB",
         )
-        self._guards: WeakKeyDictionary[sa.Connection, _CommitGuard] = WeakKeyDictionary()
 
     def record(
         self,
         transaction: sa.Connection | Session | scoped_session[Any],
         message: ReceivedMessage,
         *,
-        scope: str,
+        scope: str | None = None,
         key: str | None = None,
     ) -> bool:
         """Record a message in the handler's transaction, and return whether it is new.
@@ -69,12 +72,13 @@ class Inbox:
         Roll the record back if you give the message back: with `nack`, `suspend`, `reject`, or
         `change_invisible_duration` without `extend`. Otherwise the commit raises
         `InvalidParameterError` and rolls back everything, since the retry would be skipped. So it
-        does after a failed `ack_and_send`.
+        does after a failed `ack_and_send`, and after a caught error that has ended the transaction.
+        After a rollback without an exception, consumers do not acknowledge the message.
 
         Args:
             transaction: The connection or session that makes the handler's changes.
             message: The received message.
-            scope: The name of the consumer group or the handler. Each scope sees a message once.
+            scope: Each scope sees a message once. The default is the message's consumer group.
             key: Identifies the message within its topic, instead of its unique key and content.
 
         Raises:
@@ -89,20 +93,23 @@ class Inbox:
             connection.begin()  # as the insert would; a listener may turn autocommit off then
         if _commits_each_statement(connection):
             raise no_transaction_error("use a connection that is not in autocommit mode")
-        guard = self._guards.get(connection)
+        guard = _guards.get(connection)
         if _savepoint_may_commit(connection) and not (guard and guard.recorded):
             raise InvalidParameterError(
                 "cannot record a message in a savepoint, because sqlite3 may commit it when the "
                 "savepoint ends: record it before the savepoint, or connect with "
                 "isolation_level=None and send BEGIN from a listener for the event 'begin'"
             )
-        if not is_new(
-            connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount
-        ):
+        with unprepared(connection.connection.driver_connection):
+            count = connection.execute(insert.execution_options(preserve_rowcount=True)).rowcount
+        watch = Watch(message, identity)
+        if not is_new(count):
             return False
         if guard is None:
-            guard = self._guards[connection] = _CommitGuard(self.table, connection)
-        guard.recorded[identity] = Watch(message)
+            guard = _guards[connection] = CommitGuard(connection)
+        guard.add(connection, self.table, identity, watch)
+        if not isinstance(transaction, sa.Connection):
+            guard.follow(transaction() if isinstance(transaction, scoped_session) else transaction)
         return True
 
     async def record_async(
@@ -110,7 +117,7 @@ class Inbox:
         transaction: AsyncConnection | AsyncSession,
         message: ReceivedMessage,
         *,
-        scope: str,
+        scope: str | None = None,
         key: str | None = None,
     ) -> bool:
         """Do the same as `record`, with SQLAlchemy's asyncio classes."""
@@ -168,42 +175,12 @@ class Inbox:
         # `+ 0` keeps InnoDB off the index of ages, where it would wait for open transactions.
         delete = table.delete().where(table.c.id == sa.bindparam("old"), at_s + 0 < before_s)
         count = 0
-        while ids := connection.scalars(oldest.limit(CLEAN_UP_ROWS)).all():
-            connection.execute(delete, [{"old": each} for each in ids])
-            connection.commit()
-            count += len(ids)
+        with unprepared(connection.connection.driver_connection):
+            while ids := connection.scalars(oldest.limit(CLEAN_UP_ROWS)).all():
+                connection.execute(delete, [{"old": each} for each in ids])
+                connection.commit()
+                count += len(ids)
         return count
-
-
-class _CommitGuard:
-    """A listener that keeps a connection from committing the record of a message given back.
-
-    Attributes:
-        recorded: The messages that the current transaction has recorded, by row id.
-    """
-
-    def __init__(self, table: sa.Table, connection: sa.Connection) -> None:
-        self._table = table
-        self.recorded: dict[str, Watch] = {}
-        for name in ("commit", "prepare_twophase", "commit_twophase"):
-            sa.event.listen(connection, name, self._check)
-        for name in ("rollback", "rollback_twophase"):
-            sa.event.listen(connection, name, self._forget)
-
-    def _forget(self, *_: object) -> None:
-        self.recorded = {}
-
-    def _check(self, connection: sa.Connection, *_: object) -> None:
-        recorded, self.recorded = self.recorded, {}
-        for identity, watch in recorded.items():
-            if (refusal := watch.refusal()) and self._has_row(connection, identity):
-                connection.connection.rollback()  # SQLAlchemy takes a failed commit for one
-                raise refusal
-
-    def _has_row(self, connection: sa.Connection, identity: str) -> bool:
-        """Return False if a savepoint has undone the record."""
-        row = self._table.select().where(self._table.c.id == identity)
-        return connection.execute(row).first() is not None
 
 
 def _savepoint_may_commit(connection: sa.Connection) -> bool:

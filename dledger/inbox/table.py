@@ -6,12 +6,16 @@ clock, so a wrong clock in a consumer cannot make rows expire early.
 An insert of a known id must not fail, since that would abort the caller's transaction. PostgreSQL
 and SQLite have `ON CONFLICT DO NOTHING`. MySQL's `INSERT IGNORE` also hides other errors, so there
 the insert adds a second to the existing row instead, which MySQL reports as two affected rows.
+
+A handler may catch an error that has ended its whole transaction. PostgreSQL then refuses every
+statement, but answers COMMIT with a silent rollback. MySQL and SQLite begin a new transaction, in
+which only the loss of a savepoint shows what happened: another consumer may have added the row.
 """
 
 from __future__ import annotations
 
 import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 from dledger.errors import InvalidParameterError
 
@@ -37,6 +41,30 @@ def now_sql(dialect: str) -> str:
             f"the inbox does not support {dialect}: use PostgreSQL, MariaDB, MySQL or SQLite"
         )
     return _NOW_S[dialect]
+
+
+class Probe(NamedTuple):
+    """A statement that follows the record, and one that fails if the transaction has ended."""
+
+    begin: str | None
+    check: str
+
+
+def probe(dialect: str, number: int = 0) -> Probe:
+    """Return the probe for a database. Nested probes need different numbers."""
+    if dialect == "postgresql":
+        return Probe(None, "SELECT 1")
+    savepoint = f"SAVEPOINT {TABLE_NAME}_{number:d}"
+    return Probe(savepoint, f"RELEASE {savepoint}")
+
+
+def rolled_back_error() -> InvalidParameterError:
+    """Return the error for a transaction that can no longer commit its record."""
+    return InvalidParameterError(
+        "the transaction with an inbox record has failed or ended, so the message must be "
+        "delivered again: let database errors leave the block, and neither commit nor roll back "
+        "inside it"
+    )
 
 
 def is_new(affected_rows: int) -> bool:

@@ -1,21 +1,29 @@
-"""The check that a recorded message was not given back before its transaction ends. No I/O.
+"""The agreement between the record of a message and its acknowledgement. No I/O.
 
-Such a message comes again to be processed. If its record were committed, it would be skipped.
+A message that was given back comes again to be processed. If its record were committed, it would
+be skipped. And a message whose record was rolled back unnoticed would be lost if it were
+acknowledged.
 """
 
 from __future__ import annotations
+
+import logging
 
 from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.errors import InvalidParameterError
 from dledger.message import ReceivedMessage
 from dledger.message.delivery_state import DeliveryState, OutputState
 
+logger = logging.getLogger(__name__)
+
 
 class Watch:
-    """What keeps the record of a message from being committed."""
+    """The watch over one record of a message, from its insert to the end of its transaction."""
 
-    def __init__(self, message: ReceivedMessage) -> None:
-        self._message = message
+    def __init__(self, message: ReceivedMessage, identity: str) -> None:
+        self._message, self._identity = message, identity
+        if (state := message.delivery_state) and state.undone_records and not self.is_given_back:
+            state.undone_records -= {identity}  # the handler repeats its transaction
         self._earlier = self._unsent()  # these failures may be made up for by the outbox
 
     def _unsent(self) -> list[OutputState | None]:
@@ -52,3 +60,14 @@ class Watch:
             f"cannot commit the inbox record of message {message.message_id} after {cause}, "
             f"because its retry would be skipped: {remedy}"
         )
+
+    def note_rollback(self) -> None:
+        """Keep the message from being acknowledged, after a rollback without an exception."""
+        state = self._state
+        if self._identity not in state.undone_records and not self.is_given_back:
+            logger.warning(
+                "the transaction with an inbox record was rolled back, so the message is not "
+                "acknowledged; commit it, and catch database errors only around a savepoint: id=%s",
+                self._message.message_id,
+            )
+        state.undone_records |= {self._identity}

@@ -22,7 +22,7 @@ _SET_ONCE: Final = (
     "rejection",
     "give_backs",
     "is_dead_letter",
-    "is_rolled_back",
+    "undone_records",
     "is_uncounted",
     "receipt_change",
 )
@@ -84,6 +84,9 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True):
         return cls(delay_ms=delay_ms, reason=str(reason or ""), dead_letter=dead_letter)
 
 
+UNDONE: Final = Rejection(reason="the transaction with its inbox record was rolled back")
+
+
 class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     """The state that all copies of a delivered message share within a process, even pickled ones.
 
@@ -95,7 +98,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         outputs: The state of `ack_and_send`, or None if it was not called.
         give_backs: The number of calls that ended a lease to get another delivery or a dead letter.
         is_dead_letter: `reject` has succeeded.
-        is_rolled_back: An inbox has undone the handler's work without raising an error.
+        undone_records: The inbox records that were rolled back without an exception.
         is_uncounted: The broker no longer counts this delivery toward the retry limit.
         receipt_change: The receipt handles before and after the delivery was uncounted.
         was_given_back: The broker has stated that the previous delivery did not end in a crash.
@@ -115,7 +118,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     outputs: OutputState | None = None
     give_backs: int = 0
     is_dead_letter: bool = False
-    is_rolled_back: bool = False
+    undone_records: frozenset[str] = frozenset()
     is_uncounted: bool = False
     receipt_change: tuple[str, str] | None = None
     was_given_back: bool = False

@@ -182,7 +182,7 @@ class OrderedBatchCollector:
         deliveries = batch.deliveries
         for number, delivery in enumerate(deliveries, 1):
             is_unsent = self._deliveries.unsent.awaits_outputs(delivery.message)
-            has_failed = is_unsent or delivery.rejection is not None
+            has_failed = is_unsent or delivery.rejection is not None or delivery.is_undone
             if has_failed or number == len(deliveries):
                 self._deliveries.requeue_following(deliveries[number:])
                 self._deliveries.finish(delivery)

@@ -33,7 +33,7 @@ from dledger.client.handler_validation import failure_reason
 from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
-from dledger.message.delivery_state import DeliveryState, OutputPhase, next_delivery_number
+from dledger.message.delivery_state import UNDONE, DeliveryState, OutputPhase, next_delivery_number
 from dledger.message.read_tracking import is_unread
 from dledger.message.records import Content
 
@@ -81,6 +81,12 @@ class Delivery:
         """The instructions given to `nack`, for the message or a copy of it."""
         state = self.message.delivery_state
         return (state and state.rejection) or self.message.rejection
+
+    @property
+    def is_undone(self) -> bool:
+        """Whether an inbox record of the message was rolled back without an exception."""
+        state = self.message.delivery_state
+        return state is not None and bool(state.undone_records)
 
     def open(self, group: str, settler_id: int) -> None:
         """Mark the message as delivered, and decompress it. Changes do not reach a redelivery."""
@@ -452,8 +458,8 @@ class DeliveryQueue:
         message = delivery.message
         state = message.delivery_state
         rejection = (state and state.rejection) or message.rejection  # inlined for speed
-        if rejection is not None:
-            self.call_soon(self._reject, delivery, rejection)
+        if rejection is not None or (state is not None and state.undone_records):
+            self.call_soon(self._reject, delivery, rejection or UNDONE)
             return
         has_call = self.unsent.is_used or (state is not None and state.outputs is not None)
         if has_call and self.unsent.awaits_outputs(message):

@@ -24,7 +24,7 @@ from dledger.client.retry import backoff_s
 from dledger.client.tasks import TaskSet
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.message import Property, ReceivedMessage, Rejection
-from dledger.message.delivery_state import DeliveryState, Phase
+from dledger.message.delivery_state import UNDONE, DeliveryState, Phase
 from dledger.message.read_tracking import is_unread, peek
 from dledger.message.records import Content
 
@@ -232,6 +232,8 @@ class LeaseOutcomes:
             failure = failure or Rejection(reason=UNSENT_REASON)
         if state.is_give_back_requested:
             failure = failure or Rejection(reason=UNAWAITED_REASON)
+        if state.undone_records:
+            failure = failure or UNDONE
         if state.give_backs:  # through another consumer
             self._leases.forget(lease)
         elif failure and not state.rejection and is_exiting_unattributed():

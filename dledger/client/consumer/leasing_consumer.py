@@ -68,11 +68,11 @@ def lease_ms(seconds: float) -> int:
 
 def _rollback_error(message: ReceivedMessage) -> ReceiptHandleError | None:
     state = message.delivery_state
-    if state is None or not state.is_rolled_back or state.is_dead_letter:
+    if state is None or not state.undone_records or state.is_dead_letter:
         return None
     return ReceiptHandleError(
         f"message {message.message_id} cannot be acknowledged, because the inbox rolled its work "
-        "back when it was given back: let it be redelivered; to extend a lease, pass extend=True"
+        "back: let it be redelivered; to extend a lease, pass extend=True"
     )
 
 

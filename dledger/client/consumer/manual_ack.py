@@ -71,7 +71,8 @@ class ManualAckQueue(DeliveryQueue):
         is_acknowledged = False
         for delivery in self._forget_all(message):
             super().complete(delivery)
-            is_acknowledged |= self.counts(delivery) and not delivery.message.is_nacked
+            has_failed = delivery.message.is_nacked or delivery.is_undone
+            is_acknowledged |= self.counts(delivery) and not has_failed
         return is_acknowledged
 
     def outputs_stored(self, message: ReceivedMessage) -> None:

@@ -77,7 +77,7 @@ class Settlements:
         """Claim a delivery for an implicit acknowledgement; return `False` if it is not pending."""
         if state.number not in self._pending:
             return False
-        is_success = state.rejection is None and state.outputs is None
+        is_success = state.rejection is None and state.outputs is None and not state.undone_records
         if is_success:  # before the claim, so that a block that loses the race knows why
             state.is_acked_implicitly = True
         if self._pending.pop(state.number, None) is None:

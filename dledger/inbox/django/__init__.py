@@ -1,6 +1,6 @@
 """The inbox for Django. Add `"dledger.inbox.django"` to `INSTALLED_APPS`, and migrate.
 
-    with inbox.atomic(message, scope="ledger") as is_new:
+    with inbox.atomic(message) as is_new:
         if is_new:
             Posting.objects.create(...)
 
@@ -10,13 +10,16 @@
 from __future__ import annotations
 
 import datetime
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 from weakref import WeakKeyDictionary
 
-from django.db import connections, transaction
+from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
+from dledger.django_transactions import check_default_is_meant
 from dledger.errors import InvalidParameterError
 from dledger.inbox.identity import row_id
 from dledger.inbox.table import (
@@ -26,6 +29,8 @@ from dledger.inbox.table import (
     is_new,
     no_transaction_error,
     now_sql,
+    probe,
+    rolled_back_error,
 )
 from dledger.inbox.watch import Watch
 from dledger.message import ReceivedMessage
@@ -36,6 +41,7 @@ __all__ = ["atomic", "clean_up"]
 _INSERT = "INSERT INTO {table} (id, recorded_at_s) VALUES (%s, {now}) {if_known}"
 _IF_KNOWN = "ON CONFLICT (id) DO NOTHING"
 _IF_KNOWN_MYSQL = "ON DUPLICATE KEY UPDATE recorded_at_s = recorded_at_s + 1"
+_EXISTS = "SELECT 1 FROM {table} WHERE id = %s"
 _OLDEST = "SELECT id FROM {table} WHERE recorded_at_s < %s ORDER BY recorded_at_s LIMIT %s"
 # `+ 0` keeps InnoDB off the index of ages, where it would wait for open transactions.
 _DELETE = "DELETE FROM {table} WHERE id = %s AND recorded_at_s + 0 < %s"
@@ -73,9 +79,44 @@ def _block(connection: object, message: ReceivedMessage) -> Iterator[_Block]:
             each.error = each.error or error
 
 
+@dataclass
+class _OuterCommit:
+    """The callback for the commit of an enclosing transaction. Django drops it at a rollback."""
+
+    connection: Any
+    identity: str
+    watch: Watch
+    is_committed: bool = False
+
+    def __call__(self) -> None:
+        with self.connection.cursor() as cursor:
+            cursor.execute(_EXISTS.format(table=TABLE_NAME), [self.identity])
+            if cursor.fetchone() is None:
+                self.watch.note_rollback()
+                raise rolled_back_error()
+        self.is_committed = True
+
+    def __del__(self) -> None:
+        if not self.is_committed and sys.exception() is None:
+            self.watch.note_rollback()
+
+
+def _check_alive(connection: Any, sql: str) -> None:
+    """Run the check of a probe. Django also refuses it if the block is marked for a rollback."""
+    try:
+        with connection.cursor() as cursor:
+            cursor.execute(sql)
+    except Error as error:
+        raise rolled_back_error() from error
+
+
 @contextmanager
 def atomic(
-    message: ReceivedMessage, *, scope: str, key: str | None = None, using: str = "default"
+    message: ReceivedMessage,
+    *,
+    scope: str | None = None,
+    key: str | None = None,
+    using: str | None = None,
 ) -> Iterator[bool]:
     """Open a `transaction.atomic` block, record a message in it, and yield whether it is new.
 
@@ -87,18 +128,20 @@ def atomic(
 
     Args:
         message: The received message.
-        scope: The name of the consumer group or the handler. Each scope sees a message once.
+        scope: Each scope sees a message once. The default is the message's consumer group.
         key: Identifies the message within its topic, instead of its unique key and content.
-        using: The database that the handler changes.
+        using: The database that the handler changes. If it is omitted, it is "default", and the
+            call raises if another database has a transaction or is chosen by a router.
 
     Raises:
         InvalidParameterError: An argument is invalid, the database has no transactions, autocommit
-            is off, an `ack_and_send` in the block has not succeeded, or a message of nested blocks
-            was given back.
+            is off, an `ack_and_send` in the block has not succeeded, a message of nested blocks was
+            given back, or the block cannot commit after a caught error or `set_rollback`.
         django.db.Error: An error of the database, such as a deadlock. Let it fail the handler, so
             that the message is delivered again.
     """
-    identity, connection = row_id(message, scope, key), connections[using]
+    alias = using or DEFAULT_DB_ALIAS
+    identity, connection = row_id(message, scope, key), connections[alias]
     if_known = _IF_KNOWN_MYSQL if connection.vendor == "mysql" else _IF_KNOWN
     insert = _INSERT.format(table=TABLE_NAME, now=now_sql(connection.vendor), if_known=if_known)
     if not connection.features.supports_transactions:
@@ -106,15 +149,20 @@ def atomic(
     is_nested = connection.in_atomic_block
     if not (connection.commit_on_exit if is_nested else connection.get_autocommit()):
         raise InvalidParameterError(
-            f"cannot record a message in database {using!r}, because no block commits while "
+            f"cannot record a message in database {alias!r}, because no block commits while "
             "autocommit is off: set AUTOCOMMIT to True for the consumer"
         )
-    with _block(connection, message) as block, transaction.atomic(using):
+    with _block(connection, message) as block, transaction.atomic(alias):
+        if using is None:
+            check_default_is_meant("dledger_inbox.InboxRecord", "inbox.atomic(message, using={!r})")
+        own_probe = probe(connection.vendor, len(connection.atomic_blocks))
         with connection.cursor() as cursor:
             cursor.execute(insert, [identity])
-            affected_rows = cursor.rowcount
-        watch = Watch(message)
-        yield is_new(affected_rows)
+            is_added = is_new(cursor.rowcount)
+            if is_added and own_probe.begin:
+                cursor.execute(own_probe.begin)
+        watch = Watch(message, identity)
+        yield is_added
         if watch.is_given_back and block.is_shared:
             block.error = InvalidParameterError(
                 f"cannot give back message {message.message_id} in nested inbox.atomic blocks, "
@@ -124,11 +172,15 @@ def atomic(
         if block.error is not None:
             raise block.error
         if watch.is_given_back:
-            transaction.set_rollback(True, using)
-            if message.delivery_state is not None and is_new(affected_rows):
-                message.delivery_state.is_rolled_back = True
-        elif is_new(affected_rows) and (refusal := watch.refusal()):
-            raise refusal
+            transaction.set_rollback(True, alias)
+            if is_added:
+                watch.note_rollback()
+        elif is_added:
+            if refusal := watch.refusal():
+                raise refusal
+            _check_alive(connection, own_probe.check)
+            if is_nested:
+                transaction.on_commit(_OuterCommit(connection, identity, watch), alias)
 
 
 def clean_up(*, older_than: datetime.timedelta, using: str = "default") -> int:

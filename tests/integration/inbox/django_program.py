@@ -1,5 +1,6 @@
 """Checks of the inbox for Django, whose settings last for a process. Takes a database as JSON."""
 
+import contextlib
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -9,11 +10,13 @@ import pymysql
 import pytest
 from django.conf import settings
 from django.core.management import CommandError, call_command
-from django.db import connections, transaction
+from django.db import Error, connections, router, transaction
 from django.db.models import F
 
 from dledger import ReceivedMessage
+from dledger.errors import InvalidParameterError
 from dledger.inbox import django as inbox
+from dledger.message.delivery_state import DeliveryState
 
 pymysql.install_as_MySQLdb()
 settings.configure(
@@ -76,3 +79,70 @@ call_command("dledger_clean_inbox", "--days=30", "--database=bank")
 connections["bank"].close()
 connections["bank"].settings_dict["AUTOCOMMIT"] = True
 assert [deliver(5), deliver(1)] == [False, True]
+
+
+# A block that cannot commit raises.
+def catch_an_error(message):
+    with contextlib.suppress(Error):  # Django marks the block for a rollback
+        rows.create(id=rows.first().id, recorded_at_s=0)
+
+
+def end_the_transaction(message):
+    """Leave it as a caught deadlock does, without Django's knowledge."""
+    with contextlib.suppress(Error), connections["bank"].cursor() as cursor:
+        cursor.execute("SELECT 1 / 0" if connections["bank"].vendor == "postgresql" else "ROLLBACK")
+
+
+def end_it_in_a_savepoint(message):
+    with contextlib.suppress(Error), transaction.atomic("bank"):
+        connections["bank"].cursor().execute("ROLLBACK")
+
+
+def mark_for_rollback(message):
+    transaction.set_rollback(True, "bank")
+
+
+def disconnect(message):
+    connections["bank"].close()
+
+
+failures = (
+    catch_an_error,
+    end_the_transaction,
+    end_it_in_a_savepoint,
+    mark_for_rollback,
+    disconnect,
+)
+for number, fail in enumerate(failures, 1000):
+    with pytest.raises(InvalidParameterError, match="has failed or ended"):
+        deliver(number, fail)
+    assert deliver(number), fail
+
+# If an enclosing block does not commit, the message cannot be acknowledged.
+for number, fail in enumerate((*failures, None), 2000):
+    state = DeliveryState(group="bank")
+    message = ReceivedMessage("deposits", b"", properties={"UNIQ_KEY": str(number)})
+    message.delivery_state = state
+    with contextlib.suppress(InvalidParameterError), transaction.atomic("bank"):
+        with inbox.atomic(message, using="bank"):
+            pass
+        if fail:
+            fail(message)
+    assert bool(state.undone_records) == deliver(number) == bool(fail), fail
+
+
+# Without an alias, the block does not guess between the default database and another.
+class Router:
+    def db_for_write(self, model, **hints):
+        return "bank"
+
+
+with (
+    pytest.raises(InvalidParameterError, match="'bank' has a transaction"),
+    transaction.atomic("bank"),
+    inbox.atomic(message),
+):
+    pass
+router.routers.append(Router())
+with pytest.raises(InvalidParameterError, match="chosen by a router"), inbox.atomic(message):
+    pass

@@ -1,6 +1,7 @@
 """Tests of the inbox for SQLAlchemy, on PostgreSQL, MariaDB and SQLite."""
 
 import asyncio
+import contextlib
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -132,6 +133,7 @@ def test_invalid_arguments_are_refused(bank):
         (Message("deposits", b""), {}, "pass one ReceivedMessage"),
         (ReceivedMessage(topic="deposits", body=b""), {}, "no unique key"),
         (received(), {"scope": ""}, "invalid scope"),
+        (received(), {"scope": None}, "invalid scope"),  # no consumer has delivered it
         (received(), {"key": ""}, "invalid key"),
         (received(), {"key": 7}, "invalid key"),
     ]:
@@ -246,3 +248,78 @@ def test_a_savepoint_that_sqlite_would_commit_is_refused(bank):
     record_and_roll_back(engine)
     engine.dispose()
     assert bank.commit(received())
+
+
+def end_transaction(bank, connection):
+    """Run a statement whose error takes the whole transaction with it."""
+    if bank.engine.name == "postgresql":
+        kill = "SELECT pg_terminate_backend(pg_backend_pid())"
+        connection.exec_driver_sql(kill if connection.in_nested_transaction() else "SELECT 1 / 0")
+    elif bank.engine.name == "sqlite":
+        connection.execute(bank.inbox.table.insert().prefix_with("OR ROLLBACK"), {"id": "no time"})
+    else:  # InnoDB ends the smaller transaction of a deadlock
+        with ThreadPoolExecutor(1) as pool, bank.engine.connect() as other:
+            for number in range(100, 120):
+                bank.handle(other, received(number))
+            copy = pool.submit(lambda: (bank.handle(other, received()), other.commit()))
+            wait_until(bank.blocked)
+            try:
+                bank.handle(connection, received(100))
+            finally:
+                copy.result()  # so the record exists, but is another consumer's
+
+
+@pytest.mark.parametrize("savepoint", ["none", "around the error", "around both", "around each"])
+def test_a_caught_error_that_has_ended_the_transaction_fails_the_commit(bank, savepoint):
+    def block(*when):
+        return connection.begin_nested() if savepoint in when else contextlib.nullcontext()
+
+    refused = pytest.raises((InvalidParameterError, sa.exc.PendingRollbackError))
+    with refused, bank.engine.begin() as connection:
+        if bank.engine.name == "sqlite" and savepoint != "none":
+            bank.handle(connection, received(1))  # it refuses a first record in a savepoint
+        with contextlib.suppress(sa.exc.DBAPIError), block("around both"):
+            with block("around each"):
+                bank.handle(connection, received())
+            with block("around the error", "around each"):
+                end_transaction(bank, connection)
+        with contextlib.suppress(sa.exc.DBAPIError):
+            connection.execute(bank.effects.insert().values(name="second half"))
+    assert "second half" not in bank.names()
+    assert bank.commit(received(2))
+
+
+def test_a_caught_error_that_a_savepoint_has_undone_keeps_the_record(bank):
+    with bank.engine.begin() as connection:
+        for number in range(3):
+            with connection.begin_nested() if number else contextlib.nullcontext():
+                bank.handle(connection, received(number))
+                with contextlib.suppress(sa.exc.DBAPIError), connection.begin_nested():
+                    connection.exec_driver_sql("SELECT * FROM nowhere")
+    assert bank.names() == ["key0", "key1", "key2"]
+
+
+@on_servers
+def test_a_transaction_may_have_only_savepoints_or_two_inboxes(bank):
+    other = Inbox(sa.MetaData(), f"inbox_{next(NUMBERS)}")
+    other.table.create(bank.engine)
+    with bank.engine.begin() as connection:
+        for number in range(2):
+            with connection.begin_nested():
+                bank.handle(connection, received(number))
+        other.record(connection, received(), scope="bank")
+    assert bank.names() == ["key0", "key1"]
+
+
+@pytest.mark.parametrize("server", ["pgbouncer"], indirect=True)
+def test_the_inbox_works_behind_a_pooler_with_the_defaults_of_psycopg(bank):
+    with bank.engine.connect() as first, bank.engine.connect() as second:
+        for each in (first, second):  # makes the pooler open two sessions
+            each.execute(sa.select(2))
+        second.rollback()
+        for number in range(20):
+            first.commit()
+            assert bank.inbox.record(first, received(number), scope="bank")
+        first.commit()
+    bank.age(2)
+    assert bank.inbox.clean_up(bank.engine, older_than=DAY) == 20
