@@ -10,21 +10,23 @@ with Session.begin() as session, app.outbox(outbox, session):
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, scoped_session
 
 from dledger.celery.outbox.app import BaseOutboxCelery
-from dledger.celery.outbox.blocks import Writer
 from dledger.errors import InvalidParameterError
 from dledger.message import Message
 from dledger.outbox.sqlalchemy import Outbox
 
 if TYPE_CHECKING:  # these need greenlet
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
+
+logger = logging.getLogger(__name__)
 
 
 class OutboxCelery(BaseOutboxCelery):
@@ -46,11 +48,7 @@ class OutboxCelery(BaseOutboxCelery):
                 f"cannot write tasks with a {type(transaction).__name__}: pass a Connection or a "
                 "Session, or use apply_in_outbox"
             )
-
-        def write(message: Message, *, deliver_at: float | None) -> None:
-            transaction.execute(outbox.insert(message, deliver_at=deliver_at))
-
-        return self._block_of(transaction, write)
+        return self._block_of(outbox, transaction)
 
     async def apply_in_outbox(
         self,
@@ -97,24 +95,42 @@ class OutboxCelery(BaseOutboxCelery):
         return result
 
     @contextmanager
-    def _block_of(self, transaction: object, writer: Writer) -> Iterator[None]:
-        events: tuple[str, ...] = ()  # a scoped session is another one in each thread
-        if isinstance(transaction, Session):
-            events = ("do_orm_execute", "before_attach")
-        elif isinstance(transaction, sa.Connection):
-            events = ("after_cursor_execute",)
+    def _block_of(
+        self, outbox: Outbox, transaction: sa.Connection | Session | scoped_session[Any]
+    ) -> Iterator[None]:
+        source = transaction() if isinstance(transaction, scoped_session) else transaction
+        has_committed, late = False, None  # the transaction of a task that followed a commit
+
+        def write(message: Message, *, deliver_at: float | None) -> None:
+            nonlocal late
+            transaction.execute(outbox.insert(message, deliver_at=deliver_at))
+            late = source.get_transaction() if has_committed else None
+
+        def note_commit(*_: object) -> None:
+            nonlocal has_committed  # a session also reports the release of a savepoint
+            has_committed |= isinstance(source, sa.Connection) or not source.in_nested_transaction()
 
         def note_use(*_: object) -> None:
             self._blocks.note_use(block)
 
-        with self._blocks.open(writer) as block:
-            for name in events:
-                sa.event.listen(transaction, name, note_use)
-            try:
-                yield
-            finally:
-                for name in events:
-                    sa.event.remove(transaction, name, note_use)
+        if isinstance(source, Session):
+            events = {
+                "after_commit": note_commit,
+                "do_orm_execute": note_use,
+                "before_attach": note_use,
+            }
+        else:
+            events = {"commit": note_commit, "after_cursor_execute": note_use}
+        with self._blocks.open(write) as block, ExitStack() as stack:
+            for event in events.items():
+                sa.event.listen(source, *event)
+                stack.callback(sa.event.remove, source, *event)
+            yield
+        if late is not None and late is source.get_transaction():
+            logger.warning(
+                "a task was written to the outbox after the block's last commit, and is discarded "
+                "unless another commit follows: send it before the commit"
+            )
 
     def _default_writer(self) -> None:
         self._blocks.check_outside()

@@ -454,6 +454,23 @@ def test_another_thread_sends_at_once_unless_it_has_used_the_transaction(make_sh
     assert (shop.relay(), shop.count()) == (0, 2)
 
 
+@pytest.mark.parametrize("connect", [Session, sa.Engine.connect])
+def test_a_task_after_the_last_commit_of_its_block_is_reported(make_shop, caplog, connect):
+    shop = make_shop()
+    with shop.transaction() as session:
+        session.begin_nested().commit()
+        shop.add.delay(1)
+    for is_late in (False, True):
+        with connect(shop.engine) as transaction, shop.app.outbox(shop.outbox, transaction):
+            for _ in range(2):
+                shop.add.delay(2)
+                transaction.commit()
+            if is_late:
+                shop.add.delay(3)
+        assert ("after the block's last commit" in caplog.text) == is_late
+    assert shop.relay() == 5
+
+
 async def apply_in_outbox(shop, signature):
     engine = create_async_engine(f"sqlite+aiosqlite:///{shop.path}", poolclass=sa.NullPool)
     async with engine.begin() as connection:
