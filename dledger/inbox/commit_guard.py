@@ -98,6 +98,7 @@ class CommitGuard:
                 for (table, identity), watch in recorded.items():
                     if (refusal := watch.refusal()) and _has_row(connection, table, identity):
                         raise refusal
+                    watch.note_commit()
         except Exception:
             if not connection.invalidated:
                 connection.connection.rollback()  # SQLAlchemy takes a failed commit for one

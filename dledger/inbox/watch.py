@@ -7,12 +7,13 @@ acknowledged.
 
 from __future__ import annotations
 
+import functools
 import logging
 
 from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.errors import InvalidParameterError
 from dledger.message import ReceivedMessage
-from dledger.message.delivery_state import DeliveryState, OutputState
+from dledger.message.delivery_state import DeliveryState, OutputState, Phase
 
 logger = logging.getLogger(__name__)
 
@@ -20,7 +21,7 @@ logger = logging.getLogger(__name__)
 class Watch:
     """The watch over one record of a message, from its insert to the end of its transaction."""
 
-    def __init__(self, message: ReceivedMessage, identity: str) -> None:
+    def __init__(self, message: ReceivedMessage, identity: str = "") -> None:
         self._message, self._identity = message, identity
         if (state := message.delivery_state) and state.undone_records and not self.is_given_back:
             state.undone_records -= {identity}  # the handler repeats its transaction
@@ -71,3 +72,18 @@ class Watch:
                 self._message.message_id,
             )
         state.undone_records |= {self._identity}
+
+    def note_commit(self) -> None:
+        """Warn if a block or a loop has acknowledged the message before this commit."""
+        state = self._state
+        if state.is_acked_implicitly or state.phase is Phase.BLOCK_ENDED:
+            _warn_of_early_ack(state.group)
+
+
+@functools.lru_cache(maxsize=1024)  # once for each group
+def _warn_of_early_ack(group: str) -> None:
+    logger.warning(
+        "a message was acknowledged before its inbox record was committed, so a failed commit "
+        "would lose it; put the transaction inside the loop or `with message:`: group=%s",
+        group,
+    )

@@ -95,6 +95,7 @@ class _OuterCommit:
                 self.watch.note_rollback()
                 raise rolled_back_error()
         self.is_committed = True
+        self.watch.note_commit()
 
     def __del__(self) -> None:
         if not self.is_committed and sys.exception() is None:
@@ -179,6 +180,7 @@ def atomic(
             if refusal := watch.refusal():
                 raise refusal
             _check_alive(connection, own_probe.check)
+            watch.note_commit()
             if is_nested:
                 transaction.on_commit(_OuterCommit(connection, identity, watch), alias)
 

@@ -131,7 +131,7 @@ def test_a_handler_may_acknowledge_after_an_exception_has_left_its_block(engine,
         consumer.ack(message)
 
 
-@pytest.mark.parametrize("kind", ["push", "manual", "ordered batches", "simple"])
+@pytest.mark.parametrize("kind", ["push", "manual", "block", "ordered batches", "simple"])
 def test_a_handler_that_returns_gets_the_message_again(cluster, engine, place, caplog, kind):
     seen, is_back = [], threading.Event()
 
@@ -155,6 +155,10 @@ def test_a_handler_that_returns_gets_the_message_again(cluster, engine, place, c
     def run():
         if kind == "ordered batches":
             consumer.run_batches(lambda messages: [handle(each) for each in messages])
+        elif kind == "block":
+            for message in consumer:
+                with message:
+                    handle(message)
         else:
             consumer.run(handle)
 
@@ -163,6 +167,18 @@ def test_a_handler_that_returns_gets_the_message_again(cluster, engine, place, c
         wait_until(lambda: cluster.advance(seconds=5) or is_back.wait(0.1))
     thread.join()
     assert "inbox record was rolled back" in caplog.text
+
+
+def test_an_acknowledgement_before_the_commit_is_reported(engine, place, caplog):
+    with SimpleConsumer(**place) as consumer:
+        [message] = consumer.receive(1)
+        with message, engine.begin() as connection:
+            inbox.record(connection, message)
+        assert "acknowledged before" not in caplog.text
+        [message] = consumer.receive(1)
+        with engine.begin() as connection, message:
+            inbox.record(connection, message)
+        assert "acknowledged before" in caplog.text
 
 
 def test_each_consumer_group_is_a_scope_unless_they_share_one(engine, place, caplog):
