@@ -180,6 +180,14 @@ class DLedgerBroker(AsyncBroker):
                 Disposition.DEAD_LETTER if is_invalid(error) else Disposition.REQUEUE
             )
             raise
+        except asyncio.CancelledError:
+            logger.warning(
+                "a task's send was cancelled, and may be lost; await it, and keep the task's "
+                "timeout 10 s above its duration: unsent_task=%s name=%s",
+                message.task_id,
+                message.task_name,
+            )
+            raise
         run.unsent.pop(message.task_id, None)
         if run.unsent:
             run.sent.add(message.task_id)

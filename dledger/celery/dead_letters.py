@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from kombu.serialization import prepare_accept_content
 
+from dledger.celery import chords
 from dledger.celery.payload import to_payload
 from dledger.client.admin.dead_letters import DeadLetter
 from dledger.client.failed_tasks import REPORT_S, error_for
@@ -109,6 +110,9 @@ class FailureRecorder:
         error = NotRegistered(request.task) if is_unknown else error_for(letter)
         owner.backend.mark_as_failure(request.id, error, request=request, store_result=is_stored)
         logger.error("dead letter recorded as failed: task=%s name=%s", request.id, request.task)
+        if chords.is_in_chord(request.chord, request.chain):
+            text = "a dead letter has failed its chord, which no replay repairs; start it again"
+            logger.error("%s: task=%s", text, request.id)
         if task is not None:
             self._announce(task, request, error)
 

@@ -7,7 +7,8 @@ between them that a transport could use. So the consuming process gives each tas
 looks for it before it acknowledges the task.
 
 A redelivery cannot undo a failure that a chord has counted, so a task in a chord repeats a failed
-send until it succeeds. A warm shutdown waits for that, as for any running task.
+send until it succeeds. So does a task without `acks_late`, which has no marker and is never
+redelivered. A warm shutdown waits for that, as for any running task.
 """
 
 from __future__ import annotations
@@ -168,6 +169,7 @@ class Run:
         self._has_claimed = False  # stays true if the claim expires during a repetition
         self._transient: set[Hashable] = set()  # the failures that another run may not have
         self._is_marked = False
+        self._may_resume = False  # whether its chord had ended without a body before this run
         self._has_successor = False  # its retry or its replacement, which have its id
         self.publishing: Hashable = _UNKNOWN  # the id of the task that Celery is about to send
 
@@ -183,6 +185,13 @@ class Run:
     def _body_ids(self) -> set[str]:
         return chords.task_ids(self._request.chord)
 
+    def begin(self) -> None:
+        """Keep a redelivered task of a chord's header from being counted twice."""
+        request, backend = self._request, self._task.backend
+        if request.chord and request.group and (request.delivery_info or {}).get("redelivered"):
+            chords.uncount(backend, request)
+            self._may_resume = chords.ended_header(backend, request.group) is not None
+
     def send(self, call: Callable[[], object], task_ids: Collection[str | None]) -> None:
         """Call a function that sends some tasks, and record whether they were sent."""
         self._attempt(call, task_ids)
@@ -196,7 +205,9 @@ class Run:
         try:
             call()
         except (DLedgerError, ConnectionError) as error:
-            if self._marker and not self._has_successor:
+            text = "cannot send a task's state or result, so rpc:// may lose it: task=%s error=%s"
+            logger.warning(text, self._request.id, error)
+            if not self._has_successor:
                 self._record(keys, _mark_for(error))
             raise
         self._forget(keys)
@@ -210,12 +221,12 @@ class Run:
             self._forget([key])
 
     def _attempt(self, call: Callable[[], object], keys: Collection[Hashable]) -> None:
-        """Call a function, repeatedly in a chord, and record its failure."""
-        if not keys or not self._marker:
+        """Call a function, repeatedly if a redelivery cannot do so, and record its failure."""
+        if not keys:
             call()
             return
         is_body = not self._body_ids.isdisjoint(keys)
-        if is_body and not self._has_claimed:
+        if is_body and self._marker and not self._has_claimed:
             self._has_claimed = chords.claim_left_s(self._task.backend, self._request.group) > 0
         is_claimed = is_body and self._has_claimed
         mark = _Mark.REQUEUE
@@ -250,6 +261,14 @@ class Run:
                 if not _is_transient(error) or not must_repeat:
                     raise
                 logger.warning("cannot send a task's follow-up, retrying: error=%s", error)
+            except BaseException as error:
+                logger.warning(
+                    "a task was interrupted in a send, which may be lost; keep its time limits "
+                    "above its duration plus send_timeout: task=%s error=%r",
+                    self._request.id,
+                    error,
+                )
+                raise
             time.sleep(_RESEND_PAUSE_S)
 
     def succeeded(self) -> None:
@@ -263,7 +282,9 @@ class Run:
             self._forget(self._failures.keys() - self._body_ids - unhandled)
 
     def end(self, state: str | None) -> None:
-        """Forget all failures if the task has sent its retry or its replacement."""
+        """Resume a stalled chord. Forget all failures after a retry or a replacement was sent."""
+        if self._may_resume:
+            chords.resume(self._task.backend, self._request)
         if state in ("RETRY", "IGNORED"):
             self._forget(list(self._failures))
         elif state == "SUCCESS":  # its work is done, even if its result was not sent
@@ -280,6 +301,8 @@ class Run:
             self._update_marker()
 
     def _update_marker(self) -> None:
+        if not self._marker:
+            return
         try:
             if self._failures:
                 mark = max(self._failures.values(), key=list(_Mark).index)

@@ -6,6 +6,7 @@ kombu tells a transport neither when a task starts nor when a pool process exits
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import weakref
 from collections.abc import Callable
@@ -15,7 +16,10 @@ from typing import Any, Final
 from dledger.celery import chords, follow_ups
 from dledger.errors import DLedgerError
 
+logger = logging.getLogger(__name__)
+
 _workers: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+_checked: Final[weakref.WeakSet[Any]] = weakref.WeakSet()  # the consumers of workers
 _receiving_pid: Final = ContextVar("dledger_receiving_pid", default=0)  # a fork inherits it
 before_process_exit: Final[list[Callable[[], None]]] = []  # run as a pool process exits
 
@@ -77,6 +81,27 @@ def task_consumer(channel: object, queue: str) -> Any | None:
     return None
 
 
+def warn_of_losses(consumer: Any) -> None:
+    """Warn, once for each worker, if a crash would lose the tasks that it is running."""
+    if consumer in _checked:
+        return
+    _checked.add(consumer)
+    has_pool_processes = not may_block()
+
+    def is_safe(task: Any) -> bool:
+        is_repeated = task.reject_on_worker_lost or getattr(task, "retry_on_worker_lost", False)
+        return bool(task.acks_late and (is_repeated or not has_pool_processes))
+
+    tasks = consumer.app.tasks.items()
+    if unsafe := [name for name, it in tasks if not name.startswith("celery.") and not is_safe(it)]:
+        logger.warning(
+            "a running task is lost if its process dies; to have it run again, set task_acks_late "
+            "and task_reject_on_worker_lost: affected_tasks=%d first=%s",
+            len(unsafe),
+            min(unsafe),
+        )
+
+
 def chord_claim_left_s(group_id: str | None) -> float:
     """Return for how long a header task of a chord could not send the chord's body."""
     backends = [worker.app.backend for worker in _running()] if group_id else []
@@ -103,7 +128,8 @@ def _task_received(request: Any, **_: Any) -> None:
 
 
 def _task_prerun(task_id: str, **_: Any) -> None:
-    follow_ups.current_run()  # created now, while the task's chain is complete
+    if (run := follow_ups.current_run()) is not None:  # created while the task's chain is complete
+        run.begin()
     if not _workers:
         return
     from celery.worker.state import requests

@@ -84,7 +84,7 @@ def shop(site, monkeypatch):
 plain = pytest.mark.parametrize("site", ["plain"], indirect=True)
 
 
-def test_chains_and_chords_fail_and_a_replay_succeeds(shop):
+def test_chains_and_chords_fail_and_a_replay_succeeds(shop, caplog):
     invert, announced = shop.invert, []
     last = chain(invert.s(2).on_error(shop.errback.s()), invert.s())()
     body = chord([invert.s(4), invert.s(5)])(invert.si(1))
@@ -99,6 +99,7 @@ def test_chains_and_chords_fail_and_a_replay_succeeds(shop):
         assert last.state == body.state == "FAILURE"
         assert shop.errors == [(last.parent.id, DeadLetteredError)]
         assert sorted(announced) == sorted(each.id for each in [last.parent, *body.parent])
+        assert caplog.text.count("no replay repairs") == 2
         shop.replay()
         wait_until(lambda: shop.app.AsyncResult(last.id).result == 2)
 

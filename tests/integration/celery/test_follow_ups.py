@@ -85,6 +85,10 @@ def slow():
 def early():
     slow()
 
+@app.task(name="once", acks_late=False)
+def once():
+    return note("once")
+
 @app.task(name="fan")
 def fan():
     note("fan")
@@ -259,6 +263,16 @@ def test_a_task_runs_again_until_its_follow_up_is_sent(shop, pool, start):
     assert shop.notes()["handled"] == 1
 
 
+def test_a_task_without_acks_late_repeats_the_send_of_its_follow_up(shop):
+    shop.fill()
+    (shop.task("once") | shop.task("note", queue="full")).delay()
+    shop.start_worker("prefork")
+    shop.wait_for_repeats()
+    shop.open()
+    shop.wait_for(["after-once"])
+    assert shop.notes() == {"once": 1, "after-once": 1}
+
+
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_a_task_runs_again_if_its_state_was_refused_before_it_finished(shop, pool):
     shop.fill("celery%replies")
@@ -272,6 +286,7 @@ def test_a_task_runs_again_if_its_state_was_refused_before_it_finished(shop, poo
     shop.wait_for(["tracked"])
     shop.wait_for(["reporting"], times=2)
     assert shop.notes()["finished"] == 1
+    assert "rpc:// may lose it" in (shop.folder / "log").read_text()
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])

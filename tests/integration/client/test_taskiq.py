@@ -539,7 +539,9 @@ def test_a_task_whose_follow_up_was_not_sent_runs_again(cluster, monkeypatch):
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
-def test_a_cancelled_send_repeats_a_task_only_after_a_failure(cluster, monkeypatch, has_failed):
+def test_a_cancelled_send_repeats_a_task_only_after_a_failure(
+    cluster, monkeypatch, caplog, has_failed
+):
     async def main():
         broker = DLedgerBroker(cluster.nameserver, queue_name=f"cancelled-{has_failed}")
         sending, endings, acknowledge = asyncio.Event(), [], LeaseManager.acknowledge
@@ -573,6 +575,7 @@ def test_a_cancelled_send_repeats_a_task_only_after_a_failure(cluster, monkeypat
         async with working(broker, ack_time=AcknowledgeType.WHEN_SAVED):
             await until(lambda: endings)
         assert endings[0] == ((Disposition.REQUEUE, 1) if has_failed else (Disposition.ACK, 0))
+        assert "send was cancelled" in caplog.text
 
     asyncio.run(main())
 

@@ -136,6 +136,20 @@ def test_silent_nameservers_count_as_a_failed_send():
     assert worker._is_failed_send(raised.value)
 
 
+def test_before_celery_5_7_redis_counts_a_redelivered_header_task_once(task, monkeypatch):
+    monkeypatch.setattr("celery.VERSION", (5, 6, 0))
+    parts, backend = (
+        [json.dumps([1, name, "SUCCESS", 7]) for name in ("head", "other")],
+        task.backend,
+    )
+    backend._chord_zset, backend.decode = True, json.loads
+    backend.client.zrangebyscore = lambda *_: list(parts)
+    backend.client.zrem = lambda _, part: parts.remove(part) or 1
+    task.request.update(group_index=0, delivery_info={"redelivered": True})
+    start(task)[1].begin()
+    assert [json.loads(part)[1] for part in parts] == ["other"]
+
+
 def test_a_process_that_is_terminated_keeps_the_chord_open(task):
     request, run = start(task)
     with pytest.raises(SystemExit):
@@ -148,7 +162,7 @@ def test_a_process_that_is_terminated_keeps_the_chord_open(task):
 @pytest.mark.parametrize("interruption", [SoftTimeLimitExceeded, SystemExit])
 @pytest.mark.parametrize("step", ["send", "declaration"])
 def test_an_interrupted_send_of_the_task_itself_has_not_failed(
-    task, is_in_chord, interruption, step
+    task, caplog, is_in_chord, interruption, step
 ):
     del task.backend.client["g.c"]
     if not is_in_chord:
@@ -160,6 +174,7 @@ def test_an_interrupted_send_of_the_task_itself_has_not_failed(
     }
     with pytest.raises(interruption):
         steps[step](Mock(side_effect=interruption))
+    assert "interrupted in a send" in caplog.text
     run.end("FAILURE")
     assert follow_ups.take_marker(request) is None
 
