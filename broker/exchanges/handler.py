@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from broker.access.permissions import PUB, SUB, checks, of_topic, on_group, on_topic
+from broker.access.permissions import MAKE, PUB, SUB, checks, of_topic, on_group, on_topic
 from broker.context import BrokerContext
 from broker.exchanges.router import ExchangeRouter, RoutedRange
 from broker.handler_registry import HandledBy, handles
@@ -28,7 +28,7 @@ from broker.topics.initial_offsets import encode_initial_offsets
 from broker.topics.provisional_exchanges import is_provisional
 from dledger.codes import EXCHANGE_DOUBTED
 from dledger.codes import RequestCode as Code
-from dledger.errors import FlowControlError, InvalidParameterError
+from dledger.errors import FlowControlError, InvalidParameterError, TopicNotFoundError
 from dledger.message import validate_group, validate_topic
 from dledger.message.binding_rules import BindingRule
 from dledger.model import TopicConfig
@@ -108,13 +108,17 @@ class BindingHandlers:
             raise InvalidParameterError(f"topic {queue} is the queue itself: bind it to another")
         source = readable_topic(context, header.topic, -1, any_queue=True)
         await context.raft.read_barrier()
+        offsets = [
+            context.store.consumer_offset(queue, source.name, at) or 0
+            for at in range(source.read_queue_count)
+        ]
         if bindings.is_routed(context.store.rows, source.topic_id, queue):
             self._router.add(source.topic_id, queue)
             if change.add and self._router.is_paused(source.topic_id, queue):
                 known = bindings.rules_of(context.store.rows, source.topic_id, queue) or ()
                 if set(change.add) - set(known):
                     self._router.pause(source.topic_id, queue, DECLARING_S)
-            elif not await self._catch_up(source, queue) and change.remove:
+            elif not await self._catch_up(source, queue, change) and change.remove:
                 raise FlowControlError(f"earlier messages are being routed to {queue}; try again")
             await self._apply(command, source, queue, change)
         elif change.add:
@@ -122,19 +126,21 @@ class BindingHandlers:
         elif change.remove:  # only a broker group that is down may have the rule
             await self._reconciled(source, queue, change)
         rules = bindings.rules_of(context.store.rows, source.topic_id, queue)
-        state = BindingState(rules=rules, topic_id=source.topic_id)
+        state = BindingState(rules=rules, topic_id=source.topic_id, offsets=offsets)
         connection.reply(command, body=msgspec.json.encode(state))
 
     async def _bind(
         self, command: Command, source: TopicConfig, queue: str, change: BindingChange
     ) -> None:
-        """Start routing to a queue if possible.
+        """Start routing to a queue, unless its workers read the exchange's topic themselves.
 
         The binding is late if it may restore one that is older than the messages here.
         """
         context = self._context
-        is_late = is_provisional(context, source) or self._is_former_queue(source, queue)
-        if self._may_start(command, source, queue, change):
+        is_former = self._is_former_queue(source, queue)
+        is_late = is_former or is_provisional(context, source)
+        is_read = self._has_offsets(source, queue) and not is_former
+        if self._may_start(command, queue, change, is_read=is_read):
             await self._apply(command, source, queue, change, is_late=is_late)
             if is_late and any(low < high for low, high in self._bounds(source)):
                 self._router.pause(source.topic_id, queue, DECLARING_S)
@@ -143,12 +149,6 @@ class BindingHandlers:
             lows = {at: low for at, (low, _) in enumerate(self._bounds(source))}
             for entry in encode_initial_offsets(context.store, source.name, lows, [queue]):
                 await context.raft.submit(entry)
-        elif context.store.level >= Level.TOPIC_POLICIES and not self._has_offsets(source, queue):
-            # The client commits the queue's start, which a broker group that is down would miss.
-            peers = await self._peers.peer_bindings(source.name, queue, BindingChange())
-            for name, peer in peers.items():
-                if peer.is_silent:
-                    raise _outage_error(source, queue, name)
 
     async def _reconciled(
         self, source: TopicConfig, queue: str, change: BindingChange
@@ -181,17 +181,27 @@ class BindingHandlers:
         return change
 
     def _may_start(
-        self, command: Command, source: TopicConfig, queue: str, change: BindingChange
+        self, command: Command, queue: str, change: BindingChange, *, is_read: bool
     ) -> bool:
-        """Return whether to start routing. If not, workers read the exchange's topic themselves."""
+        """Return whether to start routing. `is_read` says that workers read the exchange so far.
+
+        Raises:
+            DLedgerError: A new binding cannot be stored. Workers without it would skip its tasks.
+        """
         context = self._context
-        is_read = self._has_offsets(source, queue) and not self._is_former_queue(source, queue)
-        return (
-            context.store.level >= Level.TOPIC_POLICIES
-            and (change.takes_over or not is_read)
-            and context.store.topic(queue) is not None
-            and context.may(command, of_topic(queue, PUB))
-        )
+        if context.store.level < Level.TOPIC_POLICIES or (is_read and not change.takes_over):
+            return False
+        has_queue = context.store.topic(queue) is not None
+        if is_read or change.from_start:  # the binding is in use already
+            return has_queue and context.may(command, of_topic(queue, PUB))
+        context.require(command, of_topic(queue, PUB))
+        if not has_queue:
+            context.require(command, of_topic(queue, MAKE))  # the usual reason
+            raise TopicNotFoundError(
+                f"queue {queue} cannot be bound, because the exchange's broker group "
+                f"{context.config.broker_name} lacks its topic: declare the queue again"
+            )
+        return True
 
     def _has_offsets(self, source: TopicConfig, queue: str) -> bool:
         return any(name == source.name for name, _ in self._context.store.consumer_offsets(queue))
@@ -229,12 +239,14 @@ class BindingHandlers:
             )
         context.gate.check()
         old, new = set(known or ()), set(rules)
-        rewinds = known is not None and bool(new - old) and are_offsets_doubted(store.rows)
+        rewinds = known is not None and bool(new - old) and self._may_rewind(change)
         is_new = not (change.from_start or is_late or known is not None)
         first_offsets = [
             context.rewinds.start_offset(source.topic_id, at, high) if is_new or rewinds else low
             for at, (low, high) in enumerate(self._bounds(source))
         ]
+        for at, offset in enumerate(change.since[: len(first_offsets)] if rewinds else ()):
+            first_offsets[at] = min(first_offsets[at], offset)
         entry = bindings.ChangeBindings(
             source.name, queue, change.add, change.remove, first_offsets, rewinds
         )
@@ -248,6 +260,12 @@ class BindingHandlers:
                     f"{verb} a binding of queue {queue} to topic {source.name}: "
                     f"type={rule.kind} routing_key={rule.routing_key}",
                 )
+
+    def _may_rewind(self, change: BindingChange) -> bool:
+        """Return whether a new rule also applies to messages that the others have been through."""
+        store = self._context.store
+        is_undo = bool(change.since) and store.level >= Level.DATA_IN_LOG
+        return is_undo or are_offsets_doubted(store.rows)
 
     def _bounds(self, topic: TopicConfig) -> list[tuple[int, int]]:
         bounds = self._context.store.queue_bounds
@@ -264,11 +282,11 @@ class BindingHandlers:
         )
         return max((unit.physical_offset + unit.size_bytes for unit in newest), default=0)
 
-    async def _catch_up(self, source: TopicConfig, queue: str) -> bool:
+    async def _catch_up(self, source: TopicConfig, queue: str, change: BindingChange) -> bool:
         """Wait up to `CATCH_UP_S` for the present messages to be routed; return if they are."""
         store, clock = self._context.store, self._context.clock
         rules_now = partial(bindings.rules_of, store.rows, source.topic_id, queue)
-        rules = rules_now() if are_offsets_doubted(store.rows) else None
+        rules = rules_now() if self._may_rewind(change) else None
         routed = RoutedRange(rules, self._physical_end(source)) if rules else None
         deadline_s = clock.monotonic() + CATCH_UP_S
         for queue_id, (low, high) in enumerate(self._bounds(source)):

@@ -1,7 +1,8 @@
 """The bindings of shared queues, which brokers store and by which they route.
 
-A broker that does not route, such as one of an earlier release, leaves the messages in the
-exchange's topic. The queue's workers then read that topic and apply their own bindings.
+A broker refuses a new binding that it cannot store. Brokers of earlier releases instead leave the
+messages in the exchange's topic. The queue's workers then read that topic and apply their own
+bindings, until one of them hands the routing over.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ class ExchangeBindings:
         self._topic = topic
         self._is_missing = False  # at the last repair
         self._topic_ids: dict[str, int] = {}  # by broker group, from its last response
+        self._offsets: dict[str, list[int]] = {}  # likewise
         self._declared: set[tuple[str, int]] = set()  # those that once had all the worker's rules
         self._generation_changes = 0  # after which the rules were declared again
 
@@ -63,7 +65,7 @@ class ExchangeBindings:
         # A broker group stores a binding only if it has a part of the queue.
         try:
             await self._client.ensure_topic_in(self._queue, await self._broker_names())
-        except NotPermittedError as error:
+        except NotPermittedError as error:  # a broker group that lacks it refuses a new binding
             if not _lacks_permission(error):
                 raise
         except PartlyDoneError as error:  # some broker groups have the queue already
@@ -77,8 +79,9 @@ class ExchangeBindings:
             return True
         if not is_complete:
             logger.warning(
-                "brokers have not stored a binding, so only workers that declare it get its tasks; "
-                "check the brokers' release and this user's permissions: queue=%s exchange=%s",
+                "brokers have not stored a binding, so a worker without it discards its tasks; "
+                "upgrade the brokers, and start a worker that has all bindings and may send to the "
+                "queue: queue=%s exchange=%s",
                 self._queue,
                 self._topic,
             )
@@ -158,6 +161,12 @@ class ExchangeBindings:
         if was_routed:
             current = {(name, self._topic_ids[name]) for name in names}
             if self._declared.isdisjoint(current):
+                logger.warning(
+                    "an exchange was deleted or lost with its bindings; binding again, but tasks "
+                    "that were sent meanwhile may have reached no queue: queue=%s exchange=%s",
+                    self._queue,
+                    self._topic,
+                )
                 await self._change(BindingChange(add=list(rules), takes_over=True))
             self._declared |= current
 
@@ -185,18 +194,27 @@ class ExchangeBindings:
             for name in missing:
                 try:
                     results[name] = await self._request(name, change)
-                except DLedgerError:
-                    await self._restore(change.remove, {done: before.get(done) for done in results})
+                except DLedgerError as error:
+                    done = {each: before.get(each) for each in results}
+                    if unbound := await self._restore(change.remove, done):
+                        raise PartlyDoneError(unbound, {name: error}) from error
                     raise
             names = await self._broker_names(refresh=True)
         return None not in results.values()
 
-    async def _restore(self, removed: Sequence[BindingRule], before: _RulesByBroker) -> None:
-        """Undo a removal in some broker groups, because another one has refused it."""
+    async def _restore(self, removed: Sequence[BindingRule], before: _RulesByBroker) -> list[str]:
+        """Undo a removal that another broker group has refused, and route what it has skipped.
+
+        Return the broker groups in which the removal stays.
+        """
+        unbound = []
         for name, rules in before.items():
             if lost := [rule for rule in removed if rule in (rules or ())]:
-                with suppress(DLedgerError):  # the caller raises the first error
-                    await self._request(name, BindingChange(add=lost))
+                try:
+                    await self._request(name, BindingChange(add=lost, since=self._offsets[name]))
+                except DLedgerError:
+                    unbound.append(name)
+        return unbound
 
     async def _spread(
         self, names: Sequence[str], default: Sequence[BindingRule], *, was_routed: bool = False
@@ -230,6 +248,7 @@ class ExchangeBindings:
         session = self._client.session
         state = await change_bindings(session, broker_name, self._topic, self._queue, change)
         self._topic_ids[broker_name] = state.topic_id
+        self._offsets[broker_name] = state.offsets
         return state.rules
 
     async def _commit_start(self) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Annotated, Final
 
 import msgspec
-from msgspec import Struct, field
+from msgspec import Meta, Struct, field
 
 from dledger.errors import MalformedBodyError, RemoteProtocolError
 from dledger.message.binding_rules import BindingRule
@@ -212,12 +212,14 @@ class BindingChange(Struct, frozen=True, kw_only=True, rename="camel", omit_defa
         takes_over: Start routing even if the queue's workers read the exchange's topic themselves.
             `add` must then be complete, because messages that match no rule are skipped.
         from_start: If routing starts, begin at the oldest message instead of the next one.
+        since: To undo a removal, the `offsets` of its response. `add` then applies from there on.
     """
 
     add: list[BindingRule] = []
     remove: list[BindingRule] = []
     takes_over: bool = False
     from_start: bool = False
+    since: list[Annotated[int, Meta(ge=0)]] = []
 
 
 class BindingState(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -226,10 +228,12 @@ class BindingState(Struct, frozen=True, kw_only=True, rename="camel"):
     Attributes:
         rules: None unless the broker routes.
         topic_id: Changes when the exchange's topic is created again. 0 from earlier releases.
+        offsets: How far each queue of the exchange's topic was routed before the request.
     """
 
     rules: list[BindingRule] | None = None
     topic_id: int = 0
+    offsets: list[int] = []
 
 
 def decode_binding_change(data: bytes) -> BindingChange:

@@ -1,6 +1,9 @@
 """Tests of Celery while one of two broker groups is down."""
 
+import asyncio
 import contextlib
+import json
+from functools import partial
 from importlib import import_module
 
 import pytest
@@ -271,7 +274,7 @@ def test_a_queue_can_be_bound_again_to_an_exchange_that_was_deleted():
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True], ids=["deleted", "forgotten"])
-def test_a_running_consumer_restores_its_exchange(monkeypatch, is_forgotten):
+def test_a_running_consumer_restores_its_exchange(monkeypatch, caplog, is_forgotten):
     monkeypatch.setattr("dledger.celery.shared_queues.REPAIR_S", 0.1)
     exchange = Exchange("events", type="topic")
     queue = Queue("mail", [binding(exchange, "user.*"), binding(exchange, "team.*")])
@@ -297,6 +300,7 @@ def test_a_running_consumer_restores_its_exchange(monkeypatch, is_forgotten):
             admin.delete_topic("events%exchange")
         topic = wait_until(lambda: store.topic("events%exchange"))
         assert len(wait_until(lambda: bindings.rules_of(store.rows, topic.topic_id, "mail"))) == 2
+        wait_until(lambda: "may have reached no queue" in caplog.text)
 
 
 def test_repeated_declarations_do_not_extend_the_pause_of_a_late_binding():
@@ -405,9 +409,20 @@ def test_an_unbind_that_one_broker_group_refuses_leaves_no_other_without_the_rul
     monkeypatch, is_undone
 ):
     queue = Queue("mail", Exchange("shop", "topic"), "refund")
-    request = ExchangeBindings._request
+    request, source = ExchangeBindings._request, MessageQueue("shop%exchange", "broker-a", 0)
+
+    def send_while_unbound():
+        with Producer(nameserver=cluster.nameserver) as producer:
+            for key in "refund", "order":
+                route = {"delivery_info": {"exchange": "shop", "routing_key": key}}
+                body = f"{json.dumps({'properties': route})}\n{key}".encode()
+                producer.send(Message(source.topic, body), queue=source)
+        with Admin(nameserver=cluster.nameserver) as admin:
+            wait_until(lambda: admin.committed("mail", source) == 2)
 
     async def refusing(self, name, change):
+        if name == "broker-b" and change.remove:
+            await asyncio.to_thread(send_while_unbound)
         if (name == "broker-b" and change.remove) or (change.add and not is_undone):
             raise FlowControlError("refused")
         return await request(self, name, change)
@@ -417,9 +432,16 @@ def test_an_unbind_that_one_broker_group_refuses_leaves_no_other_without_the_rul
         cluster.create_topic("shop%exchange")
         with Connection(url) as connection, monkeypatch.context() as patch:
             queue(connection).declare()
+            queue(connection).bind_to(queue.exchange, "order")
             patch.setattr(ExchangeBindings, "_request", refusing)
-            with pytest.raises(Exception, match="refused"):
+            with pytest.raises(Exception, match="^refused" if is_undone else "done in broker-a"):
                 queue(connection).unbind_from(queue.exchange, "refund")
+        with Connection(url) as connection:
+            take = partial(Queue("mail")(connection).get, no_ack=True)
+            with Admin(nameserver=cluster.nameserver) as admin:
+                wait_until(lambda: admin.committed("mail", source) == 2)
+            routed = [each.body for each in iter(take, None)]
+            assert routed == [b"order", b"refund"][: 1 + is_undone]
         peers = host._broker._services.peer_groups
         host._loop.run(peers.ask())
         peers.owners._bindings.clear()  # announcements last for ten seconds

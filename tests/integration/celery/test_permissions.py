@@ -1,5 +1,7 @@
 """Tests for the permissions that Celery producers and workers require."""
 
+from importlib import import_module
+
 import kombu
 import pytest
 
@@ -95,6 +97,23 @@ def test_a_queue_is_not_deleted_as_empty_while_it_is_bound_to_a_hidden_exchange(
         assert {"mail", "mail-2"}.intersection(admin.topics()) == {"mail"}
 
 
+def test_a_binding_that_brokers_cannot_store_is_refused(tmp_path):
+    """Otherwise the next worker that lacks the binding would discard its tasks."""
+    shop = kombu.Exchange("shop", "direct")
+    with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
+        admin.create_topic("mail")
+        rules = ("Topic:shop*", "Pub", "Sub", "Create"), ("Group:*", "Sub", "Create")
+        sender = rights.user("sender", *rules, ("Topic:mail", "Sub"), ("Topic:post", "Pub"))
+        with connection(sender) as sending:
+            mail = kombu.Queue("mail", shop, "invoice")
+            for _ in range(2):  # the first attempt leaves nothing that admits the second
+                with pytest.raises(sending.channel_errors, match="needs Pub on Topic:mail"):
+                    sending.Producer().publish("x", "invoice", exchange=shop, declare=[mail])
+            with pytest.raises(sending.channel_errors, match="Create or Update on Topic:post"):
+                kombu.Queue("post")(sending).bind_to(shop, "invoice")
+        assert not any(each.offset_max for each in admin.bounds("shop%exchange"))
+
+
 def test_a_worker_that_may_not_extend_its_queue_reads_the_rest_of_the_exchange(tmp_path):
     news = kombu.Exchange("news", "topic")
     with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
@@ -102,6 +121,7 @@ def test_a_worker_that_may_not_extend_its_queue_reads_the_rest_of_the_exchange(t
         admin.create_topic("news%exchange", queue_count=1)
         admin.create_topic("mail", broker_names=["broker-a"])
         admin.create_group(GroupConfig(name="mail"))
+        admin.set_committed("mail", MessageQueue("news%exchange", "broker-b", 0), 0)
         worker = rights.user("worker", ("Topic:*", "Pub", "Sub"), ("Group:*", "Sub"))
         with connection(worker) as working:
             queue = kombu.Queue("mail", news, "k")(working)
@@ -113,12 +133,24 @@ def test_a_worker_that_may_not_extend_its_queue_reads_the_rest_of_the_exchange(t
             other.Consumer([kombu.Queue("mail", news, "other")], callbacks=[print]).consume()
 
 
-def unbound_reader(rights, admin, topic, broker_name):
-    """Create the kept queue `mail`, and return a user who may not store its binding to a topic."""
+@pytest.fixture
+def without_routing(monkeypatch):
+    """Have brokers store no binding, as below the feature level for that."""
+    handler = import_module("dledger.testing.server_loader.broker.exchanges.handler")
+    monkeypatch.setattr(handler.BindingHandlers, "_may_start", lambda *_, **__: False)
+
+
+def unbound_reader(rights, admin, topic, broker_name, *, has_begun=True):
+    """Create the kept queue `mail`, and return a user who may not store its binding to a topic.
+
+    If it `has_begun`, the queue reads the topic as it did under an earlier release.
+    """
     rights.cluster.add_group(1)
     admin.create_topic(topic, queue_count=1, broker_names=["broker-a"])
     admin.create_topic("mail", broker_names=[broker_name], keep_until_consumed=True)
     admin.create_group(GroupConfig(name="mail"))
+    if has_begun:
+        admin.set_committed("mail", MessageQueue(topic, "broker-a", 0), 0)
     return rights.user("reader", ("Topic:*", "Sub"), ("Group:mail", "Sub"))
 
 
@@ -154,13 +186,14 @@ def test_an_exchange_keeps_messages_for_a_kept_queue_that_reads_it(
             assert mail(reading).get(no_ack=True).payload == "x"
 
 
+@pytest.mark.usefixtures("without_routing")
 def test_a_second_declaration_of_an_unstored_binding_skips_nothing(tmp_path, monkeypatch):
     async def outdated_lookup(*_):
         return None
 
     mail = kombu.Queue("mail", kombu.Exchange("news", "topic"), "k")
     with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
-        reader = unbound_reader(rights, admin, "news%exchange", "broker-a")
+        reader = unbound_reader(rights, admin, "news%exchange", "broker-a", has_begun=False)
         with connection(reader) as first, connection(rights.own) as sending:
             mail(first).declare()
             sending.Producer().publish("x", "k", exchange=mail.exchange, declare=[mail.exchange])
@@ -176,12 +209,13 @@ def test_an_outage_refuses_only_new_unstored_bindings(tmp_path):
         reader = unbound_reader(rights, admin, "old%exchange", "broker-a")
         for topic in "old%exchange", "new%exchange":
             admin.create_topic(topic, queue_count=1, broker_names=["broker-a", "broker-b"])
+        admin.set_committed("mail", MessageQueue("old%exchange", "broker-b", 0), 0)
         with connection(reader) as before:
             old(before).declare()
         rights.cluster.stop("broker-b-0")
         with connection(reader) as during:
             old(during).declare()
-            with pytest.raises(Exception, match="cannot change while broker group broker-b"):
+            with pytest.raises(Exception, match="needs Pub on Topic:mail"):
                 new(during).declare()
 
 
@@ -201,12 +235,12 @@ def test_a_running_consumer_applies_its_new_unstored_binding(tmp_path):
             assert got == ["new", "old"]
 
 
+@pytest.mark.usefixtures("without_routing")
 def test_an_interrupted_declaration_of_an_unstored_binding_skips_nothing(tmp_path):
     mail, topic = kombu.Queue("mail", kombu.Exchange("news", "topic"), "k"), "news%exchange"
     with cluster_with_users(tmp_path, replicas=1) as rights, Admin(**rights.own) as admin:
         reader = unbound_reader(rights, admin, topic, "broker-a")
         admin.create_topic(topic, queue_count=1, broker_names=["broker-b"])
-        admin.set_committed("mail", MessageQueue(topic, "broker-a", 0), 0)
         with connection(reader) as reading, connection(rights.own) as sending:
             for number in range(4):
                 sending.Producer().publish(number, "k", exchange=mail.exchange)
