@@ -73,6 +73,7 @@ class BrokerContext:
         unrecorded_subscriptions: The consumer groups whose subscription is not replicated yet, by
             topic. Only `Subscribers` changes it.
         releases: The consumer groups that were recently released or deleted.
+        deleting_queues: The task queues whose deletion may be in the log but not applied.
         duplicates: The messages that were dropped for their deduplication ids.
         activity: Recent consumer activity, for diagnostics.
         topic_orders: The fixed queue counts of order topics.
@@ -114,6 +115,7 @@ class BrokerContext:
     waiting_tables: list[Sized] = field(default_factory=list)
     unrecorded_subscriptions: dict[str, set[str]] = field(default_factory=dict)
     releases: RecentReleases = field(default_factory=RecentReleases)
+    deleting_queues: set[str] = field(default_factory=set)
     duplicates: DroppedDuplicates = field(default_factory=DroppedDuplicates)
     activity: Activity = field(default_factory=Activity)
     topic_orders: TopicOrders = field(default_factory=TopicOrders)

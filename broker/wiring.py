@@ -48,6 +48,7 @@ from broker.delays.upkeep import TimerUpkeep
 from broker.disk.segment_age import newest_stamp
 from broker.disk.snapshot_install import Installer
 from broker.disk.stores import Stores
+from broker.exchanges.deletion import QueueDeletionHandlers
 from broker.exchanges.handler import BindingHandlers
 from broker.exchanges.router import ExchangeRouter
 from broker.forwarding import Forwarder
@@ -514,6 +515,7 @@ def make_services(
         LitePurgeHandlers(context),
         LiteTools(context, reader, lite_subscriptions, lite),
         BindingHandlers(context, exchanges, peer_groups),
+        QueueDeletionHandlers(context, peer_groups.queue_deleted),
         DuplicateHandlers(context, ids),
         DedupHandlers(context, ids, peers, admission, other_groups),
         AckAndSendHandlers(

@@ -104,9 +104,10 @@ def queues_of(rows: RowReader, topic_id: int) -> list[str]:
     return [key[_NAME_AT:].decode() for key, _ in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id))]
 
 
-def has_bindings(rows: RowReader, topic_id: int) -> bool:
+def has_bindings(rows: RowReader | RowChanges, topic_id: int) -> bool:
     """Return whether any queue has a rule for a topic."""
-    return any(_decode(raw) for _, raw in rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id)))
+    found = rows.scan(POP, b"b" + TOPIC_ID.pack(topic_id), limit=_ROWS_MAX)
+    return any(_decode(raw) for _, raw in found)
 
 
 def unbound_queues(rows: RowReader | RowChanges, topic_id: int) -> set[str]:

@@ -28,6 +28,7 @@ COMMAND_LEVELS: Final[dict[int, Level]] = {
     CommandType.DELETE_TOPIC: Level.BASE,
     CommandType.PUT_GROUP: Level.BASE,
     CommandType.DELETE_GROUP: Level.BASE,
+    CommandType.DELETE_QUEUE: Level.GROUP_FILTERS,
     CommandType.COMMIT_OFFSETS: Level.BASE,
     CommandType.DELIVER_TIMERS: Level.BASE,
     CommandType.CANCEL_TIMERS: Level.BASE,

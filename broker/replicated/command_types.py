@@ -45,6 +45,7 @@ class CommandType(IntEnum):
     END_LEASES = 0x55
     CHANGE_BINDINGS = 0x56
     POP_BATCH = 0x57
+    DELETE_QUEUE = 0x58
     PUT_SETTINGS = 0x60
     CHANGE_ACCESS = 0x61
     SET_FENCED = 0x62

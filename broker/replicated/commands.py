@@ -49,6 +49,7 @@ _RECORDS: Final[dict[type[msgspec.Struct], CommandType]] = {
     metadata_commands.DeleteTopic: CommandType.DELETE_TOPIC,
     metadata_commands.PutGroup: CommandType.PUT_GROUP,
     metadata_commands.DeleteGroup: CommandType.DELETE_GROUP,
+    metadata_commands.DeleteQueue: CommandType.DELETE_QUEUE,
     metadata_commands.CommitOffsets: CommandType.COMMIT_OFFSETS,
     topic_groups.ChangeTopicGroups: CommandType.CHANGE_TOPIC_GROUPS,
     topic_groups.ReleaseTopic: CommandType.RELEASE_TOPIC,

@@ -52,6 +52,16 @@ class DeleteGroup(msgspec.Struct, frozen=True, array_like=True):
     delete_offsets: bool = True
 
 
+class DeleteQueue(msgspec.Struct, frozen=True, array_like=True):
+    """Command that deletes a task queue's topic, consumer group and retry topic.
+
+    Result: False if `queue_deletion.may_delete` has refused.
+    """
+
+    name: _Name
+    if_empty: bool
+
+
 class CommitOffsets(msgspec.Struct, frozen=True, array_like=True):
     """Command that stores consumer offsets. Result: the number stored.
 
@@ -102,6 +112,7 @@ Control = (
     | DeleteTopic
     | PutGroup
     | DeleteGroup
+    | DeleteQueue
     | CommitOffsets
     | TrimQueues
     | TrimLog

@@ -56,6 +56,7 @@ from broker.replicated.metadata_commands import (
     CommitOffsets,
     Control,
     DeleteGroup,
+    DeleteQueue,
     DeleteTopic,
     PutGroup,
     PutTopic,
@@ -66,7 +67,9 @@ from broker.replicated.metadata_commands import (
 )
 from broker.replicated.move_command import index_move
 from broker.replicated.offset_resets import without_stale_commits
+from broker.replicated.queue_deletion import may_delete
 from broker.replicated.topic_generations import begin_generation, end_generation
+from broker.system_topics import retry_topic
 from dledger.errors import StoreError, invariant
 from dledger.model import TopicConfig
 from store.state import keys
@@ -483,6 +486,8 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             return group
         case DeleteGroup(name, delete_offsets):
             return _delete_group(batch, name, effects, delete_offsets=delete_offsets)
+        case DeleteQueue():
+            return _delete_queue(batch, command, effects)
         case CommitOffsets():
             # A commit that raced with an offset reset must not undo the reset.
             stored = batch.put_consumer_offsets(without_stale_commits(batch, offsets_of(command)))
@@ -545,6 +550,15 @@ def _delete_topic(batch: WriteBatch, name: str, effects: AppliedEffects) -> bool
     topic_groups.drop_topic(batch.rows, name)
     filter_table.drop_topic(batch.rows, name)
     return batch.delete_topic(name)
+
+
+def _delete_queue(batch: WriteBatch, command: DeleteQueue, effects: AppliedEffects) -> bool:
+    if not may_delete(batch, command):
+        return False
+    _delete_topic(batch, command.name, effects)
+    _delete_group(batch, command.name, effects, delete_offsets=True)
+    _delete_topic(batch, retry_topic(command.name), effects)
+    return True
 
 
 def _delete_group(

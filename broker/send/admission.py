@@ -33,6 +33,7 @@ from broker.send.team_admission import (
 )
 from broker.send.trace_share import trace_refusal
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
+from broker.topics.automatic_attributes import check_unchanged
 from dledger.attributes import MESSAGE_BYTES_MAX, SEND_LIMITS, value_of
 from dledger.codes import (
     EXCHANGE_SUFFIX,
@@ -204,6 +205,8 @@ class SendAdmission:
 
     def _check_delayed(self, send: EncodedSend) -> None:
         usage, name, is_output = self._context.usage, send.topic.name, send.origin.is_output
+        if name in self._context.deleting_queues or self._context.store.topic(name) is None:
+            check_unchanged(self._context, name, send.topic)  # or it is confirmed, but dropped
         is_retry = name.startswith(RETRY_PREFIX)  # a consumer needs its retry to continue
         check_timer_share(
             usage, name, send.count, send.encoded.size_bytes, is_output=is_output or is_retry

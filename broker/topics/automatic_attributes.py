@@ -96,7 +96,7 @@ def changing_topics(context: BrokerContext, *, with_resets: bool = False) -> set
     for body in _unapplied(context):
         if body[0] == CommandType.PUT_TOPIC:
             names.add(commands.decode_entry(body).config.name)
-        elif body[0] == CommandType.DELETE_TOPIC:
+        elif body[0] in (CommandType.DELETE_TOPIC, CommandType.DELETE_QUEUE):
             names.add(commands.decode_entry(body).name)
         elif with_resets and body[0] == CommandType.RESET_OFFSETS:
             names.add(commands.decode_entry(body).topic)

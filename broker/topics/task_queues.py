@@ -21,6 +21,7 @@ until it also waits for its workers.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
@@ -56,6 +57,8 @@ from dledger.model import TopicConfig
 from store.state.index_buffer import Queue
 from store.state.keys import UNIT
 from store.state.state_store import StateStore
+
+logger = logging.getLogger(__name__)
 
 TASK: Final = "mark-task-queues"
 STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
@@ -283,6 +286,14 @@ class TaskQueues:
     async def _add_worker_group(self, topic: TopicConfig) -> None:
         """Have a topic wait for the consumer group of its own name."""
         context, name = self._context, topic.name
+        is_exchange = bindings.has_bindings(context.store.rows, topic.topic_id)
+        if is_exchange and name not in awaited_groups(context, name):
+            logger.warning(
+                "a direct exchange keeps its tasks for the queue of its name, which has had no "
+                "worker; if there is no such queue, run `dledger consumer release --group %s "
+                "--topic %s`",
+                *(name, name),
+            )
         if has_group_table(context.store):
             await context.raft.submit(encode_entry(topic_groups.ChangeTopicGroups([(name, name)])))
         else:

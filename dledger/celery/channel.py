@@ -7,7 +7,7 @@ import contextlib
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Sequence
-from functools import partial
+from functools import cache, partial
 from queue import Empty
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
@@ -180,6 +180,7 @@ class Channel(RoutingChannel):
             send = partial(self._send_and_wait, payload, destination)
             self.send_confirmed([(payload, destination)], send)
         else:
+            _warn_of_unconfirmed_sends()
             sending = self.sending(payload, destination, is_output=_is_output(payload))
             self.cluster_client.send_later(sending, f"message to {destination.topic}")
 
@@ -288,19 +289,19 @@ class Channel(RoutingChannel):
         """Delete a queue and its messages. Do nothing if a condition does not hold."""
         if (if_unused and self._consumer_count(queue)) or (if_empty and self._has_messages(queue)):
             return
-        bindings = self.connection.bindings.get(queue, {})
-        declared = dict(bindings)
-        bindings.clear()
-        name = self._names.queue(queue)
-        mailbox = self.cluster_client.mailboxes.pop(name, None)
-        if mailbox is not None:
+        client, name = self.cluster_client, self._names.queue(queue)
+        if (mailbox := client.mailboxes.pop(name, None)) is not None:
             mailbox.cancel()
             return
+        bindings = self.connection.bindings.get(queue, {})
+        declared, is_deleted = dict(bindings), False
+        bindings.clear()
         try:
-            self.cluster_client.run(self.cluster_client.queues.delete(name))
-        except BaseException:
-            bindings.update(declared)  # or consumers would skip the tasks of unstored ones
-            raise
+            deleting = client.queues.delete(name, if_empty=if_empty, if_unused=if_unused)
+            is_deleted = client.run(deleting)
+        finally:
+            if not is_deleted:
+                bindings.update(declared)  # or consumers would skip the tasks of unstored ones
 
     # --- bindings -------------------------------------------------------------------------------
 
@@ -361,10 +362,15 @@ class Channel(RoutingChannel):
             self.connection.bindings[queue][topic].remove(binding)
 
     def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
-        """Delete an exchange, and the bindings to it that this connection has declared."""
+        """Delete an exchange, and the bindings to it that this connection has declared.
+
+        With `if_unused`, do nothing if there are any.
+        """
         for queue, topics in self.connection.bindings.items():
             for rule in [binding.rule for bindings in topics.values() for binding in bindings]:
                 if rule.exchange == exchange:
+                    if if_unused:
+                        return
                     self.queue_unbind(queue, exchange, rule.routing_key)
         self.state.exchanges.pop(exchange, None)
 
@@ -388,6 +394,7 @@ class Channel(RoutingChannel):
             report = None
             if (consumer := worker.task_consumer(self, queue)) is not None:
                 worker.mark_receiving_thread()
+                worker.warn_of_losses(consumer)
                 prefork.keep_tasks_in_transit(consumer.pool)
                 report = FailureRecorder(self, consumer).report
             self._shared(queue).consume(partial(self._deliver, deliver, no_ack), report)
@@ -564,6 +571,14 @@ class Channel(RoutingChannel):
         for queue in queues:
             await queue.stop()
         await self._prefetch.close(CLOSE_S)
+
+
+@cache
+def _warn_of_unconfirmed_sends() -> None:
+    logger.warning(
+        "confirm_publish is off, so a task is lost if its send fails or this process is killed "
+        "first; to send many tasks quickly and safely, use producer.batch() instead"
+    )
 
 
 def _is_output(payload: dict[str, Any]) -> bool:

@@ -18,6 +18,7 @@ import msgspec
 
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.group_config import group_config
+from dledger.client.admin.topology import delete_route
 from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.creations import for_output
 from dledger.client.cluster.fan_out import fan_out
@@ -47,13 +48,15 @@ from dledger.errors import (
     NotPermittedError,
     PartlyDoneError,
     RouteNotFoundError,
+    TopicNotFoundError,
 )
 from dledger.group_names import failures_group
 from dledger.message import validate_group
-from dledger.model import ConsumeFrom, GroupConfig, MessageQueue
+from dledger.model import ConsumeFrom, GroupConfig, MessageQueue, TopicConfig
 from dledger.remoting.bodies.pop import BindingChange
 from dledger.remoting.commands import Command
-from dledger.remoting.headers import GetConsumeStatsHeader, GetTopicConfigHeader
+from dledger.remoting.headers import DeleteGroupHeader, GetConsumeStatsHeader, GetTopicConfigHeader
+from dledger.remoting.pop_headers import EXT_DELETED, DeleteQueueHeader
 from dledger.runtime.lifecycle import start_task
 
 logger = logging.getLogger(__name__)
@@ -298,27 +301,79 @@ class WorkQueueClient:
                 task.cancel()
             await asyncio.gather(*lookups, return_exceptions=True)
 
-    async def delete(self, queue: str) -> None:
-        """Delete a queue with its messages and bindings. Only empty one that is an exchange."""
+    async def delete(self, queue: str, *, if_empty: bool = False, if_unused: bool = False) -> bool:
+        """Delete a queue with its messages and bindings. Only empty one that is an exchange.
+
+        Each broker group checks the conditions as it deletes its part. Return False if one of them
+        has kept the queue. The other parts are then created again, if the user may do so.
+        """
         self._topics.discard(queue)
         self._priorities.pop(queue, None)
         self._delivery_limits.pop(queue, None)
-        if (is_exchange := await self._is_exchange(queue)) is not False:
-            await self._empty(queue)
-            if is_exchange:
-                return
+        if (is_exchange := await self._is_exchange(queue)) is False:
+            header = DeleteQueueHeader(topic=queue, if_empty=if_empty, if_unused=if_unused)
+            if await self._delete_parts(header):
+                with contextlib.suppress(NotPermittedError):
+                    if any(await self.group_configs(failures_group(queue))):
+                        await self.admin.delete_group(failures_group(queue))
+                return True
+            if if_empty or if_unused:
+                return False
+        await self._unbind(queue)
+        if not if_empty:  # otherwise any task has arrived since the check
+            # The consumer group stays: without its offsets, running workers would repeat old tasks.
+            await self.admin.reset_offsets(queue, queue, ConsumeFrom.LATEST)
+        logger.warning(
+            "queue emptied instead of deleted, because other queues are bound to the exchange with "
+            "its name; it keeps new tasks until `dledger consumer release`: queue=%s",
+            queue,
+        )
+        if is_exchange is None:
             cause = ConnectFailedError(f"it may know of bindings, so {queue} was only emptied")
             raise PartlyDoneError(["the running broker groups"], {"a silent broker group": cause})
-        try:
-            await self.admin.delete_topic(queue)
-        except PartlyDoneError:
-            await self.admin.delete_group(queue)  # a binding would keep tasks for no queue
-            raise
-        await self.admin.delete_group(queue)
+        return True
+
+    async def _delete_parts(self, header: DeleteQueueHeader) -> bool:
+        """Delete the parts with bindings last, so that a queue that is kept stays bound."""
+        queue, names = header.topic, await self.session.require_broker_names()
+        read = await self.admin.consumer_progress(queue) if header.if_empty else []
+        bound = {it.queue.broker_name for it in read if it.queue.topic != queue}
+        parts = {}
+        with contextlib.suppress(TopicNotFoundError):
+            parts = await self.admin.topic(queue)
+        for stage in filter(None, [sorted({*names} - bound), sorted(bound)]):
+            results = await self.session.change_groups(partial(self._delete_part, header), stage)
+            if not all(results.values()):
+                await self._restore_parts(queue, parts)
+                return False
+        await delete_route(self.session, queue)
+        return True
+
+    async def _restore_parts(self, queue: str, parts: Mapping[str, TopicConfig]) -> None:
+        topology = self.admin.topology()
+        with contextlib.suppress(NotPermittedError), for_output():
+            group = next(filter(None, await self.group_configs(queue)), None)
+            for name, config in parts.items():
+                if await topology.extend(name, [config]) and group is not None:
+                    await topology.extend_groups(name, [group])
         self.session.routes.forget(queue)
-        with contextlib.suppress(NotPermittedError):
-            if any(await self.group_configs(failures_group(queue))):
-                await self.admin.delete_group(failures_group(queue))
+
+    async def _delete_part(self, header: DeleteQueueHeader, broker_name: str) -> bool:
+        queue, call = header.topic, partial(self.session.call_leader, broker_name)
+        try:
+            return (await call(RequestCode.DELETE_QUEUE, header)).ext[EXT_DELETED] == "1"
+        except BrokerResponseError as error:
+            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
+        if header.if_empty:
+            raise InvalidParameterError(
+                f"if_empty requires feature level 5 in broker group {broker_name}, so {queue} was "
+                "kept there: upgrade its replicas, or stop the senders and delete without if_empty"
+            )
+        await self.admin.topology().delete(broker_name, queue)
+        group = DeleteGroupHeader(group=queue, clean_offset=True)
+        await call(RequestCode.DELETE_SUBSCRIPTION_GROUP, group)
+        return True
 
     async def _is_exchange(self, topic: str) -> bool | None:
         """Return whether another queue may be bound to a queue's topic; None during an outage."""
@@ -350,20 +405,13 @@ class WorkQueueClient:
             return True
         return any(state.rules != [] for state in states)
 
-    async def _empty(self, queue: str) -> None:
-        """Delete a queue's bindings, and skip its messages. Other queues still need its topic."""
+    async def _unbind(self, queue: str) -> None:
+        """Delete all bindings of a queue."""
         read = [each.queue for each in await self.admin.consumer_progress(queue)]
         for broker_name, topic in sorted({(each.broker_name, each.topic) for each in read}):
             change = partial(change_bindings, self.session, broker_name, topic, queue)
             if topic != queue and (rules := (await change(BindingChange())).rules):
                 await change(BindingChange(remove=rules))
-        # The consumer group stays: without its offsets, running workers would repeat old tasks.
-        await self.admin.reset_offsets(queue, queue, ConsumeFrom.LATEST)
-        logger.warning(
-            "queue emptied instead of deleted, because other queues are bound to the exchange with "
-            "its name; it keeps new tasks until `dledger consumer release`: queue=%s",
-            queue,
-        )
 
     # --- consuming ------------------------------------------------------------------------------
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import Struct, field
 
 from dledger.remoting.headers import Int32, Int64
@@ -79,6 +81,17 @@ class ChangeBindingsHeader(Struct, kw_only=True):
 
     consumer_group: str = field(name="consumerGroup")
     topic: str
+
+
+class DeleteQueueHeader(Struct, kw_only=True):
+    """DELETE_QUEUE: the task queue, named by its topic, and the conditions of its deletion."""
+
+    topic: str
+    if_empty: bool = field(name="ifEmpty", default=False)
+    if_unused: bool = field(name="ifUnused", default=False)
+
+
+EXT_DELETED: Final = "deleted"  # in the response to DELETE_QUEUE: "0" if the queue was kept
 
 
 class ChangeInvisibleTimeResponse(Struct, kw_only=True):

@@ -330,6 +330,10 @@ class TimerChanges:
             row.generation = 0  # as after the row's deletion, however entries are batched
         return was_waiting
 
+    def count_of(self, topic: str) -> int:
+        """Return the number of undelivered delayed messages of one target topic."""
+        return self._row(topic.encode()).timer_count
+
     def drop_topic(self, topic: str) -> None:
         """Turn a topic's timers into orphans, in constant time."""
         row = self._row(topic.encode())

@@ -39,7 +39,7 @@ from dledger.client.admin.offset_resets import OffsetResets
 from dledger.client.admin.sites import Sites
 from dledger.client.admin.teams import Teams
 from dledger.client.admin.topic_retention import TopicRetention
-from dledger.client.admin.topology import Topology, header_with_attributes
+from dledger.client.admin.topology import Topology, delete_route, header_with_attributes
 from dledger.client.admin.users import Users
 from dledger.client.cluster.broker_versions import BrokerVersions, Software
 from dledger.client.cluster.fan_out import fan_out
@@ -107,7 +107,6 @@ from dledger.remoting.headers import (
     TransferLeaderResponse,
     ViewMessageHeader,
 )
-from dledger.remoting.nameserver_headers import DeleteTopicInNameserverHeader
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
 
@@ -329,15 +328,7 @@ class AsyncAdmin(AsyncLifetime):
                     raise
 
         await self._session.change_groups(delete)
-        header = DeleteTopicInNameserverHeader(topic=name)
-        try:
-            await self._session.request_all_nameservers(RequestCode.DELETE_TOPIC_IN_NAMESRV, header)
-        except BrokerResponseError as error:
-            # Only the cluster user may send this request. For other users, the brokers update the
-            # nameservers shortly afterwards.
-            if error.code != ResponseCode.NO_PERMISSION:
-                raise
-        self._session.routes.forget(name)
+        await delete_route(self._session, name)
 
     async def topics(self) -> list[str]:
         """Return the sorted names of all topics known to a nameserver."""

@@ -23,6 +23,7 @@ from dledger.remoting.bodies.config_tables import (
 from dledger.remoting.headers import CreateTopicHeader, DeleteTopicHeader
 from dledger.remoting.nameserver_headers import (
     DeleteKvConfigHeader,
+    DeleteTopicInNameserverHeader,
     GetKvConfigHeader,
     GetKvConfigResponse,
     PutKvConfigHeader,
@@ -36,6 +37,19 @@ def header_with_attributes(config: TopicConfig) -> CreateTopicHeader:
     # Older versions stored the sign with an attribute's name.
     added = (f"+{name.lstrip('+')}={value}" for name, value in config.attributes.items())
     return topic_header(config, ",".join(added))
+
+
+async def delete_route(session: ClientSession, topic: str) -> None:
+    """Have the nameservers and a session forget a topic that the brokers have deleted."""
+    header = DeleteTopicInNameserverHeader(topic=topic)
+    try:
+        await session.request_all_nameservers(RequestCode.DELETE_TOPIC_IN_NAMESRV, header)
+    except BrokerResponseError as error:
+        # Only the cluster user may send this request. For other users, the brokers update the
+        # nameservers shortly afterwards.
+        if error.code != ResponseCode.NO_PERMISSION:
+            raise
+    session.routes.forget(topic)
 
 
 class Topology:

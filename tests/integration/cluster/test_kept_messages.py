@@ -372,7 +372,7 @@ def test_a_look_at_a_queue_of_an_earlier_release_releases_no_task(scene):
     assert scene.left("former") == [1]
 
 
-def test_a_direct_exchange_waits_for_the_queue_of_its_name_until_it_is_released(scene):
+def test_a_direct_exchange_waits_for_the_queue_of_its_name_until_it_is_released(scene, caplog):
     with Celery(broker=f"dledger://{scene.cluster.nameserver}", set_as_current=False) as app:
         app.conf.task_queues = [Queue("billing", Exchange("sales"), routing_key="sales")]
         route = {"queue": "billing", "exchange": "sales", "routing_key": "sales"}
@@ -381,6 +381,7 @@ def test_a_direct_exchange_waits_for_the_queue_of_its_name_until_it_is_released(
         wait_until(lambda: sum(scene.left("billing")) == 1)
         scene.cluster.advance(days=4)
         assert sum(scene.left("sales")) == 1
+        assert "consumer release --group sales --topic sales" in caplog.text
         assert scene.admin.retention().release("sales", "sales")
         app.send_task("job")
     wait_until(lambda: sum(scene.left("billing")) == 2)

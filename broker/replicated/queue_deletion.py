@@ -1,0 +1,27 @@
+"""The conditions of `DeleteQueue`, which every replica checks as it applies the command. No I/O."""
+
+from __future__ import annotations
+
+from broker.replicated import bindings, topic_groups
+from broker.replicated.metadata_commands import DeleteQueue
+from broker.system_topics import retry_topic
+from store.state.write_batch import WriteBatch
+
+
+def may_delete(batch: WriteBatch, command: DeleteQueue) -> bool:
+    """Return whether no other queue is bound to a queue's topic, and it is empty if it must be."""
+    queue, topic = command.name, batch.topic(command.name)
+    if topic is not None and bindings.has_bindings(batch.rows, topic.topic_id):
+        return False
+    sources = {queue, retry_topic(queue), *topic_groups.topics_of(batch.rows, queue)}
+    return not (command.if_empty and any(_has_backlog(batch, queue, it) for it in sorted(sources)))
+
+
+def _has_backlog(batch: WriteBatch, group: str, name: str) -> bool:
+    """Return whether a topic has delayed messages, or any that a group has yet to acknowledge."""
+    if (topic := batch.topic(name)) is None:
+        return False
+    offsets = batch.consumer_offsets(group, topic)
+    bounds = {at: batch.queue_bounds(topic.topic_id, at) for at in range(topic.queue_count)}
+    is_behind = any(max(low, offsets.get(at, 0)) < high for at, (low, high) in bounds.items())
+    return is_behind or batch.timers.count_of(name) > 0
