@@ -11,7 +11,10 @@ from typing import Final, NamedTuple
 from broker.context import BrokerContext
 from broker.disk.queue_walk import Submit
 from broker.messages.retention_policy import policy_of
-from broker.replicated import commands
+from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
+from broker.replicated.metadata_commands import TrimQueues
+from broker.replicated.unfinished_jobs import first_job
 from broker.runtime.consumer_activity import GroupQueue
 from broker.topics.automatic_attributes import changing_topics
 from broker.topics.consumption import Consumption
@@ -38,16 +41,18 @@ class Decision(NamedTuple):
     """The basis of new minimums.
 
     A pass of retention can take seconds. Meanwhile a user may mark a topic as kept, and a consumer
-    group may join it or go back in it. Each command is therefore checked in the loop iteration that
-    proposes it, and whatever such a change protects waits for the next pass.
+    group may join it, go back in it or start a job. Each command is therefore checked in the loop
+    iteration that proposes it, and whatever such a change protects waits for the next pass.
 
     Attributes:
         has_same_policy: Returns whether a topic still has the policy of the decision.
         first_stored: Returns a queue's first offset whose message the log still has.
+        jobs_since_ms: As in `TrimQueues`.
     """
 
     has_same_policy: Callable[[TopicConfig], bool]
     first_stored: Callable[[Queue], int]
+    jobs_since_ms: int = 0
 
 
 async def trim_queues(
@@ -67,7 +72,8 @@ async def trim_queues(
     raft, consumption = context.raft, await Consumption.load(context)
     is_full = raft.is_log_full or raft.full_replicas
     step = min(MINIMUMS_PER_TINY_COMMAND, MINIMUMS_PER_COMMAND) if is_full else MINIMUMS_PER_COMMAND
-    reported: Losses = Counter()
+    store, reported = context.store, Counter[tuple[str, str]]()
+    since_ms = decision.jobs_since_ms if decision and store.level >= Level.GROUP_FILTERS else 0
     history, events, waiting = HistoryRecorder(context), [], deque(minimums)
     try:
         while waiting:
@@ -77,11 +83,12 @@ async def trim_queues(
             if not some:
                 await asyncio.sleep(0)
                 continue
-            losses, deletions = _losses(context, consumption, some)
-            deletions += history.trim_events(some)
-            await submit(commands.encode_trim_queues([(*q, offset) for q, offset in some]))
-            reported.update(losses)
-            events += deletions
+            effects = [(*_losses(context, consumption, *e), history.trim_events([e])) for e in some]
+            await submit(encode_entry(TrimQueues([(*q, at) for q, at in some], since_ms)))
+            for (queue, at), (losses, deletions, trims) in zip(some, effects, strict=True):
+                if store.queue_bounds(*queue)[0] >= at:  # otherwise a pop came first
+                    reported.update(losses)
+                    events += deletions + trims
     finally:
         _report(context, reported, reason)
         history.deleted(events)
@@ -115,6 +122,8 @@ def _checked(
             continue
         if policy_of(topic).keep_until_consumed:
             first = consumption.first_unconsumed(topic, queue[1]).offset
+        if decision.jobs_since_ms:
+            first = first_job(store, queue, first, decision.jobs_since_ms)
         if first < minimum:
             first = max(first, decision.first_stored(queue))  # skip what is lost
         if (at := min(first, minimum)) > store.queue_bounds(*queue)[0]:
@@ -123,25 +132,21 @@ def _checked(
 
 
 def _losses(
-    context: BrokerContext, consumption: Consumption, minimums: Minimums
+    context: BrokerContext, consumption: Consumption, queue: Queue, minimum: int
 ) -> tuple[Losses, list[tuple[GroupQueue, OffsetEvent]]]:
-    """Return the counts of unconsumed messages below the minimums, and their history events."""
+    """Return the counts of unconsumed messages below a minimum, and their history events."""
     losses: Losses = Counter()
-    events = []
-    for (topic_id, queue_id), minimum in minimums:
-        topic = context.store.topic_by_id(topic_id)
-        if topic is None:
-            continue
-        groups = consumption.groups_of(topic.name)
-        for group in sorted(groups):
-            position = consumption.position(group, topic, queue_id)
-            if position < minimum:
-                losses[topic.name, group] += minimum - position
-                event = OffsetEvent(EventKind.DELETED, context.clock.wall_ms(), position, minimum)
-                events.append((GroupQueue(group, topic.name, queue_id), event))
-        if not groups and not context.is_system_topic(topic.name):
-            low, _ = context.store.queue_bounds(topic_id, queue_id)
-            losses[topic.name, NO_GROUP] += minimum - low
+    if (topic := context.store.topic_by_id(queue[0])) is None:
+        return losses, []
+    groups, events = consumption.groups_of(topic.name), []
+    for group in sorted(groups):
+        position = consumption.position(group, topic, queue[1])
+        if position < minimum:
+            losses[topic.name, group] = minimum - position
+            event = OffsetEvent(EventKind.DELETED, context.clock.wall_ms(), position, minimum)
+            events.append((GroupQueue(group, topic.name, queue[1]), event))
+    if not groups and not context.is_system_topic(topic.name):
+        losses[topic.name, NO_GROUP] = minimum - context.store.queue_bounds(*queue)[0]
     return +losses, events  # without the zero counts
 
 

@@ -2,7 +2,8 @@
 
 A message expires when it is older than its topic's retention. If the log is still too large for its
 size limit or for the disks, the oldest messages expire early (`space_reclaimer`). In a topic that
-is kept until consumed, a message must also be acknowledged by all consumer groups. The leader
+is kept until consumed, a message must also be acknowledged by all consumer groups. In any topic,
+a job that runs or waits for a retry goes only for a short disk (`unfinished_jobs`). The leader
 proposes three steps:
 
 1. TRIM_QUEUES raises the minimum offset of every queue with expired messages.
@@ -21,6 +22,7 @@ import logging
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from broker import system_topics
@@ -41,6 +43,7 @@ from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.replicated import commands
 from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import complete_by
+from broker.replicated.unfinished_jobs import abandoned_before_ms, first_job
 from broker.runtime.background_reads import background_reads
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
@@ -81,7 +84,8 @@ class _Facts(NamedTuple):
     Attributes:
         policies, unconsumed: From the methods of `Retention` with the same name.
         kept_bytes: The size of all that cannot be deleted early.
-        kept_count: The number of messages among that.
+        exempt_bytes: What else does not count toward the size limit: the entries around those
+            messages, and the messages that stay for unfinished jobs.
         offset_end: The end of the log before that was measured. Later messages may be kept too.
         measured_s: The monotonic time at which the measurement ended.
     """
@@ -89,7 +93,7 @@ class _Facts(NamedTuple):
     policies: Mapping[int, RetentionPolicy]
     unconsumed: Mapping[Queue, int]
     kept_bytes: int
-    kept_count: int
+    exempt_bytes: int
     offset_end: int
     measured_s: float
 
@@ -244,9 +248,10 @@ class Retention:
         await self._reserve(kept_bytes, policies)
         context.gate.observe_owed_rows(await owed_by_all_parents(context))
         self._budget.limit_kept(kept_bytes, self._holders(policies, sizes))
-        context.gate.uncounted_bytes = kept_bytes + ENTRY_OVERHEAD_BYTES * kept_count
+        exempt_bytes = ENTRY_OVERHEAD_BYTES * kept_count + await self._job_bytes(first_kept)
+        context.gate.uncounted_bytes = kept_bytes + exempt_bytes
         now_s = context.clock.monotonic()
-        self._facts = _Facts(policies, unconsumed, kept_bytes, kept_count, offset_end, now_s)
+        self._facts = _Facts(policies, unconsumed, kept_bytes, exempt_bytes, offset_end, now_s)
         return self._facts
 
     async def _reserve(self, kept_bytes: int, policies: Mapping[int, RetentionPolicy]) -> None:
@@ -273,7 +278,7 @@ class Retention:
         # The cluster's retention goes by segments. Only moved messages outlive their segment.
         old = max(old, min(expired[retentions[0]], store.retained_offset))
         minimums = await self._minimums(policies, unconsumed, expired, old)
-        await self._trim(await self._reviewed(minimums), policies, _AGE)
+        await self._trim(await self._reviewed(minimums), policies, _AGE, spares_jobs=True)
         # Compacting up to an expiry boundary moves only the messages of longer-lived topics.
         counts = {bisect_right(ends, at) for at in (old, *expired.values(), target)}
         return [ends[:count] for count in sorted(counts)]
@@ -287,11 +292,13 @@ class Retention:
             return
         policies = self._policies()
         unconsumed = await self._unconsumed(policies)
+        spares_jobs = not self._budget.measure().bytes_to_delete()
+        evict = partial(self._evict, policies=policies, spares_jobs=spares_jobs)
         deletable_before = {
-            queue: self._first_kept(queue, policies, unconsumed)
+            queue: self._first_kept(queue, policies, unconsumed, spares_jobs=spares_jobs)
             async for queue in paced(self._queues(expendable=False))
         }
-        if not await self._evict(deletable_before, policies, kept_bytes):
+        if not await evict(deletable_before, kept_bytes):
             # A review of the whole log is costly, so it waits until a plan has been refused.
             allowed = dict(await self._reviewed(list(deletable_before.items())))
             bounds = self._stores.store.queue_bounds
@@ -300,7 +307,7 @@ class Retention:
                 async for queue in paced(deletable_before)
             }
             held = {q: at for q, at in deletable_before.items() if at < bounds(*q)[1]}
-            await self._evict(deletable_before, policies, await self._kept_bytes(held))
+            await evict(deletable_before, await self._kept_bytes(held))
 
     def _excess(self, kept_bytes: int) -> tuple[int, str]:
         """Return the number of bytes to free, if positive, and the reason."""
@@ -310,7 +317,7 @@ class Retention:
         bytes_short = deletable_bytes or space.bytes_short()
         size_bytes = self._facts.offset_end - max(store.retained_offset, log.offset_min)
         # Messages that cannot be deleted early do not count toward the size limit.
-        kept_bytes += ENTRY_OVERHEAD_BYTES * self._facts.kept_count
+        kept_bytes += self._facts.exempt_bytes
         bytes_over = section.retention_bytes and size_bytes - kept_bytes - section.retention_bytes
         is_for_disk = bytes_short > max(0, bytes_over) and (bytes_over <= 0 or deletable_bytes > 0)
         return (bytes_short, _DISK) if is_for_disk else (bytes_over, _AGE)
@@ -318,8 +325,10 @@ class Retention:
     async def _evict(
         self,
         deletable_before: Mapping[Queue, int],
-        policies: Mapping[int, RetentionPolicy],
         kept_bytes: int,
+        *,
+        policies: Mapping[int, RetentionPolicy],
+        spares_jobs: bool,
     ) -> bool:
         """Plan how to free the excess, and do so. Return False if the review refuses the plan.
 
@@ -355,7 +364,7 @@ class Retention:
         allowed = dict(minimums)
         if any(allowed.get(q, store.queue_bounds(*q)[0]) < at for q, at in eviction.minimums):
             return False
-        await self._trim(minimums, policies, reason)
+        await self._trim(minimums, policies, reason, spares_jobs=spares_jobs)
         if minimums and reason == _DISK:
             context.counters.early_deletion_s = context.clock.monotonic()
         if len(eviction.ends) <= len(ends):  # otherwise a later pass plans the rest again
@@ -383,6 +392,8 @@ class Retention:
         minimums: Sequence[tuple[Queue, int]],
         policies: Mapping[int, RetentionPolicy],
         reason: str,
+        *,
+        spares_jobs: bool,
     ) -> None:
         """Raise minimum offsets, except where the facts have changed since `policies`."""
 
@@ -391,7 +402,8 @@ class Retention:
 
         decision = None
         if self._stores.store.level >= Level.TOPIC_POLICIES:  # else no message is kept or moved
-            decision = Decision(has_same_policy, self._first_stored)
+            since_ms = self._jobs_since_ms() if spares_jobs else 0
+            decision = Decision(has_same_policy, self._first_stored, since_ms)
         await trim_queues(self._context, self._submit, minimums, reason, decision)
 
     async def _release(self, ends: Sequence[int], reason: str, *, is_short: bool) -> None:
@@ -460,12 +472,34 @@ class Retention:
         return {queue: low for queue, (low, _) in bounds if queue[0] in held}
 
     def _first_kept(
-        self, queue: Queue, policies: Mapping[int, RetentionPolicy], unconsumed: Mapping[Queue, int]
+        self,
+        queue: Queue,
+        policies: Mapping[int, RetentionPolicy],
+        unconsumed: Mapping[Queue, int],
+        *,
+        spares_jobs: bool = False,
     ) -> int:
         """Return the first offset of a queue that must stay, whatever its age."""
         low, high = self._stores.store.queue_bounds(*queue)
         policy = policies.get(queue[0])
-        return unconsumed.get(queue, low) if policy and policy.keep_until_consumed else high
+        if policy and policy.keep_until_consumed:
+            return unconsumed.get(queue, low)
+        return self._first_job(queue) if spares_jobs else high
+
+    def _first_job(self, queue: Queue) -> int:
+        store = self._stores.store
+        return first_job(store, queue, store.queue_bounds(*queue)[1], self._jobs_since_ms())
+
+    def _jobs_since_ms(self) -> int:
+        return abandoned_before_ms(self._context.group_clock.now_ms())
+
+    async def _job_bytes(self, first_kept: Mapping[Queue, int]) -> int:
+        """Return the size of what unfinished jobs keep in other queues, under a size limit."""
+        store = self._stores.store
+        queues = store.queues if self._context.config.store.retention_bytes else ()
+        firsts = {q: self._first_job(q) async for q in paced(queues) if q not in first_kept}
+        count = sum(max(0, store.queue_bounds(*queue)[1] - at) for queue, at in firsts.items())
+        return (await self._sizes(firsts)).total() + ENTRY_OVERHEAD_BYTES * count
 
     async def _kept_bytes(self, first_kept: Mapping[Queue, int]) -> int:
         """Return the size of the messages from these offsets on, delayed ones and ids."""
@@ -530,7 +564,8 @@ class Retention:
             with skipping_on_error(self._context.tasks.health, queue):
                 boundary = default if own_ms is None else expired.get(own_ms, 0)
                 minimum = positions.first_from(queue, boundary)
-                if minimum > (kept := self._first_kept(queue, policies, unconsumed)):
+                kept = self._first_kept(queue, policies, unconsumed, spares_jobs=True)
+                if minimum > kept:
                     minimum = max(kept, self._first_stored(queue))  # skip what is lost
                 if minimum > store.queue_bounds(*queue)[0]:
                     minimums.append((queue, minimum))

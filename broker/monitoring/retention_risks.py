@@ -12,6 +12,8 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.findings import Source
 from broker.monitoring.viewer import Viewer
+from broker.replicated.pop_table import queue_key, queue_row, runs_by_time, valid_cursor
+from broker.replicated.unfinished_jobs import ABANDONED_MS
 from broker.runtime.message_reader import MessageReader
 from broker.topics.consumption import Consumption
 from dledger.codes import EXT_LOSSES_ONLY, REPLAY_GROUP
@@ -80,7 +82,7 @@ class RetentionRiskHandlers:
             return None
         count, times = 0, []
         for queue_id in range(topic.read_queue_count):
-            start = consumption.position(group, topic, queue_id)
+            start = self._first_at_risk(consumption, group, topic, queue_id)
             stop = self._context.store.queue_bounds(topic.topic_id, queue_id)[1]
             if is_kept:  # only the dead letters beyond the limit are at risk
                 stop = consumption.first_unconsumed(topic, queue_id).offset
@@ -93,6 +95,18 @@ class RetentionRiskHandlers:
         return PendingLoss(
             topic=topic.name, group=group, count=count, age_ms=age_ms, left_ms=left_ms
         )
+
+    def _first_at_risk(
+        self, consumption: Consumption, group: str, topic: TopicConfig, queue_id: int
+    ) -> int:
+        """Return a group's position, but past its jobs unless one is halfway to being abandoned."""
+        context, start = self._context, consumption.position(group, topic, queue_id)
+        rows, key = context.store.rows, queue_key(group, topic.topic_id, queue_id)
+        since_ms = context.group_clock.now_ms() - ABANDONED_MS // 2
+        if any(until_ms >= since_ms for until_ms, _ in runs_by_time(rows, key, 1)):
+            committed = context.store.consumer_offset(group, topic.name, queue_id) or 0
+            return max(start, valid_cursor(queue_row(rows, key), committed))
+        return start
 
     def _times(self, topic: TopicConfig, queue_id: int, offset: int) -> tuple[int, int]:
         """Return a message's remaining time and its age.

@@ -72,14 +72,17 @@ class CommitOffsets(msgspec.Struct, frozen=True, array_like=True):
     offsets: list[tuple[_Name, _Name, _QueueId, _Offset]]
 
 
-class TrimQueues(msgspec.Struct, frozen=True, array_like=True):
+class TrimQueues(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Command that raises the minimum offsets of queues. Result: None.
 
-    Each item is (topic ID, queue ID, minimum). The leader computes the minimums; replicas only
-    store them.
+    Attributes:
+        minimums: (topic ID, queue ID, minimum) items, which the leader computes.
+        jobs_since_ms: Unless 0, a queue is left as it is if it would lose a job whose lease lasts
+            until this time on the group clock; see `unfinished_jobs`.
     """
 
     minimums: list[tuple[int, _QueueId, _Offset]]
+    jobs_since_ms: int = 0
 
 
 class TrimLog(msgspec.Struct, frozen=True, array_like=True):

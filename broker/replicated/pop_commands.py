@@ -261,6 +261,7 @@ class _PoppedQueue:
         self.row: QueueRow | None = queue_row(batch.rows, self.key)
         stored = batch.consumer_offset(group, topic_id, queue_id)
         self.offset = -1 if stored is None else stored
+        self.low, _ = batch.queue_bounds(topic_id, queue_id)
         self.is_changed = False
 
 
@@ -297,6 +298,8 @@ class _Checked:
             return False
         if part.seen_cursor != valid_cursor(row, self.offset):
             return False
+        if part.bits and part.start < self.state.low and self.batch.level >= Level.GROUP_FILTERS:
+            return False  # retention has deleted a message since the selection
         if row is not None and (restarts or self.is_new):
             # New receipt handles must differ from all handles issued before the restart.
             self.pop_ms_min = row.newest_pop_ms + restarts

@@ -41,6 +41,8 @@ from store.state.keys import TOPIC_ID, group_prefix
 
 SPAN_MAX: Final = 1024  # queue offsets that one run may cover
 _ROWS_MAX: Final = 1 << 30
+_RUNS_PER_PAGE: Final = 16
+_RUNS_SEARCHED_MAX: Final = 4 * SPAN_MAX  # more than can start within one span
 _MOVED: Final = -2  # a floor that never equals a consumer offset
 _QUEUE_ID: Final = Struct(">I")
 _RUN: Final = Struct(">QQ")
@@ -247,6 +249,34 @@ def lowest_in_flight(rows: RowChanges, queue: bytes, cursor: int) -> int:
             low += (bits & -bits).bit_length() - 1
         cursor = min(cursor, low)
     return cursor
+
+
+def has_runs(rows: RowReader | RowChanges, topic_id: int) -> bool:
+    """Return whether any message of a topic is in flight."""
+    return bool(rows.scan(POP, b"r" + TOPIC_ID.pack(topic_id), limit=1))
+
+
+def first_in_flight(
+    rows: RowReader | RowChanges, queue: bytes, offsets: range, since_ms: int
+) -> int:
+    """Return the first of some offsets whose lease lasts until `since_ms`, or else their end.
+
+    Behind thousands of older leases, the result is only a lower bound.
+    """
+    first, after = offsets.stop, _run_key(queue, RunKey(max(0, offsets.start - SPAN_MAX), 0))
+    for _ in range(_RUNS_SEARCHED_MAX // _RUNS_PER_PAGE):
+        page = rows.scan(POP, b"r" + queue, start=after, limit=_RUNS_PER_PAGE)
+        for key, raw in page:
+            start = _RUN.unpack_from(key, len(key) - _RUN.size)[0]
+            if start >= first:
+                return first
+            if (run := _decode_run(raw)).until_ms >= since_ms:
+                held = offsets_of(start, unpack_bits(run.bits))
+                first = min([first, *(offset for offset in held if offset in offsets)])
+        if len(page) < _RUNS_PER_PAGE:
+            return first
+        after = page[-1][0] + b"\0"
+    return min(first, max(int(start), offsets.start))
 
 
 class DoneCheck:

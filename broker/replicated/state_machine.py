@@ -39,6 +39,7 @@ from broker.replicated import (
     topic_generations,
     topic_groups,
     transaction_table,
+    unfinished_jobs,
     users,
 )
 from broker.replicated.applied_effects import AppliedEffects, MessagesApplied
@@ -494,7 +495,8 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             topic_groups.enter_committers(batch, offsets_of(command))
             effects.offsets_stored += stored
             return stored
-        case TrimQueues(minimums):
+        case TrimQueues():
+            minimums = unfinished_jobs.effective_minimums(batch, command)
             for topic_id, queue_id, minimum in minimums:
                 batch.trim_queue(topic_id, queue_id, minimum)
             effects.trimmed_queues = [*effects.trimmed_queues, *(each[:2] for each in minimums)]

@@ -18,6 +18,7 @@ from broker.replicated import id_ranges
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.metadata_commands import DeleteTopic, TrimLog, TrimQueues
+from broker.replicated.unfinished_jobs import effective_minimums
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.errors import DLedgerError, RepairPendingError
 from dledger.message import decode_stored, stored_physical_offset
@@ -93,7 +94,7 @@ class DeletionTracker:
                 self._newest = entry.index
                 command = decode_entry(entry.body)
                 if isinstance(command, TrimQueues):
-                    for topic_id, queue_id, minimum in command.minimums:
+                    for topic_id, queue_id, minimum in effective_minimums(store, command):
                         self._record_messages(
                             store, log, (topic_id, queue_id), minimum, is_old=True
                         )

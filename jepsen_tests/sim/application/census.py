@@ -14,6 +14,7 @@ from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
 from broker.replicated.forced_switch import RewindConsumers
 from broker.replicated.metadata_commands import DeleteTopic, TrimQueues
+from broker.replicated.unfinished_jobs import effective_minimums
 from dledger.errors import DLedgerError
 from dledger.message import Property, decode_stored
 from jepsen_tests.sim.application.ledger.journal import (
@@ -109,7 +110,9 @@ class Census:
             self._deleting_index = entry.index
             command = decode_entry(entry.body)
             if isinstance(command, TrimQueues):
-                ends = {(topic, queue): end for topic, queue, end in command.minimums}
+                ends = {
+                    (topic, queue): end for topic, queue, end in effective_minimums(store, command)
+                }
                 self._remove(store, log, ends, "retention")
             elif not isinstance(command, DeleteTopic):
                 self.has_trimmed_log = True

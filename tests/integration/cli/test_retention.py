@@ -234,3 +234,14 @@ def test_consume_reads_a_kept_topic_from_the_start_as_its_first_group(dledger, p
     dledger(f"topic create {topic} --queues 1 --keep-until-consumed")
     producer.send(Message(topic, b"stored"))
     assert "stored" in dledger(f"consume {topic} --group {topic} --count 1 --timeout 20 {options}")
+
+
+def test_doctor_predicts_the_loss_of_a_job_only_once_it_seems_abandoned(cluster, dledger, producer):
+    dledger("topic create slow --queues 1 --retention 1h")
+    producer.send(Message("slow", b"x"))
+    with SimpleConsumer("patient", subscriptions={"slow": "*"}) as worker:
+        assert worker.receive(1, invisible_s=3 * 3600, wait_s=30)
+        cluster.advance(hours=2)
+        assert "patient will lose" not in dledger("doctor", None)
+        cluster.advance(days=4)
+        assert "patient will lose" in dledger("doctor", None)
