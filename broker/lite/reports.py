@@ -77,12 +77,15 @@ class LiteReport:
 
     def counted_lag(self, name: str) -> int:
         """Return what a lite topic adds to the consumer group's lag; see `broker.lite.sweeper`."""
-        table, group = self.table, self._group
-        if (topic := table.topic(name)) is None or not (lag := self.lag(name, topic).messages):
+        if (topic := self.table.topic(name)) is None or not (lag := self.lag(name, topic).messages):
             return 0
-        return (
-            lag if self._is_kept or group in (table.followers(name, self._groups) or [group]) else 0
-        )
+        return lag if self.is_awaited(name) else 0
+
+    def is_awaited(self, name: str) -> bool:
+        """Return whether a lite topic counts toward the consumer group's lag."""
+        if self._group not in self._groups:
+            return self._is_kept or not self.table.followers(name, self._groups)
+        return self._group in self.table.awaited(name, self._groups, is_kept=self._is_kept)
 
     def describe_lag(self, name: str, topic: TopicRow) -> LiteLag:
         """Describe the consumer group's lag in a lite topic."""

@@ -9,11 +9,10 @@ A pass does three things for each parent topic:
 
 A lite topic expires only after every group that the parent waits for has acknowledged its messages:
 any of them may subscribe to it later. There is one exception, so that groups with different lite
-topics cannot stop the sends. If a parent is not kept until consumed and is close to its limit of
-lite topics, only the groups that follow a lite topic count.
+topics cannot stop the sends. If a parent is close to its limit of lite topics, only the groups that
+follow a lite topic count. In a kept parent, those are all that it waits for.
 
-In a parent that is not kept, a group's offset and lag cover the lite topics that it follows, and
-those that no group follows.
+A group's offset and lag cover the lite topics that wait for it: see `LiteTable.awaited`.
 
 A pass visits only the lite topics that have had a send or a delivery since the previous one, and
 takes the backlogs of the others from `findings`. A *full pass* visits them all. It follows any
@@ -161,7 +160,10 @@ class _Pass:
         """Count a lite topic's backlog; return the offset below which to remove messages, or 0."""
         table, context = self.table, self._context
         low, _ = context.store.queue_bounds(table.topic_id, QUEUE_ID)
-        followers = list(self.groups) if self.is_kept else table.followers(name, self.groups)
+        if self.is_kept:
+            followers = table.awaited(name, self.groups, is_kept=True)
+        else:
+            followers = table.followers(name, self.groups)
         has_backlog, sent_count = False, table.count_from(name, topic, self._high)
         for group in followers or self.groups:
             self._undelivered[group] += self.delivered[name, group] - sent_count

@@ -491,7 +491,7 @@ def test_retention_removes_lite_topics_and_unblocks_them(own_parent):
     parent.send("held", 1)
     parent.send("gone", 1)
     parent.consumer("held").receive(invisible_s=86_400)
-    parent.cluster.advance(hours=2)
+    parent.cluster.advance(days=9)  # the job is abandoned
     parent.send("held", 2)
     parent.send("new", 1)
     assert sorted(drain(parent.consumer("*"))) == ["held:2", "new:1"]

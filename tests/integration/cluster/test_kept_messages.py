@@ -242,6 +242,19 @@ def test_a_lite_topic_waits_for_a_group_although_another_has_read_it(scene, is_k
     assert scene.left(parent) == [0]
 
 
+def test_groups_with_different_lite_topics_do_not_fill_a_kept_parent(scene):
+    scene.admin.create_topic("tenants", lite=True, broker_names=["broker-a"])
+    scene.admin.retention().set(
+        "tenants", keep_until_consumed=True, retention_s=3600, backlog_messages_max=2
+    )
+    for name in ("left", "right") * 4:
+        scene.producer.send(Message("tenants", b"x").with_lite_topic(name))
+        assert scene.read_lite(name, "tenants", name) == [b"x"]
+        scene.cluster.advance(seconds=1)
+    scene.cluster.advance(hours=2)
+    assert scene.left("tenants") == [0]
+
+
 @pytest.mark.parametrize("limit", [{"backlog_messages_max": 3}, {"backlog_bytes_max": 35_000}])
 def test_a_stuck_lite_topic_does_not_fill_the_backlog_of_its_parent(scene, limit):
     parent, place = f"stuck-{next(iter(limit))}", {"nameserver": scene.cluster.nameserver}
@@ -954,7 +967,7 @@ def test_retention_neither_blocks_nor_deletes_early_during_the_sweep_of_a_kept_p
     parent, retention = scene.broker().store.topic("large"), scene.broker()._retention._retention
     evictions = []
 
-    async def evict(*_):
+    async def evict(*_, **__):
         evictions.append(await sweeper.is_covered(parent.topic_id))
         return True
 

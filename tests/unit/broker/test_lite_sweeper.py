@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from broker.lite import findings, sweeper
-from broker.replicated import commands, pop_table
+from broker.replicated import commands, lite_commands, pop_table
+from broker.replicated.feature_levels import NEWEST, Level
 from broker.replicated.lite_commands import ChangeSubscriptions, PopLite, SweepLite
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
@@ -46,8 +47,8 @@ def stored(lite_topic):
 class Leader:
     """A sweeper and a state machine with the topics `parent` and `other`."""
 
-    def __init__(self, path):
-        self.machine = Machine(path)
+    def __init__(self, path, level=NEWEST):
+        self.machine = Machine(path, level)
         self.store = self.machine.store
         self.now_ms, self.visited, self.proposed, self.is_disk_full = 1, [], [], False
         self.context = SimpleNamespace(
@@ -423,3 +424,53 @@ def test_the_lag_is_exact_despite_traffic_during_a_pass(leader, monkeypatch, err
     leader.begin_term()
     run_virtual(main())
     assert leader.offset_and_lag("g") == (0, 5)
+
+
+def offset_in_kept_parent(leader, group):
+    """Return a group's offset in a kept parent that has one message, for the lite topic `a`."""
+    leader.configure({KEEP_UNTIL_CONSUMED: "true"})
+    leader.send("a")
+    for _ in range(3):
+        run_virtual(leader.sweep())
+    return leader.offset_and_lag(group)[0]
+
+
+@pytest.mark.parametrize(
+    ("other", "own", "is_awaited"),
+    [("a", "b", False), ("a", "a", True), ("a", "*", True), ("*", "b", True), ("c", "b", True)],
+)
+def test_a_kept_lite_topic_waits_for_its_former_subscribers_or_else_for_all(
+    leader, other, own, is_awaited
+):
+    leader.subscribe("other", added=[other])
+    leader.subscribe("g", added=[own])
+    leader.subscribe("g", removed=[own])
+    assert offset_in_kept_parent(leader, "g") == (0 if is_awaited else 1)
+    assert leader.offset_and_lag("other")[0] == 0
+    leader.subscribe("g", added=["a"])
+    assert leader.offset_and_lag("g")[0] == 0
+
+
+def test_a_kept_lite_topic_waits_for_a_group_that_shares_another_name_with_its_reader(leader):
+    leader.subscribe("gateway", added=["b"])
+    leader.subscribe("support", added=["a", "b"])
+    leader.subscribe("billing", added=["c"])
+    assert offset_in_kept_parent(leader, "gateway") == 0
+    assert leader.offset_and_lag("billing") == (1, 0)
+
+
+def test_a_kept_lite_topic_waits_for_a_group_whose_subscriptions_did_not_fit(leader, monkeypatch):
+    monkeypatch.setattr(lite_commands, "HISTORY_MAX", 1)
+    leader.subscribe("other", added=["a"])
+    leader.subscribe("g", added=["a"])
+    leader.subscribe("g", removed=["a"])
+    assert offset_in_kept_parent(leader, "g") == 0
+
+
+def test_a_kept_lite_topic_waits_for_a_group_that_is_older_than_the_history(tmp_path):
+    leader = Leader(tmp_path, Level.DATA_IN_LOG)
+    leader.subscribe("g", added=["b"])
+    leader.apply(commands.encode_raise_level(NEWEST))
+    leader.subscribe("other", added=["a"])
+    assert offset_in_kept_parent(leader, "g") == 0
+    leader.store.close(clean=False)
