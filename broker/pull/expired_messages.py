@@ -6,6 +6,7 @@ repeated, for example after a fail-over, stores them again.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final
@@ -23,6 +24,8 @@ from broker.topics.consumption import admit_failed_copies
 from dledger.errors import DLedgerError
 from dledger.message import decode_stored, pack_host, reencode_properties
 from dledger.model import GroupConfig, MessageModel, TopicConfig
+
+logger = logging.getLogger(__name__)
 
 TASK: Final = "expired-dead-letters"
 REQUEST_BYTES: Final = 2 * DEAD_LETTER_BYTES_MAX
@@ -61,10 +64,18 @@ class ExpiredMessages:
         )
 
     def count(self, group: str, topic: str, count: int) -> None:
-        """Count expired messages that a consumer group has passed."""
+        """Count expired messages that a consumer group has passed. Warn of its first loss."""
         totals, key = self._context.counters.expired, (topic, group)
-        if count and (key in totals or len(totals) < COUNTED_MAX):
-            totals[key] = totals.get(key, 0) + count
+        if not count or (key not in totals and len(totals) >= COUNTED_MAX):
+            return
+        config = self._context.store.topic(topic)
+        if key not in totals and config is not None and not policy_of(config).dead_letter_expired:
+            logger.warning(
+                "a consumer group skips messages whose time to live has ended; to keep them, run "
+                "`dledger topic update --dead-letter-expired`: topic=%s group=%s count=%d",
+                *(topic, group, count),
+            )
+        totals[key] = totals.get(key, 0) + count
 
     async def dead_letter(self, group: str, expired: Sequence[tuple[int, int]]) -> None:
         """Copy messages, given by physical offset and size, to a group's dead-letter queue.

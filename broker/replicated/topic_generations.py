@@ -115,6 +115,15 @@ def former_groups(rows: RowReader) -> dict[str, list[str]]:
     return {key.decode(): groups for key, value in found if (groups := _decode(value).groups)}
 
 
+def oldest_generation(rows: RowReader) -> tuple[str, TopicGeneration] | None:
+    """Return the topic and the record that the next deletion replaces; None if there is room."""
+    stored = rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX)
+    if len(stored) < GENERATIONS_MAX:
+        return None
+    found = ((key.decode(), _decode(value)) for key, value in stored)
+    return min(found, key=lambda each: each[1].topic_id)
+
+
 def first_offset(rows: RowReader, topic: str, queue_id: int) -> int:
     """Return the offset at which a queue began when its topic was last created."""
     starts = generation_of(rows, topic).starts

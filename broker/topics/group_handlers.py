@@ -39,6 +39,7 @@ from broker.topics.attributes import (
 )
 from broker.topics.automatic_attributes import latest_group
 from broker.topics.catalog import check_capacity
+from broker.topics.initial_offsets import delete_topic
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.attributes import Owner
 from dledger.codes import EXT_COPY, EXT_OUTPUT, LANGUAGE
@@ -148,7 +149,7 @@ class GroupHandlers:
         retries = system_topics.retry_topic(name)
         if self._context.store.topic(retries) is not None:
             try:
-                await self._context.raft.submit(commands.encode_delete_topic(retries))
+                await delete_topic(self._context, retries)
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:

@@ -8,14 +8,40 @@ the client's choice.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
 
 from broker.context import BrokerContext
-from broker.replicated.commands import OFFSETS_PER_COMMAND_MAX, encode_commit_offsets
-from broker.replicated.topic_generations import generation_of
+from broker.replicated.commands import (
+    OFFSETS_PER_COMMAND_MAX,
+    encode_commit_offsets,
+    encode_delete_topic,
+)
+from broker.replicated.topic_generations import generation_of, oldest_generation
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
 from store.state.write_batch import ConsumerOffset
+
+logger = logging.getLogger(__name__)
+
+
+async def delete_topic(context: BrokerContext, name: str) -> None:
+    """Delete a topic, and warn if that makes the broker group forget another one's consumer groups.
+
+    Raises:
+        DLedgerError: As for `RaftNode.submit`.
+    """
+    store, oldest = context.store, oldest_generation(context.store.rows)
+    await context.raft.submit(encode_delete_topic(name))
+    if oldest is None or store.topic(topic := oldest[0]) is not None:
+        return
+    if oldest[1].groups and not generation_of(store.rows, topic).topic_id:
+        logger.warning(
+            "forgot the consumer groups of a deleted topic; if you create it again, start their "
+            "consumers before the producers: topic=%s groups=%d",
+            topic,
+            len(oldest[1].groups),
+        )
 
 
 def new_queues(store: StateStore, wanted: TopicConfig) -> dict[int, int]:

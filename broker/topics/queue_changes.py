@@ -234,6 +234,7 @@ class TopicChanges:
                 topic, read_queue_count=topic.read_queue_goal, read_queue_goal=0
             )
             await self._submit(reduced, copy_of=topic)
+            self._warn_of_broadcasts(topic, going)
             self._quiet.pop(topic.topic_id, None)
             logger.info(
                 "finished reducing a topic's queue count: topic=%s remaining_queues=%d",
@@ -253,6 +254,19 @@ class TopicChanges:
             self._quiet[topic.topic_id] = held, now_s
             since_s = now_s
         return held == 0 or now_s - since_s >= QUIET_S
+
+    def _warn_of_broadcasts(self, topic: TopicConfig, removed: range) -> None:
+        clients, store = self._context.clients, self._context.store
+        groups = set(clients.groups_of_topic(topic.name))
+        groups -= set(clients.groups_of_topic(topic.name, sharing_only=True))
+        bounds = (store.queue_bounds(topic.topic_id, queue_id) for queue_id in removed)
+        if groups and any(low < high for low, high in bounds):
+            logger.warning(
+                "removed queues whose messages broadcasting groups may not have read; to deliver "
+                "them, raise the queue count again: topic=%s groups=%s",
+                topic.name,
+                ",".join(sorted(groups)),
+            )
 
     def _is_stray(self, topic: TopicConfig, queue_id: int) -> bool:
         """Return whether a removed queue has messages that a consumer group has not consumed."""

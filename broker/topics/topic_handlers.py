@@ -29,7 +29,6 @@ from broker.access.permissions import (
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import check_parent
-from broker.replicated import commands
 from broker.replicated.bindings import has_bindings, is_routed
 from broker.replicated.feature_levels import LevelTooLowError
 from broker.runtime.bulk_changes import change_each
@@ -43,6 +42,7 @@ from broker.topics.attributes import (
 from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
 from broker.topics.consumption import awaited_groups, groups_for_copy
+from broker.topics.initial_offsets import delete_topic
 from broker.topics.provisional_exchanges import attribute_value
 from broker.topics.queue_changes import TopicChanges
 from broker.topics.topic_owners import TopicOwners
@@ -201,7 +201,7 @@ class TopicHandlers:
             bounds = (store.queue_bounds(topic.topic_id, at) for at in range(topic.queue_count))
             count = sum(high - low for low, high in bounds)
             authorize_deletion(self._context, command, self._context.store.topic(name))
-            await self._context.raft.submit(commands.encode_delete_topic(name))
+            await delete_topic(self._context, name)
             self._context.audit(command, f"deleted topic {name}: messages={count}")
             logger.info("topic deleted: topic=%s", name)
 

@@ -41,6 +41,7 @@ _POLL_S = 0.1
 _PULL_COUNT = 1000
 _LITE_COUNT = 256
 _LITE_WAIT_S = 0.5
+_NO_GROUP = "TOOLS_CONSUMER"  # built in: no topic waits for it
 _OUT_BYTES = 64 * 1024
 _OUT_MESSAGES = 500  # below a queue's flow-control window, or reads would stall until a commit
 
@@ -50,6 +51,7 @@ class ConsumeJob:
     """The parameters of `dledger consume`.
 
     Attributes:
+        commits: Whether the printed messages count as consumed by the group.
         queue: Read only the queues with this ID.
         count: Stop after this many messages, or None for no limit.
         timeout_s: Stop after this long without a message.
@@ -60,6 +62,7 @@ class ConsumeJob:
     topic: str
     group: str
     nameserver: str
+    commits: bool = True
     start: ConsumeFrom | None = None
     queue: int | None = None
     count: int | None = None
@@ -137,6 +140,16 @@ Start = Annotated[
         ),
     ),
 ]
+Group = Annotated[
+    str | None,
+    typer.Option(
+        "--group",
+        help=(
+            "Consumer group to consume as. Without one, only look: start at earliest by default, "
+            "commit nothing, and make no topic wait."
+        ),
+    ),
+]
 Queue = Annotated[
     int | None, typer.Option("--queue", min=0, help="Read only the queue with this id.")
 ]
@@ -156,7 +169,7 @@ Format = Annotated[
 
 def consume(
     topic: Annotated[str, typer.Argument(metavar="TOPIC")],
-    group: Annotated[str, typer.Option("--group", help="Consumer group to consume as.")],
+    group: Group = None,
     lite_topics: LiteTopics = None,
     start: Start = None,
     queue: Queue = None,
@@ -180,11 +193,16 @@ def consume(
     if format_ not in ("raw", "json"):
         raise UsageError(f"--format must be raw or json, not {format_}")
     names = sorted(set(lite_topics or ()))
+    if group is None:
+        if names:
+            raise UsageError("--lite-topic needs --group: lite topics are read by subscription")
+        start = start or "earliest"
     if names:
         _check_lite_options(names, start, queue, tags)
     job = ConsumeJob(
         topic=topic,
-        group=group,
+        group=_NO_GROUP if group is None else group,
+        commits=group is not None,
         nameserver=nameservers(nameserver),
         start=starts[start] if start else None,
         queue=queue,
@@ -225,7 +243,7 @@ def _check_lite_options(names: list[str], start: str | None, queue: int | None, 
 async def run_consume(job: ConsumeJob, output: Output, shutdown: ShutdownSignals) -> bool:
     """Consume, print and commit messages. Return whether the idle timeout ended the job."""
     stopping = shutdown.event()
-    read = _consume_share if job.queue is None else _consume_queue
+    read = _consume_share if job.queue is None and job.commits else _consume_queues
     await (_consume_lite if job.lite_topics else read)(job, output, stopping)
     return not stopping.is_set() and (job.count is None or output.count < job.count)
 
@@ -313,26 +331,27 @@ async def _explain_nothing_assigned(
         raise CommandError(f"{text}: {last_error}" if last_error else text)
 
 
-async def _consume_queue(job: ConsumeJob, output: Output, stopping: asyncio.Event) -> None:
-    """Pull the queue with the job's ID from each broker group that has it."""
+async def _consume_queues(job: ConsumeJob, output: Output, stopping: asyncio.Event) -> None:
+    """Pull the queue with the job's ID from each broker group that has it, or else all queues."""
     from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 
     consumer = AsyncPullConsumer(job.group, nameserver=job.nameserver, consume_from=job.start)
     async with consumer:
         known = await consumer.queues(job.topic)
-        queues = [queue for queue in known if queue.queue_id == job.queue]
+        queues = [queue for queue in known if job.queue in (None, queue.queue_id)]
         if not queues:
             ids = sorted({queue.queue_id for queue in known})
             raise NotFoundError(f"{job.topic} has no queue {job.queue}; its queues: {ids}")
+        commit = consumer.commit if job.commits else partial(asyncio.sleep, 0)
         last = committed = time.monotonic()
         while not stopping.is_set() and (job.count is None or output.count < job.count):
             found = False
             for queue in queues:
                 left = _PULL_COUNT if job.count is None else job.count - output.count
                 if left > 0:
-                    found = (
-                        await _pull(consumer, queue, min(left, _PULL_COUNT), job, output) or found
-                    )
+                    wait_s = _POLL_S if queue == queues[-1] and not found else 0.0
+                    count_max = min(left, _PULL_COUNT)
+                    found |= await _pull(consumer, queue, count_max, wait_s, job, output)
             now = time.monotonic()
             if found:
                 last = now
@@ -340,23 +359,24 @@ async def _consume_queue(job: ConsumeJob, output: Output, stopping: asyncio.Even
                 break
             if now - committed >= _COMMIT_S:
                 output.flush()
-                await _commit(consumer.commit, 0.0)
+                await _commit(commit, 0.0)
                 committed = now
         output.flush()
-        await _commit(consumer.commit, _SHUTDOWN_COMMIT_S if stopping.is_set() else _LAST_COMMIT_S)
+        await _commit(commit, _SHUTDOWN_COMMIT_S if stopping.is_set() else _LAST_COMMIT_S)
 
 
 async def _pull(
     consumer: AsyncPullConsumer,
     queue: MessageQueue,
     count_max: int,
+    wait_s: float,
     job: ConsumeJob,
     output: Output,
 ) -> bool:
     """Print the next messages of a queue and return whether there were any."""
     try:
         messages = await consumer.pull(
-            queue, count_max=count_max, timeout_s=_POLL_S, expression=job.expression
+            queue, count_max=count_max, timeout_s=wait_s, expression=job.expression
         )
     except OffsetOutOfRangeError as error:
         print_notice(

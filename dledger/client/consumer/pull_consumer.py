@@ -6,6 +6,7 @@ import asyncio
 import datetime
 from collections.abc import Sequence
 from functools import partial
+from types import TracebackType
 
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.cluster.session import ClientSession
@@ -15,6 +16,7 @@ from dledger.client.consumer.filters import Sql, Subscription, subscribe
 from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.offset_requests import Offsets, epoch_ms
 from dledger.client.consumer.pull_requests import Puller, ResetResult
+from dledger.client.consumer.uncommitted_reads import release_topics
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import HandleHook, handle_hooks, run_receive_hooks
 from dledger.client.ignored_options import IgnoredOptions, NackWatch
@@ -41,7 +43,9 @@ class AsyncPullConsumer(AsyncLifetime):
     The consumer keeps a position for each queue. `pull` advances it, `seek` sets it, and `commit`
     stores it as the consumer group's offset. Nothing is committed automatically.
 
-    Use it as `async with AsyncPullConsumer(...) as consumer`, or call `start` and `close`.
+    Use it as `async with AsyncPullConsumer(...) as consumer`, or call `start` and `close`. If the
+    block ends normally and never calls `commit`, the consumer has only looked at messages: a topic
+    that is kept until consumed then does not begin to wait for its group.
 
     Queues are not assigned, so two pull consumers of a group can read the same queue. Do not share
     a group with running push consumers: their rebalance would assign queues to this member.
@@ -121,6 +125,8 @@ class AsyncPullConsumer(AsyncLifetime):
         self._subscriptions: dict[tuple[str, str | Sql], Subscription] = {}
         self._member: Member | None = None
         self._commit_lock = asyncio.Lock()
+        self._has_committed = False
+        self._read: set[MessageQueue] = set()  # the queues that have returned messages
         self._closed = False
 
     def __repr__(self) -> str:
@@ -144,6 +150,21 @@ class AsyncPullConsumer(AsyncLifetime):
         self._closed = True
         self._nacks.watch()
         await self._session.close()
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Close the consumer. Without an exception, first release what it has only looked at."""
+        has_only_looked = self._read and not (self._has_committed or self._closed)
+        try:
+            if kind is None and has_only_looked and self._member is not None:
+                await self._session.leave(self._member)
+                await release_topics(self._session, self.group, self._initial_offsets, self._read)
+        finally:
+            await self.close()
 
     # --- queues and offsets -------------------------------------------------------------------
 
@@ -253,6 +274,7 @@ class AsyncPullConsumer(AsyncLifetime):
         """
         if queue is None and offset is not None:
             self._ignored.warn("offset", "commit() needs the queue that the offset belongs to")
+        self._has_committed = True
         async with self._commit_lock:
             if queue is None:
                 due = dict(self._positions)
@@ -326,6 +348,8 @@ class AsyncPullConsumer(AsyncLifetime):
                 return []
             raise
         self._nacks.watch(found)
+        if found:
+            self._read.add(queue)
         return self._apply_hooks(queue, found) if self._hooks and found else found
 
     # --- internals ----------------------------------------------------------------------------

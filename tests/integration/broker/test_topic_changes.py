@@ -11,6 +11,7 @@ import pytest
 
 from broker.disk.queue_trimmer import Decision, trim_queues
 from broker.offsets.resets import ResetHandlers
+from broker.replicated import topic_generations
 from broker.replicated.commands import encode_entry, encode_put_topic
 from broker.replicated.topic_groups import ReleaseTopic
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
@@ -409,3 +410,25 @@ async def test_a_partly_applied_bulk_change_is_not_a_definite_failure():
         await change_each("abc", make)
     assert not partly.value.definite
     assert made == ["a"]
+
+
+async def test_removing_a_queue_warns_of_broadcasting_groups(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(queue_changes, "QUIET_S", 0.0)
+    async with single_broker(tmp_path) as (_broker, client):
+        await client.create_topic("t", queues=2)
+        await client.send("t", b"x", queue_id=1)
+        await commit(client, "shared", 1, queue_id=1)
+        await client.heartbeat("c", "caches", {"t": "*"}, message_model="BROADCASTING")
+        await client.create_topic("t", queues=1)
+        assert "raise the queue count again: topic=t groups=caches" in caplog.text
+
+
+async def test_forgetting_the_groups_of_a_deleted_topic_is_logged(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(topic_generations, "GENERATIONS_MAX", 1)
+    async with single_broker(tmp_path) as (_broker, client):
+        for topic in ("first", "second"):
+            assert "forgot the consumer groups" not in caplog.text
+            await client.create_topic(topic, queues=1)
+            await commit(client, "g", 0, topic)
+            await client.call(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic})
+        assert "before the producers: topic=first groups=1" in caplog.text

@@ -237,7 +237,7 @@ async def test_a_message_with_a_timestamp_from_the_future_expires(tmp_path):
 
 
 @pytest.mark.parametrize("route", ["single", "batch", "grpc"])
-async def test_a_message_s_own_ttl_needs_no_topic_setting(tmp_path, route):
+async def test_a_message_s_own_ttl_needs_no_topic_setting(tmp_path, route, caplog):
     async with broker_with(tmp_path) as (broker, client, _):
         await client.send("t", b"stays")
         if route == "single":
@@ -253,6 +253,8 @@ async def test_a_message_s_own_ttl_needs_no_topic_setting(tmp_path, route):
         assert bodies(await pulled(client, group="late")) == [b"stays"]
         assert len(await pulled(client, group="TOOLS_CONSUMER")) == 2
         assert broker.counters.expired == {("t", "late"): 1}
+        await pulled(client, group="late")
+        assert caplog.text.count("--dead-letter-expired`: topic=t group=late") == 1
 
 
 @pytest.mark.parametrize("dead_letters", [False, True])

@@ -245,3 +245,13 @@ def test_doctor_predicts_the_loss_of_a_job_only_once_it_seems_abandoned(cluster,
         assert "patient will lose" not in dledger("doctor", None)
         cluster.advance(days=4)
         assert "patient will lose" in dledger("doctor", None)
+
+
+def test_consume_without_a_group_only_looks(dledger, admin, producer):
+    dledger("topic create browsed --queues 2 --keep-until-consumed")
+    for queue in admin.queues("browsed"):
+        producer.send(Message("browsed", b"stored"), queue=queue)
+    for _ in range(2):
+        assert dledger("consume browsed --count 2 --timeout 20").count("stored") == 2
+    assert admin.retention().waiting_for("browsed") == {"broker-a": []}
+    assert "needs --group" in dledger("consume browsed --lite-topic a", 2)
