@@ -75,7 +75,7 @@ def _contradiction(journal: Journal, claim: Explanation) -> str:
         replays = journal.find("replay-group", "replay-topic", group=group.name, during=before)
         return "" if replays or len(journal.originals(sent)) > 1 else "there was no replay"
     if claim.cause == "Before start":
-        return "" if group.consume_from == "latest" else "the group starts at the oldest message"
+        return "" if group.consume_from != "earliest" else "the group starts at the oldest message"
     if claim.cause in _UNFINISHED and len(journal.copies[sent.id]) == 1:
         has_retry = group.output or any(each.troubles for each in deliveries)
         times = [each.acknowledged_s for each in deliveries]

@@ -216,9 +216,19 @@ def _is_abandoned(journal: Journal, sent: Sent) -> bool:
     )
 
 
+def _is_first_of_kept_topic(journal: Journal, group: Group, sent: Sent) -> bool:
+    """Return whether a group without a setting is the only one of a topic that has stayed kept."""
+    others = (each for each in journal.scenario.groups if each.kind != "broadcasting")
+    return (
+        group.consume_from is None
+        and [each for each in others if sent.topic in each.topics] == [group]
+        and min(journal.values(sent.topic, "keep_until_consumed", *_since(sent))) >= True
+    )
+
+
 def _is_before_start(journal: Journal, group: Group, sent: Sent) -> bool:
     """Return whether a group that starts from the latest offset may have started after a send."""
-    if group.consume_from != "latest":
+    if group.consume_from == "earliest" or _is_first_of_kept_topic(journal, group, sent):
         return False
     seen_s = max((copy.seen_s for copy in journal.originals(sent)), default=sent.begin_s)
     # A released group is new to a topic that is created again.

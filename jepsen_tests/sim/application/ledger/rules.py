@@ -10,6 +10,8 @@ from typing import Final
 
 from jepsen_tests.sim.application.ledger import attempts, claims, commands, limits, order, switches
 from jepsen_tests.sim.application.ledger.journal import (
+    DEAD_LETTERS,
+    MOVING_OFFSETS,
     ROLLED_BACK,
     Copy,
     Journal,
@@ -24,12 +26,15 @@ from jepsen_tests.sim.application.ledger.outcomes import (
     may_have_expired,
     may_stay,
     missing,
+    output_id,
     owed,
 )
-from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES
+from jepsen_tests.sim.application.scenario import DAY_S, SEGMENT_BYTES, Group
 
 _TTL_LATENESS: Final = 1.03
 _TIMER_LATENESS_S: Final = 3.0
+_ABANDONED_S: Final = 7 * DAY_S
+_RESPONSE_S: Final = 60.0  # from a pop to its delivery
 _SHORT_DISK_S: Final = 10.0  # how long a leader may act on a measurement of the disks
 _SHORT_LOG_SHARE: Final = 0.2  # the reserves of a small disk leave more than this to the log
 
@@ -230,9 +235,13 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
         return "it was neither consumed nor moved" if is_lost else ""
     if is_kept(journal, sent, at_s) and not is_used:
         return "it is kept until consumed, and no consumer group has consumed it"
+    is_short = any(at_s - _SHORT_DISK_S <= t <= at_s for t in journal.short_disks[copy.position[0]])
+    for group in () if is_short else journal.scenario.groups:
+        if _is_unfinished_job(journal, group, sent, copy, at_s):
+            return f"it runs or waits for a retry in {group.name}"
     if may_be_past_retention(journal, sent, at_s):
         return ""
-    if any(at_s - _SHORT_DISK_S <= t <= at_s for t in journal.short_disks[copy.position[0]]):
+    if is_short:
         left_bytes = removal.log_bytes - removal.removed_bytes
         if journal.scenario.has_full_disk or left_bytes >= _SHORT_LOG_SHARE * cluster.disk_bytes:
             return ""
@@ -246,6 +255,24 @@ def _forbids_removal(journal: Journal, sent: Sent, copy: Copy, removal: Removal)
     if removal.removed_bytes > excess_bytes + rounding_bytes:
         return f"{removal.removed_bytes:,} bytes went for an excess of {excess_bytes:,}"
     return ""
+
+
+def _is_unfinished_job(journal: Journal, group: Group, sent: Sent, copy: Copy, at_s: float) -> bool:
+    """Return whether a group certainly had a message in flight, and had not abandoned it."""
+    deliveries = journal.deliveries[group.name, sent.id]
+    times = [each.begin_s for each in deliveries if each.position == copy.position]
+    if group.kind not in ("simple", "lite") or not times:
+        return False
+    if journal.elapsed_max(min(times[-1], at_s) - _RESPONSE_S, at_s) >= _ABANDONED_S:
+        return False
+    during = sent.begin_s, at_s
+    return not (
+        any(each.processed_s < math.inf for each in deliveries)
+        or output_id(group, sent.id) in journal.sent
+        or journal.copies_in(DEAD_LETTERS + group.name, sent.id)
+        or journal.purges(group.name, sent, at_s)
+        or journal.find(*MOVING_OFFSETS, "release", group=group.name, during=during)
+    )
 
 
 def leftovers(journal: Journal) -> Iterator[str]:

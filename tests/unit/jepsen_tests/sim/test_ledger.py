@@ -103,6 +103,32 @@ def test_retention_excuses_only_a_message_that_is_old_enough(at_s, broken):
     assert story.broken == broken
 
 
+@pytest.mark.parametrize("excuse", ["", "short disk", "abandoned", "release"])
+def test_retention_does_not_excuse_an_unfinished_job(excuse):
+    story = Story("simple")
+    copy = story.send("m", offset=0)
+    story.deliver(copy, processed_s=math.inf)
+    copy.removal = deleted(20.0)
+    if excuse == "short disk":
+        story.journal.short_disks["broker-a"].append(19.0)
+    elif excuse == "abandoned":
+        story.operate("skip-time", 3.0, seconds=7 * 86_400.0)
+    elif excuse:
+        story.operate(excuse, 3.0, topic="t", group="g")
+    assert story.broken == ([] if excuse else ["retention"])
+
+
+@pytest.mark.parametrize(
+    ("start", "is_kept", "broken"),
+    [(None, True, ["delivered"]), (None, False, []), ("latest", True, [])],
+)
+def test_the_first_group_of_a_kept_topic_is_owed_earlier_messages(start, is_kept, broken):
+    story = Story(policy={"keep_until_consumed": is_kept}, consume_from=start)
+    story.send("m", offset=0)
+    story.journal.starts["g", "t"].append(5.0)
+    assert story.broken == broken
+
+
 def test_skipped_time_counts_toward_the_age():
     story = Story()
     story.send("m", offset=0).removal = deleted(3.0)
