@@ -11,6 +11,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
     MOVING_OFFSETS,
     Action,
+    Copy,
     Delivery,
     Journal,
     Sent,
@@ -33,16 +34,21 @@ def dead_letters(journal: Journal) -> Iterator[str]:
         letters = journal.copies_in(DEAD_LETTERS + group.name, sent.id)
         if letters and not _may_be_dead_letter(journal, group, sent, letters[0].seen_s):
             yield f"{sent.id} became a dead letter of {group.name} at {letters[0].seen_s:.2f} s"
-        elif len(letters) > 1 and not _may_repeat_letter(journal, group, sent):
+        elif len(letters) > 1 and not _may_repeat_letter(journal, group, sent, letters):
             yield f"{sent.id} became a dead letter of {group.name} {len(letters)} times"
 
 
-def _may_repeat_letter(journal: Journal, group: Group, sent: Sent) -> bool:
-    """Only an expired lease ends atomically with its dead letter."""
+def _may_repeat_letter(journal: Journal, group: Group, sent: Sent, letters: list[Copy]) -> bool:
+    """Only an expired lease ends atomically with its dead letter.
+
+    A client stores the dead letter and then acknowledges. Skipped time can end the lease between.
+    """
     during = sent.begin_s, math.inf
+    skips = journal.find("skip-time", during=(letters[0].seen_s - SEEN_WITHIN_S, letters[1].seen_s))
+    is_interrupted = journal.scenario.faults or journal.ends[group.name] or skips
     return bool(
         group.kind not in _LEASING
-        or (group.automatic and (journal.scenario.faults or journal.ends[group.name]))
+        or ((group.automatic or group.has_blocks) and is_interrupted)
         or len(journal.originals(sent)) > 1
         or may_have_expired(journal, sent, journal.now())
         or journal.find(*MOVING_OFFSETS, "replay-group", "retire", group=group.name, during=during)

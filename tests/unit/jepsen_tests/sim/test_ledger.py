@@ -301,6 +301,21 @@ def test_an_explanation_may_blame_only_a_quota_that_is_in_effect(quota, raised_s
     assert story.broken == broken
 
 
+@pytest.mark.parametrize(
+    ("has_blocks", "skipped_s", "broken"),
+    [(True, 2.9, []), (True, 1.5, ["dead-letters"]), (False, 2.9, ["dead-letters"])],
+)
+def test_skipped_time_repeats_only_a_dead_letter_that_a_client_is_storing(
+    has_blocks, skipped_s, broken
+):
+    story = Story("simple", retry_max=0, has_blocks=has_blocks)
+    story.deliver(story.send("m", offset=0), processed_s=math.inf)
+    story.operate("skip-time", skipped_s, seconds=7200.0)
+    for offset in range(2):
+        story.store("m", offset, 3.0, topic="%DLQ%g")
+    assert story.broken == broken
+
+
 def test_doctor_must_report_a_topic_that_refuses_sends():
     story = Story(policy={"backlog_messages_max": 0})
     error = "its backlog of 0 plus 1 would exceed backlog.messages.max = 0"
