@@ -110,6 +110,7 @@ class QueueProgress:
             history=history_of(rows, group, topic.topic_id, queue_id),
             lite=lite,
             holds=self._holds.of_queue(topic, queue_id, lag, next_ms),
+            filters=[] if wanted is None else [*context.filters.of(group, topic.name)],
         )
 
     def copies_deleted_ms(self) -> int:

@@ -23,7 +23,7 @@ from cli.diagnosis.causes import (
     times,
     unknown,
 )
-from cli.diagnosis.passed_messages import explain_finished, explain_passed
+from cli.diagnosis.passed_messages import explain_finished, explain_passed, matches
 from cli.diagnosis.pending_messages import BROADCASTING, Assignee, PendingMessages
 from dledger.client.admin.dead_letters import dead_letter
 from dledger.findings import Kind
@@ -278,7 +278,8 @@ class Reasons:
         else:
             found = self._behind(name, queue, offset, head)
         wanted = self._pending.subscription(queue.topic)
-        if wanted is not None and found.cause is Cause.QUEUED:
+        is_owed = any(matches(message, text, is_sql=is_sql(type_)) for type_, text in queue.filters)
+        if wanted is not None and found.cause is Cause.QUEUED and not is_owed:
             # A waiting request skips rejected messages without moving the offset.
             filtered = explain_finished(
                 message,

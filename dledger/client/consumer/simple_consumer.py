@@ -209,7 +209,6 @@ class AsyncSimpleConsumer(LeasingConsumer):
         try:
             for subscription in self._subscriptions.values():
                 await self._validate(subscription)
-            await check_consistent_filters(self._session, self.group, self._subscriptions.values())
             self._member = self._session.join(self._data(), list(self._subscriptions), lambda: None)
             await self._session.heartbeat_now()
             await self._initial_offsets.record_all(self._offsets, self._subscriptions)
@@ -235,7 +234,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
 
         Raises:
             ConfigError, InvalidParameterError: The topic name or the filter is invalid.
-            BrokerResponseError: A broker refuses the SQL filter.
+            BrokerResponseError: A broker refuses the SQL filter, or it would narrow the group's.
         """
         subscription = subscribe(topic, expression, self._clock.wall_ms())
         await self._validate(subscription)
@@ -323,6 +322,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
     async def _validate(self, subscription: Subscription) -> None:
         await prefetch_route(self._session, subscription.topic)
         await check_subscription(self._session, self.group, subscription)
+        await check_consistent_filters(self._session, self.group, [subscription])
 
     def _data(self) -> ConsumerData:
         return consumer_data(self.group, self._subscriptions.values(), self._consume_from)

@@ -208,6 +208,7 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
             only lower bounds, and this has the state of the messages at `first` and `checked`,
             and of the most often delivered one in `out`.
         holds: Why the group gets no further messages now, the most decisive reason first.
+        filters: With `checked`, the type and expression of each part of the group's filter.
     """
 
     topic: str
@@ -233,6 +234,7 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     history: list[OffsetEvent] = []
     lite: list[LiteMessage] | None = None
     holds: list[Hold] = []
+    filters: list[tuple[str, str]] = []
 
     @property
     def head(self) -> int:

@@ -78,7 +78,7 @@ class Draft:
         elif random.random() < 0.5:
             drawn["key"] = random.choice(KEYS[:2])
         drawn["is_task"] = topic.has_tasks and random.random() < 0.5
-        if any(group.tag != "*" for group in self.groups):
+        if any(group.tag != "*" or group.old_version_s for group in self.groups):
             drawn["tag"] = random.choice(("red", "blue"))
         drawn |= values
         if drawn.get("kind") == "outbox" and "message_bytes_max" in topic.policy:

@@ -201,6 +201,14 @@ def _blocks(draft: Draft) -> None:
         draft.groups[draft.groups.index(group)] = changed
 
 
+def _rollbacks(draft: Draft) -> None:
+    """Let members begin with a narrower filter than their group's, and return to it at times."""
+    for group in draft.groups_of("push", "ordered", "simple"):
+        if group.tag == "*":
+            seconds = draft.random.choice((1.0, 3.0))
+            draft.groups[draft.groups.index(group)] = replace(group, old_version_s=seconds)
+
+
 def _start_members(draft: Draft) -> None:
     for group in draft.groups:
         for member in range(len(group.members)):
@@ -342,7 +350,16 @@ def _lite_purges(draft: Draft) -> None:
 
 
 def _recreated_topic(draft: Draft) -> None:
-    draft.add(steps.RecreateTopic, topic=draft.random.choice(draft.topics).name)
+    topic = draft.random.choice(draft.topics).name
+    draft.add(steps.RecreateTopic, topic=topic)
+    _forget_filters(draft, lambda group: topic in group.topics)
+
+
+def _forget_filters(draft: Draft, is_affected: Callable[[Group], bool]) -> None:
+    """End the rollbacks of groups that lose their filter: an old version would state its own."""
+    draft.groups = [
+        replace(group, old_version_s=0.0) if is_affected(group) else group for group in draft.groups
+    ]
 
 
 def _removed_group(step_class: type[Step]) -> Draw:
@@ -351,6 +368,7 @@ def _removed_group(step_class: type[Step]) -> Draw:
             group = draft.random.choice(groups)
             topic = {"topic": group.topics[0]} if step_class is steps.ReleaseGroup else {}
             draft.add(step_class, at_s=draft.late_s(), group=group.name, **topic)
+            _forget_filters(draft, lambda each: each is group and bool(topic))
 
     return draw
 
@@ -472,6 +490,7 @@ FEATURES: Final = (
         lambda draft: draft.change_groups(_ORDINARY, tag=("red",)),
         evidence.delivered(lambda group, _: group.tag != "*"),
     ),
+    Feature("rollback", _rollbacks, evidence.delivered(lambda group, _: group.old_version_s)),
     Feature(
         "latest",
         lambda draft: draft.change_groups(("push", "ordered", "simple"), consume_from=("latest",)),

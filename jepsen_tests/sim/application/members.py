@@ -22,7 +22,7 @@ from jepsen_tests.sim.application.fatal_messages import is_fatal
 from jepsen_tests.sim.application.ledger.journal import Delivery, Labels, Position, Sent
 from jepsen_tests.sim.application.ledger.outcomes import output_id
 from jepsen_tests.sim.application.payloads import ORIGIN, body_of, id_of
-from jepsen_tests.sim.application.scenario import DRAIN_TIMEOUT_S, KEYS, Group
+from jepsen_tests.sim.application.scenario import DRAIN_TIMEOUT_S, KEYS, OLD_FILTER, Group
 from jepsen_tests.sim.application.senders import record_result
 from jepsen_tests.sim.loop import Process
 
@@ -91,6 +91,18 @@ class Member:
             self._cluster.trace.note(self._name, "start")
             self._process = self._cluster.process(f"consumer-{self._number}")
             self._task = self._process.spawn(self._run())
+            if self._is_old_version:
+                lasts_s = self._group.old_version_s * (1 + self._number % 2)
+                self._cluster.network.after(lasts_s, partial(self._deploy, self._process))
+
+    @property
+    def _is_old_version(self) -> bool:
+        return bool(self._group.old_version_s and self._starts % 2)
+
+    def _deploy(self, old: object) -> None:
+        if self._process is old:
+            self.kill()
+            self._start_if_wanted()
 
     async def _end(self, *, is_killed: bool) -> None:
         process = self._process
@@ -175,7 +187,8 @@ class Member:
                 config=leasing,
                 **shared,
             )
-        shared["subscriptions"] = dict.fromkeys(self._topics, group.tag)
+        tag = OLD_FILTER if self._is_old_version else group.tag
+        shared["subscriptions"] = dict.fromkeys(self._topics, tag)
         shared["consume_from"] = group.consume_from
         if group.kind == "simple":
             return AsyncSimpleConsumer(

@@ -7,7 +7,7 @@ import contextlib
 import itertools
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from functools import singledispatchmethod
+from functools import partial, singledispatchmethod
 from random import Random
 from typing import Any, Final, TypeVar
 
@@ -175,6 +175,12 @@ class Operator:
     async def _create_group(self, group: Group) -> None:
         config = GroupConfig(name=group.name, retry_max=group.retry_max)
         await self._repeat(lambda: self.admin.create_group(config))
+        # As if both versions had run before. The ledger then needs no rule for the older one.
+        filters = [("TAG", steps.OLD_FILTER), ("TAG", group.tag)]
+        for name in sorted(self._cluster.running) if group.old_version_s else ():
+            for topic in group.topics:
+                set_filters = self.admin.migration().set_filters
+                await self._repeat(partial(set_filters, name, group.name, topic, filters))
 
     @contextlib.asynccontextmanager
     async def _without_members(self, *groups: str) -> AsyncIterator[None]:

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal
 BROKER_NAMES: Final = ("broker-a", "broker-b")
 HOUR_S: Final = 3600.0
 DAY_S: Final = 24 * HOUR_S
+OLD_FILTER: Final = "red"
 KEYS: Final = ("alice", "bob", "carol", "dave")  # shard keys and lite topics
 DRAIN_TIMEOUT_S: Final = 1.0  # after it, an ordered consumer hands a busy queue over
 SEGMENT_BYTES: Final = 64 * 1024
@@ -81,6 +82,8 @@ class Group:
     Attributes:
         members: The topics to which each member subscribes.
         tag: The filter of all subscriptions.
+        old_version_s: If set, every other start of a member is a rollback to `OLD_FILTER`, which
+            lasts about this long.
         by_name: Lite consumers subscribe to each lite topic, not with a wildcard.
         manual_ack: Consumers pass their messages to workers, which acknowledge in any order.
         automatic: Consumers use a handler or loops, which renew leases. Otherwise simple and lite
@@ -98,6 +101,7 @@ class Group:
     members: tuple[tuple[str, ...], ...]
     consume_from: Literal["earliest", "latest"] = "earliest"
     tag: str = "*"
+    old_version_s: float = 0.0
     by_name: bool = False
     manual_ack: bool = False
     automatic: Literal["", "handler", "loops"] = ""

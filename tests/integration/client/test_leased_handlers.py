@@ -16,6 +16,7 @@ from dledger import (
 from dledger.client.admin.dead_letters import dead_letter
 from dledger.client.consumer import lease_outcomes
 from dledger.client.consumer.ack_and_send import OutputSender
+from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.redelivery import BrokerRedelivery
 from dledger.client.leasing import crash_suspects, pop_requests
 from dledger.errors import FlowControlError, LocalProtocolError, RequestTimeoutError
@@ -67,7 +68,9 @@ def test_receive_raises_if_the_group_refuses_a_changed_filter(simulated):
             guarded = GroupConfig(name="g", attributes={"subscription.guard": "refuse"})
             await admin.create_group(guarded)
         async with rig.consumer(), rig.consumer() as second:
-            await second.subscribe("t", "other")
+            with pytest.raises(DLedgerError, match="another filter"):
+                await second.subscribe("t", "other")
+            second._subscriptions["t"] = subscribe("t", "other", 1)  # as if the check had timed out
             await asyncio.sleep(10)  # until the retry topic, which refuses nothing, has a route
             with pytest.raises(DLedgerError, match="another filter"):
                 await second.receive(wait_s=1)

@@ -128,6 +128,8 @@ async def test_two_versions_with_different_filters_lose_no_job(way, caplog) -> N
                 await new.subscribe("jobs", "mail || sms")
             else:
                 await admin.create_topic("jobs", queue_count=1, keep_until_consumed=True)
+            with pytest.raises(BrokerResponseError, match="would narrow"):
+                await old.subscribe("jobs", "fax")
             await send(cluster, "jobs", "mail", "fax", "sms")
             assert [job.body for job in await old.receive()] == [b"mail"]
             assert not await old.receive(wait_s=0)

@@ -31,6 +31,7 @@ _FORGETTING: Final[list[Action]] = [
 ]
 _NEVER: Final = frozenset({"Skipped", "Routed", "Paused", "Disabled"})
 _REFUSING: Final[list[Action]] = ["delete-group", "delete-topic", "retire", "restore"]
+_NARROWER_FILTER: Final = "dledger consumer filter"
 _DELIVERY_QUOTA: Final = "delivery_messages_per_second"
 _ANSWERED_S: Final = 0.5  # the first attempt of a send has its response by then
 _SETTLED_S: Final = 2.0  # after this time, every replica shows an acknowledgement
@@ -67,6 +68,8 @@ def _contradiction(journal: Journal, claim: Explanation) -> str:
         return "no scenario does that"
     if claim.cause == "Refused" and _DELIVERY_QUOTA in claim.text:
         return "" if _may_be_throttled(journal, claim.begin_s) else "there was no such quota"
+    if claim.cause == "Refused" and _NARROWER_FILTER in claim.text:
+        return "" if group.old_version_s else "all members have the same filter"
     if claim.cause in (UNEXPLAINED, "Refused"):
         is_deleted = any(copy.removal for copy in journal.copies[sent.id])
         is_disturbed = journal.scenario.faults or journal.find(*_REFUSING, during=before)
