@@ -25,7 +25,7 @@ from broker.messages.delays import Schedule
 from broker.migration.imports import ImportHandlers
 from broker.other_groups import OlderVersionError
 from broker.repair.scrubber import Scrubber
-from broker.replicated import id_ranges, lite_commands, state_machine
+from broker.replicated import id_ranges, lite_commands, pop_table, state_machine
 from broker.replicated.forced_switch import RewindConsumers
 from broker.runtime.timer_bodies import TimerBodies
 from broker.send import unacknowledged
@@ -211,6 +211,11 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "a kept parent waits only for the groups that have read a lite topic",
         "lite-topics offline-members keep-until-consumed",
         (sweeper._Pass, "_visit", _visit_for_followers),
+    ),
+    "running-job-deleted": application_fault(
+        "retention deletes a job that runs or waits for a retry",
+        "simple failed short-retention topic-retention",
+        (pop_table, "has_runs", lambda *_: False),
     ),
     "lite-replayed-to-all": application_fault(
         "every group of lite consumers gets a dead letter that is replayed to one",
