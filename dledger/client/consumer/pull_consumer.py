@@ -147,9 +147,19 @@ class AsyncPullConsumer(AsyncLifetime):
 
     async def close(self) -> None:
         """Disconnect without committing; call `commit` first. Further calls do nothing."""
+        await self._close(has_finished=False)
+
+    async def _close(self, *, has_finished: bool) -> None:
+        has_only_looked = self._read and not (self._has_committed or self._closed)
         self._closed = True
         self._nacks.watch()
-        await self._session.close()
+        try:
+            if has_only_looked and self._member is not None:
+                await self._session.leave(self._member)
+                initial = self._initial_offsets if has_finished else None
+                await release_topics(self._session, self.group, self._read, initial)
+        finally:
+            await self._session.close()
 
     async def __aexit__(
         self,
@@ -158,13 +168,7 @@ class AsyncPullConsumer(AsyncLifetime):
         trace: TracebackType | None,
     ) -> None:
         """Close the consumer. Without an exception, first release what it has only looked at."""
-        has_only_looked = self._read and not (self._has_committed or self._closed)
-        try:
-            if kind is None and has_only_looked and self._member is not None:
-                await self._session.leave(self._member)
-                await release_topics(self._session, self.group, self._initial_offsets, self._read)
-        finally:
-            await self.close()
+        await self._close(has_finished=kind is None)
 
     # --- queues and offsets -------------------------------------------------------------------
 

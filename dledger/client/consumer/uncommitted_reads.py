@@ -24,24 +24,31 @@ from dledger.remoting.bodies.topic_groups import ReleaseTopicHeader
 logger = logging.getLogger(__name__)
 
 _TIMEOUT_S: Final = 3.0  # per topic
+_NOT_FINISHED: Final = "the consumer was not closed by the normal end of a `with` block"
+_NOT_REVOCABLE: Final = "the group has subscribed before, or does not start at the earliest message"
 
 
 async def release_topics(
-    session: ClientSession, group: str, initial: InitialOffsets, queues: Iterable[MessageQueue]
+    session: ClientSession,
+    group: str,
+    queues: Iterable[MessageQueue],
+    initial: InitialOffsets | None,
 ) -> None:
     """Release the kept topics of some queues from a group, or warn that they still wait for it.
 
-    The consumer must have left its group.
+    The consumer must have left its group. `initial` is None if its work may be unfinished, so that
+    nothing is released.
     """
     offsets = Offsets(session)
     for topic, queue in {queue.topic: queue for queue in queues}.items():
-        reason = "it has subscribed before, or does not start at the earliest message"
+        first = None
+        reason = _NOT_FINISHED if initial is None else _NOT_REVOCABLE
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 first = await offsets.subscription_time(group, queue)
                 if not (first and first.is_kept) or await _has_progress(session, group, topic):
                     continue
-                if initial.is_revocable(first):
+                if initial is not None and initial.is_revocable(first):
                     await session.change_groups(partial(_release, session, group, topic))
                     logger.info(
                         "topic does not wait for a consumer group that has only looked at it: "
@@ -50,6 +57,8 @@ async def release_topics(
                     )
                     continue
         except (DLedgerError, TimeoutError) as error:
+            if first is None:
+                continue  # most topics are not kept
             reason = str(error) or "no broker responded in time"
         logger.warning(
             "a topic that is kept until consumed waits for a consumer group that has committed "

@@ -214,7 +214,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     ),
     "running-job-deleted": application_fault(
         "retention deletes a job that runs or waits for a retry",
-        "simple failed short-retention topic-retention",
+        "simple failed-handler short-retention",
         (pop_table, "has_runs", lambda *_: False),
     ),
     "lite-replayed-to-all": application_fault(

@@ -299,6 +299,17 @@ async def test_a_delivered_message_is_redelivered_after_its_ttl(tmp_path):
         assert [each.body for each, _ in await popper.pop(poll_ms=20_000)] == [b"x"]
 
 
+async def test_a_grpc_consumer_s_job_outlives_both_its_ttl_and_its_retention(tmp_path):
+    async with broker_with(tmp_path, "+message.ttl.ms=60000,+retention.ms=60000") as found:
+        broker, client, _ = found
+        await commit(client, "g", 0)
+        await client.send("t", b"x")
+        async with grpc_consumer(broker.grpc_port) as consumer:
+            for _ in range(2):
+                assert bodies(await consumer.receive(poll_s=20)) == [b"x"]
+                await broker.time_skipper.skip_to(await broker.time_skipper.mark() + 1000 * DAY_S)
+
+
 async def test_a_pull_at_a_follower_dead_letters_through_the_leader(tmp_path):
     async with grpc_group(tmp_path) as (brokers, leader):
         follower = followers(brokers, leader)[0]

@@ -69,10 +69,11 @@ def test_a_topic_waits_for_a_consumer_that_has_committed(cluster, admin, topic, 
 def test_a_topic_waits_for_a_consumer_that_has_failed(cluster, admin, topic, caplog):
     with pytest.raises(ZeroDivisionError), looking(cluster, topic):
         raise ZeroDivisionError
+    assert "not closed by the normal end" in caplog.text
     with looking(cluster, topic):
         pass
     assert is_awaited(admin, topic)
-    assert "has committed nothing" in caplog.text
+    assert "has subscribed before" in caplog.text
 
 
 def test_a_topic_waits_for_a_group_whose_start_depends_on_it(cluster, admin, topic, caplog):
