@@ -216,6 +216,11 @@ def _start_members(draft: Draft) -> None:
             draft.add(steps.StartMember, at_s=at_s, group=group.name, member=member)
 
 
+def _late_starts(draft: Draft) -> None:
+    draft.change_groups(("push", "ordered"), consume_from=("latest", None))
+    draft.change_groups(("simple",), consume_from=("latest",))
+
+
 def _offline_members(draft: Draft) -> None:
     random = draft.random
     for group in random.sample(draft.groups, min(len(draft.groups), random.choice((1, 1, 2)))):
@@ -493,8 +498,8 @@ FEATURES: Final = (
     Feature("rollback", _rollbacks, evidence.delivered(lambda group, _: group.old_version_s)),
     Feature(
         "latest",
-        lambda draft: draft.change_groups(("push", "ordered", "simple"), consume_from=("latest",)),
-        evidence.delivered(lambda group, _: group.consume_from == "latest"),
+        _late_starts,
+        evidence.delivered(lambda group, _: group.consume_from != "earliest"),
     ),
     _handler_feature(
         "failed",

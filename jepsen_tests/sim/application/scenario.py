@@ -81,6 +81,7 @@ class Group:
 
     Attributes:
         members: The topics to which each member subscribes.
+        consume_from: None leaves the start of a push consumer to its default.
         tag: The filter of all subscriptions.
         old_version_s: If set, every other start of a member is a rollback to `OLD_FILTER`, which
             lasts about this long.
@@ -99,7 +100,7 @@ class Group:
     name: str
     kind: ConsumerKind
     members: tuple[tuple[str, ...], ...]
-    consume_from: Literal["earliest", "latest"] = "earliest"
+    consume_from: Literal["earliest", "latest"] | None = "earliest"
     tag: str = "*"
     old_version_s: float = 0.0
     by_name: bool = False
