@@ -15,7 +15,7 @@ import pytest
 
 from cli.cluster import LocalCluster
 from cli.cluster.layout import ClusterSpec
-from dledger import Admin, Message, Producer, PushConsumer
+from dledger import Admin, Message, Producer, PushConsumer, SimpleConsumer
 from dledger.codes import RequestCode
 from dledger.model import GroupConfig
 from dledger.remoting.commands import encode_request
@@ -177,3 +177,18 @@ def test_message_explain_shows_replicas_and_log_position(cluster: LocalCluster) 
     assert len(found["replicas"]) == 3
     assert found["log_index"] > 0 and found["log_term"] > 0
     assert found["groups"] == []
+
+
+def test_a_message_that_the_groups_filter_keeps_is_not_called_filtered(cluster) -> None:
+    at = {"nameserver": cluster.nameserver}
+    with Admin(**at) as admin, Producer(**at) as producer:
+        admin.create_topic("rolled", queue_count=1)
+        with SimpleConsumer("back", subscriptions={"rolled": "mail"}, **at) as old:
+            admin.set_group_filter("back", "rolled", "mail || sms")
+            assert not old.receive(wait_s=0)
+        with SimpleConsumer("back", subscriptions={"rolled": "mail"}, **at):
+            producer.send(Message("rolled", b"first", tags="mail"))
+            sent = producer.send(Message("rolled", b"second", tags="sms"))
+            place = ("--topic", "rolled", "--nameserver", cluster.nameserver)
+            [group] = run("message", "explain", sent.message_id, *place)["groups"]
+    assert "not delivered yet" in str(group) and "filtered out" not in str(group)
