@@ -90,9 +90,8 @@ class AsyncPushConsumer(AsyncLifetime):
         Args:
             group: The consumer group. Its members share the messages and the committed offsets.
             subscriptions: A filter for each topic: `*`, tags joined by `||`, or a condition on
-                properties such as `Sql("a > 5")`. All members that subscribe to a topic must use
-                the same filter. A topic's queues are divided among the members that subscribe to
-                it.
+                properties such as `Sql("a > 5")`. A member stops at a message that only its group's
+                wider filter accepts. A topic's queues are divided among its subscribers.
             nameserver: A `host:port` address, several joined by `;`, or a sequence of addresses.
                 Defaults to the environment variable `DLEDGER_NAMESERVER`.
             tls: `True`, or a `TlsConfig` that names a CA. Defaults to the environment variables
@@ -176,8 +175,8 @@ class AsyncPushConsumer(AsyncLifetime):
         the consumer logs it and resumes when the permission is restored.
 
         Raises:
-            BrokerResponseError: A broker rejects an SQL filter, or other members of the group use a
-                different filter for a topic.
+            BrokerResponseError: A broker rejects an SQL filter, or a filter would narrow the
+                group's.
             NotAdmittedError, PermissionDeniedError: Authentication failed, or the user lacks a
                 permission.
             ConfigError: The offset file of a broadcasting consumer cannot be used.

@@ -142,7 +142,7 @@ async def test_a_first_pop_ends_if_the_access_rules_change_during_its_lookup(tmp
 
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", 1)
-        monkeypatch.setattr(SubscriptionTimeHandlers, "earliest_ms", change)
+        monkeypatch.setattr(SubscriptionTimeHandlers, "latest_start_ms", change)
         assert await Popper(client, "t").pop(poll_ms=20_000, init_mode=1) == []
 
 
