@@ -13,7 +13,7 @@ import logging
 from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.errors import InvalidParameterError
 from dledger.message import ReceivedMessage
-from dledger.message.delivery_state import DeliveryState, OutputState, Phase
+from dledger.message.delivery_state import DeliveryState, OutputState
 
 logger = logging.getLogger(__name__)
 
@@ -76,7 +76,7 @@ class Watch:
     def note_commit(self) -> None:
         """Warn if a block or a loop has acknowledged the message before this commit."""
         state = self._state
-        if state.is_acked_implicitly or state.phase is Phase.BLOCK_ENDED:
+        if state.is_acked_by_client:
             _warn_of_early_ack(state.group)
 
 

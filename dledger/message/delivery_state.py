@@ -37,8 +37,14 @@ class Phase(enum.Enum):
     RECEIVED = "received"  # the application manages its lease
     RELEASED = "released"  # given back, because the application had not read it
     IN_BLOCK = "in block"
-    BLOCK_ENDED = "block ended"
-    BLOCK_FAILED = "block failed"  # with an `Exception`
+    BLOCK_SUCCEEDED = "block succeeded"
+    BLOCK_FAILED = "block failed"  # with an `Exception`, which has been logged
+    BLOCK_INTERRUPTED = "block interrupted"
+
+    @property
+    def is_after_block(self) -> bool:
+        """Whether the block has ended."""
+        return self in (Phase.BLOCK_SUCCEEDED, Phase.BLOCK_FAILED, Phase.BLOCK_INTERRUPTED)
 
 
 class OutputPhase(enum.Enum):
@@ -107,8 +113,8 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         settler_id: Identifies the consumer within this process; see `settler_of`.
         phase: The progress of its `with` block.
         is_acked_implicitly: A handler or loop has acknowledged it by moving on.
-        awaits_ack: A handler or loop of a consumer with `manual_ack` has moved on.
-        reading_thread: The thread that first accessed the watched message, or 0.
+        has_moved_on: Its handler has returned, or its loop has requested another message.
+        reading_thread: The thread that first accessed a message from a loop or `poll`, or 0.
     """
 
     number: int = 0
@@ -127,7 +133,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     settler_id: int = 0
     phase: Phase = Phase.DELIVERED
     is_acked_implicitly: bool = False
-    awaits_ack: bool = False
+    has_moved_on: bool = False
     reading_thread: int = 0
 
     def __post_init__(self) -> None:
@@ -142,6 +148,17 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     def is_sending(self) -> bool:
         """Whether `ack_and_send` is running."""
         return self.outputs is not None and self.outputs.phase is OutputPhase.RUNNING
+
+    @property
+    def is_in_handler(self) -> bool:
+        """Whether a handler got the message, which has had a block, and has not returned."""
+        return not (self.reading_thread or self.has_moved_on)
+
+    @property
+    def is_acked_by_client(self) -> bool:
+        """Whether the message's block, loop or handler has ended in success."""
+        has_block_ended = self.phase is Phase.BLOCK_SUCCEEDED and not self.is_in_handler
+        return self.is_acked_implicitly or has_block_ended
 
     def merge(self, other: DeliveryState) -> None:
         """Add what another process has done with its copy of the message.

@@ -242,9 +242,10 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     `with message:` acknowledges the message if the block ends normally, and fails it if the block
     raises an exception or calls `nack`. The block can be in any thread or task of the consumer's
     process, and `async with` does the same. If it may begin after the handler has returned or the
-    loop has moved on, create the consumer with `manual_ack=True`. A block that is cancelled fails
-    the message too, unless the consumer stops within a second. The block does not run, and a
-    `DLedgerError` is raised, if the message already has an outcome or its consumer is closed.
+    loop has moved on, create the consumer with `manual_ack=True`. Within a handler call, that call
+    must succeed too. A block that is cancelled fails the message, unless the consumer stops within
+    a second. The block does not run, and a `DLedgerError` is raised, if the message already has an
+    outcome or its consumer is closed.
 
     Construct instances with keyword arguments, because the field order may change.
 
@@ -339,6 +340,8 @@ class ReceivedMessage(msgspec.Struct, gc=False):
     def __enter__(self) -> Self:
         """Begin the block that decides the message's outcome."""
         state = self.delivery_state
+        if state is None and not self.broker_name:
+            return self  # constructed by a test of a handler
         if state is None or (settler := settler_of(state)) is None:
             text = (
                 "`with message:` needs a message of a push, simple or lite consumer that is "

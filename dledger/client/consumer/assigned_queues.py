@@ -178,6 +178,8 @@ class AssignedQueues:
             offset = window.commit_offset
             if window.moved or offset == window.committed_offset:
                 return
+            if self._deliveries.settlements.has_late_block:
+                return
             # Without the lock, another member may already be further ahead.
             if self._locks is None or self._locks.is_held(window.queue):
                 # While the commit is in flight, and after an error, the broker may have either

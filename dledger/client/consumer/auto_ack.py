@@ -36,7 +36,8 @@ from dledger.client.consumer.delivery_source import Delivered, DeliverySource
 from dledger.client.consumer.handler_runner import HookRunner
 from dledger.client.consumer.loop_exit import LoopExit, LoopSite, loop_exit, loop_site
 from dledger.message import ReceivedMessage
-from dledger.message.read_tracking import is_unread, watch
+from dledger.message.delivery_state import Phase
+from dledger.message.read_tracking import is_unread, peek, watch
 
 logger = logging.getLogger(__name__)
 
@@ -105,7 +106,9 @@ class Unacked:
         if delivery not in self._active:
             return
         del self._active[delivery]
-        if reason is LoopExit.ERROR:
+        if _has_open_block(delivery):
+            self._deliveries.finish(delivery)
+        elif reason is LoopExit.ERROR:
             self._deliveries.fail_silently(delivery)
         elif self.owner_exited:
             self._deliveries.abandon(delivery)
@@ -162,7 +165,8 @@ class Unacked:
         # A live iterator is no evidence: an exception may have ended a loop over a saved one.
         self._in_doubt.extend(self._active)
         self._active.clear()
-        self._polled = None  # unlike a further `poll`, this does not pass over an unread message
+        while self._completed:
+            self._complete(self._completed.pop(0), is_last=True)
         self.on_next_request()
 
     def on_consumer_error(self) -> None:
@@ -171,7 +175,7 @@ class Unacked:
         if self._polled in self._completed:
             running.append(self._polled)
         for delivery in running:
-            if not is_unread(delivery.message):
+            if not (is_unread(delivery.message) or _has_open_block(delivery)):
                 self._deliveries.fail_silently(delivery)
 
     def on_task_return(self, hand_over: Callable[[Delivered], None]) -> None:
@@ -199,16 +203,20 @@ class Unacked:
             if is_unread(delivery.message):
                 self._deliveries.uncount(delivery)
         for delivery in reversed(self._take_all()):
-            self._deliveries.requeue(delivery)
+            if not _has_open_block(delivery):
+                self._deliveries.requeue(delivery)
 
-    def _complete(self, delivery: Delivered) -> bool:
-        """Acknowledge a completed message, or release it and return `False` if it is unread."""
+    def _complete(self, delivery: Delivered, *, is_last: bool = False) -> bool:
+        """Acknowledge a completed message, or release it and return `False` if it is unprocessed.
+
+        Args:
+            is_last: The consumer is closing. Before that, `poll` can pass over a message, and
+                another thread can begin the block of one that needs a manual acknowledgement.
+        """
         deliveries = self._deliveries
-        is_passed_over = deliveries.is_manual or delivery is self._polled
-        if not is_passed_over and deliveries.settlements.release_unread(delivery):
+        may_release = is_last or not (deliveries.is_manual or delivery is self._polled)
+        if may_release and deliveries.settlements.release_unprocessed(delivery):
             return False
-        if not deliveries.is_manual:
-            deliveries.settlements.check_reader(delivery)
         deliveries.finish(delivery)
         return True
 
@@ -429,7 +437,8 @@ class AsyncMessageIterator(MessageIterator):
         return self._next(self._acks.on_next_request(self._unacked if self._site else None))
 
     def _end(self, reason: LoopExit) -> None:
-        if reason is LoopExit.ERROR and self._unacked and self._current and _may_be_cancelled():
+        is_error = reason is LoopExit.ERROR and _may_be_cancelled()
+        if is_error and self._unacked and self._current and not _has_open_block(self._current):
             self._unacked.interrupt(self._current)
             self._current = None
         super()._end(reason)
@@ -442,6 +451,12 @@ class AsyncMessageIterator(MessageIterator):
             raise StopAsyncIteration
         self._set_current(unacked, delivery)
         return watch(delivery.message)
+
+
+def _has_open_block(delivery: Delivered) -> bool:
+    """Return whether another thread or task is processing a message, and will decide on it."""
+    state = peek(delivery.message, "delivery_state")
+    return state is not None and state.phase is Phase.IN_BLOCK
 
 
 def _may_be_cancelled() -> bool:

@@ -480,6 +480,8 @@ class DeliveryQueue:
         window, buffer = delivery.window, self._ordered_buffer
         if delivery.ended is not None:
             return True
+        if delivery.is_open and self.settlements.is_in_block(delivery.number):
+            return False
         is_lost = window.released or (buffer is not None and not buffer.is_held(window.queue))
         return not (is_lost or self.unsent.awaits_outputs(delivery.message))
 

@@ -1,7 +1,8 @@
 """Waiting for the work that a handler has started and returned, such as a `Future`.
 
 The message's outcome is the outcome of that work. Both functions return its result, or raise its
-exception. They accept a list or tuple of futures too, as a batch handler may return.
+exception. They accept a collection of futures too, as a batch handler may return. With
+`manual_ack`, the application reports the outcome, so only asyncio's own results are awaited.
 """
 
 from __future__ import annotations
@@ -10,16 +11,19 @@ import asyncio
 import concurrent.futures
 import inspect
 import sys
+from collections import deque
 from contextlib import ExitStack
 from typing import Any
 
 
-def waited(result: Any) -> object:
+def waited(result: Any, *, is_manual: bool = False) -> object:
     """Block until a handler's result is complete. Return an asyncio task that cannot run."""
-    if _is_collection(result):
+    if is_manual:
+        return None if asyncio.isfuture(result) else result
+    if futures := _futures_in(result):
         with ExitStack() as waits:  # waits for all, even if one fails
             outcomes: list[object] = []
-            for each in result:
+            for each in futures:
                 waits.callback(lambda each: outcomes.append(waited(each)), each)
         return next(filter(inspect.isawaitable, outcomes), None)
     while True:
@@ -34,12 +38,14 @@ def waited(result: Any) -> object:
             return result
 
 
-async def awaited(result: Any) -> object:
+async def awaited(result: Any, *, is_manual: bool = False) -> object:
     """Wait until a handler's result is complete. A coroutine is awaited once."""
     if inspect.isawaitable(result) and (result := await result) is None:
         return None
-    if _is_collection(result):
-        for outcome in await asyncio.gather(*map(awaited, result), return_exceptions=True):
+    if is_manual:
+        return None if asyncio.isfuture(result) else result
+    if futures := _futures_in(result):
+        for outcome in await asyncio.gather(*map(awaited, futures), return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
         return None
@@ -52,8 +58,12 @@ async def awaited(result: Any) -> object:
             return result
 
 
-def _is_collection(result: object) -> bool:
-    return isinstance(result, list | tuple | set) and any(map(_is_future, result))
+def _futures_in(result: object) -> list[object]:
+    """Return the futures in a collection, or among the keys and values of a dictionary."""
+    if isinstance(result, dict):
+        result = [*result, *result.values()]
+    is_collection = isinstance(result, list | tuple | set | frozenset | deque)
+    return list(filter(_is_future, result)) if is_collection else []  # type: ignore[call-overload]
 
 
 def _is_future(result: object) -> bool:

@@ -50,13 +50,13 @@ class HookRunner:
     def call(self, handler: Callable[[Any], object], work: Work) -> object:
         """Call a synchronous handler inside the hooks."""
         with around(self._hooks, self._incoming(work, has_handler=True)):
-            return waited(handler(work.message))
+            return waited(handler(work.message), is_manual=self._deliveries.is_manual)
         return None  # a hook suppressed the exception
 
     async def await_call(self, handler: Callable[[Any], object], work: Work) -> object:
         """Call a handler inside the hooks, and await its result if it is awaitable."""
         with around(self._hooks, self._incoming(work, has_handler=True)):
-            return await awaited(handler(work.message))
+            return await awaited(handler(work.message), is_manual=self._deliveries.is_manual)
         return None
 
     def before_delivery(self, delivery: Delivered) -> bool:
@@ -165,7 +165,7 @@ class HandlerRunner:
             if self._hooked:
                 result = await self._hooked.await_call(handler, delivery)
             elif (result := handler(delivery.message)) is not None:
-                result = await awaited(result)
+                result = await awaited(result, is_manual=self._deliveries.is_manual)
         except AsyncHookError as error:
             self._refuse(delivery, error, source)
         except BaseException as error:

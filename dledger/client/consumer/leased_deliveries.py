@@ -127,7 +127,7 @@ class LeasedDeliveries:
         if self.is_stopping:
             return False
         self._loop = asyncio.get_running_loop()
-        waiter = self._loop.create_future()
+        waiter, began_s = self._loop.create_future(), self._loop.time()
         self._waiters[waiter] = None
         if self._fetching is None or self._fetching.done():
             self._fetching = self._tasks.spawn(self._fetch(), f"fetch {self._outcomes.group}")
@@ -135,12 +135,21 @@ class LeasedDeliveries:
             async with asyncio.timeout(None if timeout_s is None else max(timeout_s, WAIT_MIN_S)):
                 await waiter
         except TimeoutError:
-            return bool(self._ready) and not self.is_stopping
+            return (bool(self._ready) or self._was_busy(began_s)) and not self.is_stopping
         finally:
             self._waiters.pop(waiter, None)
             if waiter.cancelled() and not self._waiters:
                 self._cancel_fetch()
         return not self.is_stopping
+
+    def _was_busy(self, since_s: float) -> bool:
+        """Return whether a wait was spent on the application's own work, so that it must go on."""
+        if not self._passed_on.is_full:
+            return self._passed_on.full_until_s > since_s
+        if not self.settlements.has_blocks:
+            text = "a loop ends without asking for more messages, because %d await ack(): group=%s"
+            logger.warning(text, self._config.unacknowledged_max, self._outcomes.group)
+        return self.settlements.has_blocks
 
     async def _fetch(self) -> None:
         """Lease messages while workers wait. No error ends this: a broker may return."""
@@ -212,15 +221,12 @@ class LeasedDeliveries:
         """Complete a message whose handler or loop has moved on, unless a block has claimed it."""
         mark, delivery.context = delivery.context, None
         message, state = delivery.message, delivery.state
-        state.awaits_ack = self.is_manual  # first, so that a concurrent `nack` sees it or is seen
-        if self.is_manual and state.rejection is None:
-            self.call_soon(self._passed_on.add, delivery)
-        elif mark is not None and not _is_current_context(mark):
+        if mark is not None and not _is_current_context(mark):
             # A pooled thread now works for another caller, as with `asyncio.to_thread`.
             self.call_soon(self._outcomes.detach, delivery)
         elif self.settlements.claim(message, state, is_unread(message)):
             self._end(delivery, None)
-        elif self.settlements.has_blocks:
+        elif self.is_manual or self.settlements.has_blocks:
             self.call_soon(self._passed_on.add, delivery)
 
     def adopt(self, message: ReceivedMessage, state: DeliveryState) -> LeasedDelivery:

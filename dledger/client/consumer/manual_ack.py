@@ -118,9 +118,9 @@ class ManualAckQueue(DeliveryQueue):
     def finish(self, delivery: Delivery) -> None:
         """Keep the message unacknowledged until `ack`, or reject it if its `nack` was called."""
         key = _key(delivery.message, delivery.ended is not None)
-        if state := delivery.message.delivery_state:
-            state.awaits_ack = True  # first, so that a concurrent `nack` sees it or is seen
-        if delivery.rejection is not None:
+        state = delivery.message.delivery_state
+        is_claimed = state is not None and self.settlements.claim(delivery.message, state, False)
+        if is_claimed or delivery.rejection is not None:
             self.complete(delivery)
         elif self._open.get(key) is delivery:
             self._awaiting_ack[key] = None

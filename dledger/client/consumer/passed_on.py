@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from typing import Final
 
 from dledger.client.consumer.lease_outcomes import LeasedDelivery, LeaseOutcomes
@@ -18,13 +19,22 @@ class PassedOn:
     """A bounded set of deliveries that await `ack` or the end of a block. Use on the event loop.
 
     Their leases are renewed for as long as that takes.
+
+    Attributes:
+        full_until_s: The loop time at which `wait_for_room` last found room after a wait.
     """
 
     def __init__(self, outcomes: LeaseOutcomes, count_max: int) -> None:
+        self.full_until_s = -math.inf
         self._outcomes = outcomes
         self._count_max = count_max
         self._due_s: dict[LeasedDelivery, float] = {}  # when to warn about each
         self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the consumer must lease no more messages."""
+        return bool(self._due_s) and self._prune() >= self._count_max
 
     def add(self, delivery: LeasedDelivery) -> None:
         """Count a delivery until it has an outcome."""
@@ -37,9 +47,10 @@ class PassedOn:
         """Wait until the set is not full, and return how many more deliveries it can take."""
         if self._due_s:
             await asyncio.sleep(0)  # a worker that is waiting may have just scheduled `add`
-        while self._due_s and self._prune() >= self._count_max:
+        while self.is_full:
             self._outcomes.ended.clear()
             await self._outcomes.ended.wait()
+            self.full_until_s = asyncio.get_running_loop().time()
         return self._count_max - len(self._due_s)
 
     def close(self) -> None:

@@ -2,7 +2,8 @@
 
 A delivery is *pending* until something claims it. A block claims it on entry, and its exit decides
 the outcome. A handler that returns, or a loop that moves on, claims it for an implicit
-acknowledgement. Only one claim succeeds, because each is a single `pop` from a dictionary.
+acknowledgement. Only one claim succeeds, because each is a single `pop` from a dictionary. A block
+within a handler call succeeds only together with that call, which may yet commit a transaction.
 
 An implicit acknowledgement is wrong if the application has passed the message on. This module
 reports the evidence for that: a block, a `nack` or a first read that comes too late.
@@ -53,12 +54,14 @@ class Settlements:
         id: The value of `DeliveryState.settler_id` for the consumer's messages.
         misuse: The error with which handlers and loops end, after delivery has been stopped.
         refusal: Why this consumer's messages cannot have blocks; empty if they can.
+        has_late_block: The implicit acknowledgements were wrong, so they must not be committed.
     """
 
     def __init__(self, source: DeliverySource, pending: dict[int, Any], group: str) -> None:
         self.id = register_settler(self)
         self.misuse: LocalProtocolError | None = None
         self.refusal = ""
+        self.has_late_block = False
         self._source = source
         self._pending = pending
         self._group = group
@@ -66,6 +69,7 @@ class Settlements:
         self._blocks: dict[int, _Block] = {}
         self._cancelled: dict[Delivered, None] = {}  # an ordered set
         self._blocks_ended = asyncio.Event()
+        self._has_seen_block = False
         self._probes = _PROBES
         self._warned: set[str] = set()
         self._waits_for_blocks = True
@@ -74,39 +78,42 @@ class Settlements:
     # --- implicit outcomes --------------------------------------------------------------------
 
     def claim(self, message: ReceivedMessage, state: DeliveryState, was_unread: bool) -> bool:
-        """Claim a delivery for an implicit acknowledgement; return `False` if it is not pending."""
+        """Record that a handler or loop has moved on; return whether to complete the delivery."""
+        state.has_moved_on = True  # first, so that a concurrent `nack` or block sees it or is seen
         if state.number not in self._pending:
-            return False
-        is_success = state.rejection is None and state.outputs is None and not state.undone_records
-        if is_success:  # before the claim, so that a block that loses the race knows why
-            state.is_acked_implicitly = True
+            return state.phase is Phase.BLOCK_SUCCEEDED
+        if self._source.is_manual:
+            return state.rejection is not None
+        is_success = state.rejection is None and state.outputs is None
+        state.is_acked_implicitly = is_success  # first, so that a block that loses knows why
         if self._pending.pop(state.number, None) is None:
             state.is_acked_implicitly = False
             return False
         if is_success and was_unread:
             self._warn("acknowledged a message that the application has not read", message)
         elif is_success and self._probes:
-            self._probes -= 1
-            watch(message)
+            self._probe(message, state)
         return True
 
-    def release_unread(self, delivery: Delivered) -> bool:
-        """Give back a message unless the application has read it; return whether it was unread."""
-        if not is_unread(message := delivery.message):
+    def release_unprocessed(self, delivery: Delivered) -> bool:
+        """Give back the last message of a loop if it was not processed; return whether it was not.
+
+        That holds if the application has not read it, or uses blocks and began none for it.
+        """
+        message = delivery.message
+        state = peek(message, "delivery_state")
+        if state is None or state.rejection is not None or state.outputs is not None:
             return False
-        state = message.delivery_state
-        if state is not None and self._pending.pop(state.number, None) is not None:
-            self._release(delivery)
-            state.phase = Phase.RELEASED
-            watch(message)
+        if self._source.is_manual:  # another thread may still begin its block
+            is_unprocessed = self._has_seen_block and is_unread(message)
+        else:
+            is_unprocessed = self._has_seen_block or is_unread(message)
+        if not is_unprocessed or self._pending.pop(state.number, None) is None:
+            return False
+        self._release(delivery)
+        state.phase = Phase.RELEASED
+        watch(message)
         return True
-
-    def check_reader(self, delivery: Delivered) -> None:
-        """Warn if this thread has passed on a pending message, as a pool's thread does."""
-        state = peek(delivery.message, "delivery_state")
-        is_pending = state is not None and state.number in self._pending
-        if is_pending and state.reading_thread not in (0, get_ident()):
-            self._warn("acknowledging a message that another thread has read", delivery.message)
 
     def stop(self, error: LocalProtocolError) -> None:
         """Stop delivery, and have the handlers and loops raise an error."""
@@ -126,7 +133,7 @@ class Settlements:
         if self.refusal:
             self.stop(error := LocalProtocolError(self.refusal))
             raise error
-        if state.phase in (Phase.IN_BLOCK, Phase.BLOCK_ENDED, Phase.BLOCK_FAILED):
+        if state.phase is Phase.IN_BLOCK or state.phase.is_after_block:
             raise LocalProtocolError(
                 f"message {message.message_id} already had a `with` block, which decides its "
                 "outcome: use one block for each delivery"
@@ -134,8 +141,9 @@ class Settlements:
         if self._is_closed and not state.is_acked_implicitly:
             raise ClientClosedError(f"the consumer of message {message.message_id} is closed")
         if state.phase is Phase.RECEIVED:
-            delivery = self._source.adopt(message, state)
+            delivery, state.has_moved_on = self._source.adopt(message, state), True
         else:
+            self._has_seen_block = True
             delivery = self._pending.pop(state.number, None)
         if delivery is not None:
             state.phase = Phase.IN_BLOCK
@@ -158,17 +166,21 @@ class Settlements:
             return
         if self._is_closed:
             self._warn("a `with` block has outlived its consumer", message, _REDELIVERED)
+            state.phase = Phase.BLOCK_INTERRUPTED
         elif error is None:
-            self._source.complete(block.delivery)
-        elif isinstance(error, asyncio.CancelledError):
-            self._cancelled[block.delivery] = None
-            self._source.call_soon(self._fail_later, block.delivery, error)
+            state.phase = Phase.BLOCK_SUCCEEDED
+            if not state.is_in_handler:
+                self._source.complete(block.delivery)
         elif isinstance(error, Exception):
             self._failures.record(message, error)  # a pool or a task would hide it
+            state.phase = Phase.BLOCK_FAILED
             self._source.fail(block.delivery, error)
+        elif isinstance(error, asyncio.CancelledError):
+            state.phase, self._cancelled[block.delivery] = Phase.BLOCK_INTERRUPTED, None
+            self._source.call_soon(self._fail_later, block.delivery, error)
         else:
+            state.phase = Phase.BLOCK_INTERRUPTED
             interrupt(self._source, self._source, block.delivery, error)
-        state.phase = Phase.BLOCK_FAILED if isinstance(error, Exception) else Phase.BLOCK_ENDED
         del self._blocks[state.number]
         with suppress(ValueError):  # a generator can end its block in another context
             _CURRENT_BLOCK.reset(block.token)
@@ -177,9 +189,12 @@ class Settlements:
 
     def on_nack(self, message: ReceivedMessage, state: DeliveryState) -> None:
         """Act on a `nack` for which no handler, loop or block is left."""
-        if state.is_acked_implicitly:
+        if state.is_acked_by_client:
             self._report_loss(message, None)
-        elif state.awaits_ack and (delivery := self._pending.get(state.number)) is not None:
+        elif state.phase is Phase.BLOCK_FAILED:
+            text = "nack() after a failed `with` block may have no effect: call it inside: id=%s"
+            logger.warning(text, message.message_id)
+        elif state.has_moved_on and (delivery := self._pending.get(state.number)) is not None:
             self._source.finish(delivery)
 
     def on_late_read(self, message: ReceivedMessage, state: DeliveryState) -> None:
@@ -207,6 +222,10 @@ class Settlements:
             await self._blocks_ended.wait()
             self._blocks_ended.clear()
 
+    def is_in_block(self, number: int) -> bool:
+        """Return whether the block of a delivery is open."""
+        return number in self._blocks
+
     @property
     def has_blocks(self) -> bool:
         """Whether a block is open."""
@@ -219,6 +238,13 @@ class Settlements:
             self._release(self._cancelled.popitem()[0])
 
     # --- internals ----------------------------------------------------------------------------
+
+    def _probe(self, message: ReceivedMessage, state: DeliveryState) -> None:
+        """Look for signs that an acknowledged message is processed elsewhere."""
+        self._probes -= 1
+        if state.reading_thread not in (0, get_ident()) and not _is_on_event_loop():
+            self._warn("acknowledged a message that another thread has read", message)
+        watch(message)
 
     def _release(self, delivery: Delivered) -> None:
         self._source.uncount(delivery)
@@ -243,11 +269,12 @@ class Settlements:
         )
         if self.misuse is None:
             logger.error("stopping the consumer: group=%s error=%s", self._group, text)
+        self.has_late_block = True
         self.stop(LocalProtocolError(text))
 
     def _report_loss(self, message: ReceivedMessage, error: BaseException | None) -> None:
         logger.error(
-            "a message has failed after it was acknowledged, and will not be redelivered: group=%s "
+            "a message has failed after it was acknowledged, and may be lost: group=%s "
             "topic=%s id=%s remedy=%s",
             self._group,
             message.topic,
@@ -262,3 +289,12 @@ class Settlements:
             self._warned.add(event)
             text = "%s, %s: group=%s topic=%s remedy=%s"
             logger.warning(text, event, effect, self._group, message.topic, _REMEDY)
+
+
+def _is_on_event_loop() -> bool:
+    """Return whether an event loop runs in this thread, whose tasks may await other threads."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True

@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
-from contextvars import copy_context
 from types import FrameType, TracebackType
 from typing import Any, Generic, Never, Protocol, TypeVar
 
@@ -242,10 +241,11 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
             work = handling.begin()
             try:
                 if hooked is None:
-                    result = copy_context().run(handler, delivery.message)
-                    result = result if result is None else waited(result)
+                    result = handler(delivery.message)
+                    if result is not None:
+                        result = waited(result, is_manual=self._deliveries.is_manual)
                 else:
-                    result = copy_context().run(hooked.call, handler, delivery)
+                    result = hooked.call(handler, delivery)
             except AsyncHookError as error:
                 interrupt(self._deliveries, source, delivery, error)
                 raise

@@ -74,6 +74,32 @@ def test_a_loop_leases_no_more_than_the_limit_and_reports_forgotten_jobs(simulat
             assert id_of(jobs[0].body) not in again
 
 
+@only_plain
+def test_the_wait_for_running_blocks_is_not_idle_time(simulated):
+    @simulated("a b c d e")
+    async def _(rig):
+        done = []
+        async with rig.consumer(manual_ack=True, unacknowledged_max=2) as consumer:
+            async for job in consumer.messages(idle_timeout_s=1):
+                asyncio.create_task(work(job, done))
+        assert sorted(done) == list("abcde")
+
+
+def test_a_block_succeeds_only_together_with_its_handler(simulated):
+    async def handle(_consumer, job):
+        await work(job, [], 0)
+        if not job.reconsume_times:
+            raise OSError("the commit has failed")
+
+    @simulated("a")
+    async def _(rig):
+        rig.start(handle)
+        await until(lambda: rig.done)
+        assert rig.began == ["a", "a"]
+        await asyncio.sleep(1)
+        assert await rig.rest() == {}
+
+
 def test_close_waits_for_open_blocks_and_releases_the_other_jobs(simulated):
     @simulated("a b")
     async def _(rig):

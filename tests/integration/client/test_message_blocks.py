@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import contextvars
 import copy
 import itertools
 import logging
@@ -101,6 +100,18 @@ def test_a_delivered_message_is_plain_data():
         assert pickle.loads(pickle.dumps(message)) == message
 
 
+@pytest.mark.parametrize("manual_ack", [False, True])
+def test_a_last_message_without_its_block_is_released(manual_ack):
+    with running(3) as cluster:
+        with sync_consumer(cluster, manual_ack=manual_ack, drain_timeout_s=600) as reader:
+            for number, message in enumerate(reader):
+                assert manual_ack or message.message_id  # as a log line would read it
+                if number == 1:
+                    break
+                work(message)
+        assert (committed(cluster), failed(cluster)) == ({0: 1}, [])
+
+
 # --- warnings -------------------------------------------------------------------------------------
 
 
@@ -118,6 +129,13 @@ def collect_in_a_handler(reader):
     return found
 
 
+def read_in_threads(reader):
+    with ThreadPoolExecutor(1) as pool:
+        return [pool.submit(copy.deepcopy, each).result() for each in itertools.islice(reader, 3)][
+            :2
+        ]
+
+
 def poll_in_a_pool(reader):
     with ThreadPoolExecutor(1) as pool:
         return [each for _ in range(2) if (each := pool.submit(reader.poll, 30).result()).body]
@@ -129,7 +147,8 @@ def poll_in_a_pool(reader):
         (collect, "acknowledged a message that the application has not read"),
         (log_and_collect, "a message was read after it had been acknowledged"),
         (collect_in_a_handler, "a message was read after it had been acknowledged"),
-        (poll_in_a_pool, "acknowledging a message that another thread has read"),
+        (read_in_threads, "acknowledged a message that another thread has read"),
+        (poll_in_a_pool, "acknowledged a message that another thread has read"),
     ],
 )
 def test_a_message_that_is_passed_on_causes_one_warning(form, warning, caplog):
@@ -200,12 +219,36 @@ def test_a_loop_leaves_a_message_to_its_open_block_and_close_waits_for_it():
         assert (committed(cluster), failed(cluster)) == ({0: 2}, ["ValueError: late"])
 
 
-def test_a_late_block_stops_the_consumer_and_reports_its_failure(caplog):
-    with running(5) as cluster, sync_consumer(cluster) as reader:
+def test_the_end_of_a_feeding_thread_leaves_its_message_to_the_open_block():
+    with running(1) as cluster:
+        with sync_consumer(cluster, manual_ack=True) as reader, contextlib.ExitStack() as blocks:
+            feeder = threading.Thread(target=lambda: blocks.enter_context(reader.poll(30)))
+            feeder.start()
+            feeder.join()
+            assert reader.poll(0.05) is None
+        assert committed(cluster) == {0: 1}
+
+
+def test_calls_that_a_block_makes_ineffective_are_reported(caplog):
+    with running(2) as cluster, sync_consumer(cluster) as reader:
+        with reader.poll(30) as first:
+            assert not reader.commit()
+        first.nack()
         with pytest.raises(ValueError, match="bad"):
-            work(collect(reader)[1])
-        with pytest.raises(LocalProtocolError, match="manual_ack=True"):
-            reader.poll(30)
+            work(second := reader.poll(30))
+        second.nack(dead_letter=True)
+    assert logged(caplog, logging.ERROR) == ["a message has failed after it was acknowledged"]
+    assert "nack() after a failed `with` block" in caplog.text
+
+
+def test_a_late_block_stops_the_consumer_and_reports_its_failure(caplog):
+    with running(5) as cluster:
+        with sync_consumer(cluster, commit_interval_s=600) as reader:
+            with pytest.raises(ValueError, match="bad"):
+                work(collect(reader)[1])
+            with pytest.raises(LocalProtocolError, match="manual_ack=True"):
+                reader.poll(30)
+        assert committed(cluster) == {0: 0}
     stopping, loss = logged(caplog, logging.ERROR)
     assert stopping.startswith("stopping the consumer")
     assert loss == "a message has failed after it was acknowledged"
@@ -219,7 +262,8 @@ def test_nack_takes_effect_on_a_message_that_awaits_a_manual_ack():
 
 def test_a_block_is_refused_where_it_could_have_no_effect(caplog):
     with pytest.raises(LocalProtocolError, match="running in this process"):
-        work(ReceivedMessage(topic="t", body=b""))
+        work(ReceivedMessage(topic="t", body=b"", broker_name="broker-a"))
+    work(ReceivedMessage(topic="t", body=b""))  # as the unit test of a handler does
     assert len(logged(caplog, logging.ERROR)) == 1
     with running(3) as cluster:
         refused = pytest.raises(LocalProtocolError, match="batches of an ordered")
@@ -244,12 +288,20 @@ def executor_with_lists():
 
 
 @contextlib.contextmanager
+def executor_with_dictionaries():
+    with executor() as submit:
+        yield lambda message: {submit(message): message}
+
+
+@contextlib.contextmanager
 def multiprocessing_pool():
     with ThreadPool(1) as pool:
         yield lambda message: pool.apply_async(process, (message,))
 
 
-@pytest.mark.parametrize("pool", [executor, executor_with_lists, multiprocessing_pool])
+@pytest.mark.parametrize(
+    "pool", [executor, executor_with_lists, executor_with_dictionaries, multiprocessing_pool]
+)
 @pytest.mark.parametrize("hooks", [(), (lambda _: None,)])
 def test_run_waits_for_a_returned_future(pool, hooks):
     def handle(message):
@@ -289,15 +341,28 @@ async def test_a_blocking_run_refuses_a_task_of_the_loop_that_it_blocks():
         assert committed(cluster) == {0: 0}
 
 
-def test_a_blocking_handler_does_not_inherit_the_previous_context():
-    tenant, seen = contextvars.ContextVar("tenant", default=None), []
+def test_run_does_not_wait_for_a_future_with_manual_ack():
+    together = threading.Barrier(3, action=lambda: reader.stop(), timeout=60)
 
+    def write_together(message):
+        together.wait()
+        reader.ack(message)
+
+    with running(3) as cluster:
+        with sync_consumer(cluster, manual_ack=True) as reader, ThreadPoolExecutor(3) as pool:
+            reader.run(lambda message: pool.submit(write_together, message))
+        assert committed(cluster) == {0: 3}
+
+
+@pytest.mark.parametrize("manual_ack", [False, True])
+def test_a_block_succeeds_only_together_with_its_handler(manual_ack):
     def handle(message):
-        seen.append(tenant.get())
-        tenant.set(message.body)
-        if len(seen) == 2:
-            reader.stop()
+        with message:
+            if message.body == b"2":
+                reader.stop()
+        process(message)  # as the commit of a decorator would
 
-    with running(2) as cluster, sync_consumer(cluster) as reader:
-        reader.run(handle)
-    assert seen == [None, None]
+    with running(3) as cluster:
+        with sync_consumer(cluster, manual_ack=manual_ack) as reader:
+            reader.run(handle)
+        assert (committed(cluster), failed(cluster)) == ({0: 3}, ["ValueError: bad"])
