@@ -191,9 +191,7 @@ class DeliveryHolds:
         """Test the first unconsumed and the first undelivered message for each member."""
         context, store, group = self._context, self._context.store, self._group
         holdbacks = [
-            context.filters.holdback(
-                member.identity.connection_id, group, topic.name, own, is_pull=not member.is_popping
-            )
+            context.filters.holdback(member.identity.connection_id, group, topic.name, own)
             for member, own in self._readers(topic)
         ]
         if not any(holdbacks):

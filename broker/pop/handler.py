@@ -415,9 +415,7 @@ class PopHandlers(Service):
         if is_routed(context.store.rows, topic.topic_id, criteria.group):
             return scan  # the group gets these messages through its own topic
         own, request.withheld = normal_filter(*request.filter), ""
-        holdback = context.filters.holdback(
-            request.connection.id, criteria.group, topic.name, own, is_pull=False
-        )
+        holdback = context.filters.holdback(request.connection.id, criteria.group, topic.name, own)
         if holdback is not None:
             passes, withholds = holdback.passes, holdback.withholds
             criteria = replace(criteria, codes=None, test=passes, withholds=withholds)

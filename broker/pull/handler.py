@@ -542,7 +542,7 @@ class PullHandlers(Service):
 
     def _holdback(self, pull: Pull) -> Holdback | None:
         return self._context.filters.holdback(
-            pull.connection.id, pull.group, pull.topic.name, pull.filter, is_pull=True
+            pull.connection.id, pull.group, pull.topic.name, pull.filter
         )
 
     def _select(

@@ -115,17 +115,13 @@ class GroupFilters(Service):
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def holdback(
-        self, connection_id: int, group: str, topic: str, own: Filter, *, is_pull: bool
-    ) -> Holdback | None:
+    def holdback(self, connection_id: int, group: str, topic: str, own: Filter) -> Holdback | None:
         """Return the test for a read, or None if its own filter is all that it needs."""
         if topic == system_topics.retry_topic(group):
             member = self._clients.member(group, connection_id)
             if member is None or not member.subscriptions:
                 return None
-            # A pull must not stop at another topic's retry: no other member reads its queue.
-            takes_all = is_pull or topic in member.subscriptions
-            return Holdback(self._log, own, partial(self._retry_reason, group, member, takes_all))
+            return Holdback(self._log, own, partial(self._retry_reason, group, member))
         if own == EVERYTHING or self._keeps_own_offsets(connection_id, group):
             return None
         if others := [each for each in self.of(group, topic) if not own.covers(each)]:
@@ -146,13 +142,12 @@ class GroupFilters(Service):
             self._warned_s = now_s
             logger.warning("a message waits for another consumer: reason=%s", reason)
 
-    def _retry_reason(
-        self, group: str, member: Member, takes_all: bool, properties: Properties
-    ) -> str:
+    def _retry_reason(self, group: str, member: Member, properties: Properties) -> str:
+        """Never withhold another topic's retry: the member returns it, and goes on with its own."""
         for topic in input_topics(properties):
             if (own := member.filter_for(topic)) is not None:
                 return _reason(group, topic, own, self.of(group, topic), properties)
-        return "" if takes_all else self._other_topic_reason(group, properties)
+        return ""
 
     def _other_topic_reason(self, group: str, properties: Properties) -> str:
         for topic in input_topics(properties):

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import logging
 from collections.abc import Awaitable, Mapping, Sequence
+from typing import Final
 
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import SimpleConsumerConfig, one_of
@@ -38,6 +39,8 @@ from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)
 
+_OTHER_RETRY_MS: Final = 10_000  # until a retry for another member is delivered again
+
 
 class _FilteringReceiver(Receiver):
     """A receiver that starts at `consume_from`, and returns only what this member subscribes to."""
@@ -56,6 +59,7 @@ class _FilteringReceiver(Receiver):
         )
         self._from_newest = consume_from is ConsumeFrom.LATEST
         self._skips = TaskSet()
+        self._other_topics: set[str] = set()  # about whose retries it has warned
 
     async def lease(
         self,
@@ -88,12 +92,18 @@ class _FilteringReceiver(Receiver):
         return [message for message in popped if self._is_wanted(message, subscription)]
 
     def _own_retries(self, messages: list[ReceivedMessage]) -> list[ReceivedMessage]:
-        """Return the retries of subscribed topics. The others reappear for another member."""
+        """Return the retries of subscribed topics. The others keep their attempts, and return."""
         for message in messages:
             restore_dead_letter_topic(message, self.subscriptions)
         if self.retry_topic in self.subscriptions:
             return messages
         topics = set(self.topics)
+        if others := [message for message in messages if message.topic not in topics]:
+            if others[0].topic not in self._other_topics:
+                self._other_topics.add(others[0].topic)
+                text = "a retry waits for a member that subscribes to its topic: group=%s topic=%s"
+                logger.warning(text, self.popper.group, others[0].topic)
+            self._skips.spawn(self.popper.release_unused(others, _OTHER_RETRY_MS), "return retries")
         return [message for message in messages if message.topic in topics]
 
     def _is_wanted(self, message: ReceivedMessage, subscription: Subscription) -> bool:

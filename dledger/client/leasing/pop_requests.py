@@ -329,12 +329,12 @@ class Popper:
             turns.last_change = max(turns.last_change, number)
         return is_released
 
-    async def release_unused(self, messages: Sequence[ReceivedMessage]) -> None:
+    async def release_unused(self, messages: Sequence[ReceivedMessage], delay_ms: int = 0) -> None:
         """Release messages that nobody receives. If that fails, their leases expire."""
 
         async def release(message: ReceivedMessage) -> None:
             try:
-                await self.release(message)
+                await self.release(message, delay_ms)
             except DLedgerError as error:
                 logger.debug("cannot release a message: id=%s error=%s", message.message_id, error)
 

@@ -177,8 +177,9 @@ def test_a_simple_consumer_leaves_the_retry_of_another_members_topic(cluster):
     for topic in ("credits", "debits"):
         with SimpleConsumer("books", subscriptions={topic: "*"}, **place) as consumer:
             [message] = consumer.receive(16, wait_s=30, invisible_s=60)
-            assert message.body == topic.encode()
+            assert (message.body, message.reconsume_times) == (topic.encode(), 0)
             consumer.ack(message)
+            consumer.receive(wait_s=0)  # by now, it has returned the other member's retry
         cluster.advance(seconds=61)
 
 
