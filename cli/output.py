@@ -141,10 +141,11 @@ def confirm(prompt: str, *, needs_answer: bool = False) -> bool:
 
 
 def confirm_losses(losses: Sequence[str]) -> None:
-    """Print what a change would lose, and abort the command unless the user confirms it."""
+    """Print what a change would lose. At a terminal, abort unless the user confirms it."""
     for loss in losses:
         print_notice(loss)
-    if losses and not confirm("Make the change nevertheless?", needs_answer=True):
+    is_attended = sys.stdin is not None and sys.stdin.isatty()  # released scripts pass no --yes
+    if losses and is_attended and not confirm("Make the change nevertheless?"):
         print_notice("nothing was changed")
         raise typer.Abort
 

@@ -29,8 +29,9 @@ def cluster():
 def dledger(cluster, monkeypatch, capsys):
     """Provide a function that runs a command, checks its exit code and returns its output."""
 
-    def command(line, code=0, answer=""):
-        monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    def command(line, code=0, answer="\n", *, is_terminal=True):
+        monkeypatch.setattr("sys.stdin", stdin := io.StringIO(answer))
+        stdin.isatty = lambda: is_terminal
         found = run([*line.split(), "--nameserver", cluster.nameserver])
         output = "".join(capsys.readouterr())
         assert found == code, output
@@ -63,6 +64,11 @@ def test_so_does_a_shorter_default_retention(dledger):
     for hours in ("1m", "0.5"):
         assert "audit would lose" in dledger(f"config set store.retention_hours={hours}", 130)
     dledger("config set store.retention_hours=3")
+
+
+def test_a_script_is_told_what_it_gives_up(dledger):
+    assert "audit would lose" in dledger("topic update journal --ttl 59min", is_terminal=False)
+    dledger("topic update journal --ttl default")
 
 
 @pytest.mark.parametrize(("retention", "confirm"), [("1m", "journal"), ("2h", "")])
