@@ -99,7 +99,9 @@ def test_higher_priorities_keep_a_message_waiting(cluster, producer, dledger, co
         second = sent[1].offset_message_id
         assert dledger(f"message explain {second} --json")["groups"][0]["became"] == cause
         for page in map(console.open, ("/group?name=g", f"/message?id={second}")):
-            assert cause in page and low["remedy"] in page and low["manual"] in page
+            assert (
+                cause in page and low["remedy"].replace("`", "") in page and low["manual"] in page
+            )
 
 
 def test_no_tool_claims_a_lag_for_a_broadcasting_group(cluster, admin, producer, dledger, console):

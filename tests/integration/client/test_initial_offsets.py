@@ -158,6 +158,7 @@ def test_a_consumer_started_without_a_leader_receives_later_messages(kind, tmp_p
         async with AsyncLocalCluster(replicas=3) as cluster:
             await cluster.create_topic("t", queue_count=1)
             await send(cluster, b"old")
+            await cluster.advance(minutes=1)  # a start time is only accurate to one round trip
             away = cluster.cluster.replicas("broker-a")[:2]
             for replica in away:
                 await cluster.kill(replica)
