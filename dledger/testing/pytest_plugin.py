@@ -102,8 +102,8 @@ def _redirect(patch: pytest.MonkeyPatch, nameserver: str) -> None:
         patch.setitem(REDIRECTS, address, nameserver)
     patch.setenv(_NAMESERVER, nameserver)
     for name in _CELERY_URLS:
-        if os.environ.get(name, "").startswith("dledger"):
-            patch.setenv(name, f"dledger://{nameserver}")
+        if url := re.match(r"dledgers?://[^/;?]*([^;?]*)", os.environ.get(name, "")):
+            patch.setenv(name, f"dledger://{nameserver}{url[1]}")  # with its namespace
 
 
 def _unset_security(patch: pytest.MonkeyPatch, settings: dict[str, Any]) -> None:

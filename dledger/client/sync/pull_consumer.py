@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
-from types import TracebackType
 from typing import Any
 
 from dledger.client.config import PullConsumerConfig
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.sync.background_loop import BlockingClient
 from dledger.client.sync.wrappers import arguments_of, blocking, waiting
-from dledger.errors import ClientClosedError
 from dledger.model import MessageQueue
 
 
@@ -24,20 +21,6 @@ class PullConsumer(BlockingClient[AsyncPullConsumer]):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         inner = AsyncPullConsumer(*args, **kwargs)
         super().__init__(f"consumer {inner.group}", inner)
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        """Close the consumer. Without an exception, first release what it has only looked at."""
-        try:
-            if kind is None:
-                with contextlib.suppress(ClientClosedError):
-                    self._loop.run(self._inner.__aexit__(kind, error, trace))
-        finally:
-            self.close()
 
     @property
     def group(self) -> str:

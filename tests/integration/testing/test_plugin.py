@@ -200,6 +200,17 @@ def test_it(dledger_cluster):
 """
 
 
+def test_the_exported_celery_url_keeps_its_namespace(pytester, monkeypatch):
+    monkeypatch.setenv("CELERY_BROKER_URL", "dledgers://ada:secret@127.0.0.1:1/shop")
+    test = """
+import os
+
+def test_url(dledger_cluster):
+    assert os.environ["CELERY_BROKER_URL"] == f"dledger://{dledger_cluster.nameserver}/shop"
+"""
+    make(pytester, test, "dledger_replicas = 1").assert_outcomes(passed=1)
+
+
 @pytest.mark.parametrize("scope", ["session", "function"])
 def test_nothing_reaches_the_exported_cluster(pytester, monkeypatch, scope):
     with LocalCluster(replicas=1) as exported, Admin(nameserver=exported.nameserver) as admin:
