@@ -113,11 +113,6 @@ class InitialOffsets:
         self._ends = {queue: end for queue, end in self._ends.items() if queue.topic != topic}
         self._begun = {queue for queue in self._begun if queue.topic != topic}
 
-    def is_revocable(self, first: SubscriptionTime) -> bool:
-        """Return whether this member made a first subscription on which no start depends."""
-        is_own = self._started is not None and _is_since(first, self._started)
-        return is_own and self._consume_from is ConsumeFrom.EARLIEST
-
     def _now(self) -> _Moment:
         return _Moment(asyncio.get_running_loop().time(), self._session.wall_ms())
 

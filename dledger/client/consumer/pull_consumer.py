@@ -6,7 +6,7 @@ import asyncio
 import datetime
 from collections.abc import Sequence
 from functools import partial
-from types import TracebackType
+from typing import Final
 
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.cluster.session import ClientSession
@@ -16,7 +16,7 @@ from dledger.client.consumer.filters import Sql, Subscription, subscribe
 from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.offset_requests import Offsets, epoch_ms
 from dledger.client.consumer.pull_requests import Puller, ResetResult
-from dledger.client.consumer.uncommitted_reads import release_topics
+from dledger.client.consumer.uncommitted_reads import warn_if_awaited
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import HandleHook, handle_hooks, run_receive_hooks
 from dledger.client.ignored_options import IgnoredOptions, NackWatch
@@ -27,6 +27,7 @@ from dledger.clock import Clock, SystemClock
 from dledger.errors import (
     ClientClosedError,
     DLedgerError,
+    LocalProtocolError,
     OffsetOutOfRangeError,
     RequestTimeoutError,
 )
@@ -36,6 +37,8 @@ from dledger.remoting.bodies.clients import ConsumerData, SubscriptionData
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.tls.config import TlsConfig, client_tls
 
+_NO_GROUP: Final = "TOOLS_CONSUMER"  # built in: no topic waits for it
+
 
 class AsyncPullConsumer(AsyncLifetime):
     """A consumer that reads any queue from any offset.
@@ -43,9 +46,7 @@ class AsyncPullConsumer(AsyncLifetime):
     The consumer keeps a position for each queue. `pull` advances it, `seek` sets it, and `commit`
     stores it as the consumer group's offset. Nothing is committed automatically.
 
-    Use it as `async with AsyncPullConsumer(...) as consumer`, or call `start` and `close`. If the
-    block ends normally and never calls `commit`, the consumer has only looked at messages: a topic
-    that is kept until consumed then does not begin to wait for its group.
+    Use it as `async with AsyncPullConsumer(...) as consumer`, or call `start` and `close`.
 
     Queues are not assigned, so two pull consumers of a group can read the same queue. Do not share
     a group with running push consumers: their rebalance would assign queues to this member.
@@ -61,7 +62,7 @@ class AsyncPullConsumer(AsyncLifetime):
 
     def __init__(
         self,
-        group: str,
+        group: str | None = None,
         *,
         nameserver: str | Sequence[str] | None = None,
         tls: TlsConfig | bool | None = None,
@@ -76,7 +77,8 @@ class AsyncPullConsumer(AsyncLifetime):
         """Validate the arguments. No connection is made before `start`.
 
         Args:
-            group: The consumer group whose committed offsets are used.
+            group: The consumer group whose committed offsets are used. Without one, the consumer
+                only looks at messages: it cannot commit, and no topic keeps messages for it.
             nameserver, tls, access_key, secret_key: The connection settings; see `AsyncProducer`.
             consume_from: The initial position in a queue without a committed offset. `None` selects
                 the default of `AsyncPushConsumer`.
@@ -91,6 +93,8 @@ class AsyncPullConsumer(AsyncLifetime):
         Raises:
             ConfigError, InvalidParameterError: An argument is invalid.
         """
+        self._has_group = group is not None
+        group = _NO_GROUP if group is None else group
         validate_group(group)
         if consume_from is not None:
             consume_from = one_of(ConsumeFrom, consume_from, "consume_from")
@@ -147,28 +151,14 @@ class AsyncPullConsumer(AsyncLifetime):
 
     async def close(self) -> None:
         """Disconnect without committing; call `commit` first. Further calls do nothing."""
-        await self._close(has_finished=False)
-
-    async def _close(self, *, has_finished: bool) -> None:
-        has_only_looked = self._read and not (self._has_committed or self._closed)
+        has_only_looked = self._has_group and not (self._has_committed or self._closed)
         self._closed = True
         self._nacks.watch()
         try:
-            if has_only_looked and self._member is not None:
-                await self._session.leave(self._member)
-                initial = self._initial_offsets if has_finished else None
-                await release_topics(self._session, self.group, self._read, initial)
+            if has_only_looked and self._read:
+                await warn_if_awaited(self._session, self.group, self._read)
         finally:
             await self._session.close()
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        """Close the consumer. Without an exception, first release what it has only looked at."""
-        await self._close(has_finished=kind is None)
 
     # --- queues and offsets -------------------------------------------------------------------
 
@@ -272,10 +262,13 @@ class AsyncPullConsumer(AsyncLifetime):
         Raises:
             BrokerResponseError, ConnectFailedError, ConnectionLostError, RequestTimeoutError:
                 A commit failed or has an unknown outcome. It is safe to retry.
+            LocalProtocolError: The consumer has no group.
 
         Durability:
             On return, a majority of replicas has the offsets.
         """
+        if not self._has_group:
+            raise LocalProtocolError("commit() needs a consumer group: pass one to the consumer")
         if queue is None and offset is not None:
             self._ignored.warn("offset", "commit() needs the queue that the offset belongs to")
         self._has_committed = True

@@ -1,8 +1,7 @@
-"""What follows if a pull consumer reads a kept topic and never commits.
+"""The warning for a pull consumer that reads a kept topic and never commits.
 
-The topic waits for the consumer's group from its first pull, and would do so for good after a
-script that only looks at messages. A consumer that ends normally without a commit therefore undoes
-its own subscription. It never undoes that of an earlier member, nor that of a group with progress.
+The topic waits for the consumer's group from its first pull. A missing commit does not show that
+the group is done with the topic, so only an operator can release it.
 """
 
 from __future__ import annotations
@@ -10,62 +9,35 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable
-from functools import partial
+from contextlib import suppress
 from typing import Final
 
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.initial_offsets import InitialOffsets
 from dledger.client.consumer.offset_requests import Offsets
-from dledger.codes import RequestCode
 from dledger.errors import DLedgerError
 from dledger.model import MessageQueue
-from dledger.remoting.bodies.topic_groups import ReleaseTopicHeader
 
 logger = logging.getLogger(__name__)
 
-_TIMEOUT_S: Final = 3.0  # per topic
-_NOT_FINISHED: Final = "the consumer was not closed by the normal end of a `with` block"
-_NOT_REVOCABLE: Final = "the group has subscribed before, or does not start at the earliest message"
+_TIMEOUT_S: Final = 1.0
 
 
-async def release_topics(
-    session: ClientSession,
-    group: str,
-    queues: Iterable[MessageQueue],
-    initial: InitialOffsets | None,
+async def warn_if_awaited(
+    session: ClientSession, group: str, queues: Iterable[MessageQueue]
 ) -> None:
-    """Release the kept topics of some queues from a group, or warn that they still wait for it.
-
-    The consumer must have left its group. `initial` is None if its work may be unfinished, so that
-    nothing is released.
-    """
+    """Warn about the kept topics of some queues in which a group has never made progress."""
     offsets = Offsets(session)
-    for topic, queue in {queue.topic: queue for queue in queues}.items():
-        first = None
-        reason = _NOT_FINISHED if initial is None else _NOT_REVOCABLE
-        try:
-            async with asyncio.timeout(_TIMEOUT_S):
+    with suppress(DLedgerError, TimeoutError):
+        async with asyncio.timeout(_TIMEOUT_S):
+            for topic, queue in {queue.topic: queue for queue in queues}.items():
                 first = await offsets.subscription_time(group, queue)
-                if not (first and first.is_kept) or await _has_progress(session, group, topic):
-                    continue
-                if initial is not None and initial.is_revocable(first):
-                    await session.change_groups(partial(_release, session, group, topic))
-                    logger.info(
-                        "topic does not wait for a consumer group that has only looked at it: "
-                        "topic=%s group=%s",
+                if first and first.is_kept and not await _has_progress(session, group, topic):
+                    logger.warning(
+                        "a topic that is kept until consumed waits for a consumer group that has "
+                        "committed nothing; call commit(), or run `dledger consumer release` and "
+                        "look at messages without a group: topic=%s group=%s",
                         *(topic, group),
                     )
-                    continue
-        except (DLedgerError, TimeoutError) as error:
-            if first is None:
-                continue  # most topics are not kept
-            reason = str(error) or "no broker responded in time"
-        logger.warning(
-            "a topic that is kept until consumed waits for a consumer group that has committed "
-            "nothing; call commit(), or run `dledger consumer release`: "
-            "topic=%s group=%s reason=%s",
-            *(topic, group, reason),
-        )
 
 
 async def _has_progress(session: ClientSession, group: str, topic: str) -> bool:
@@ -76,8 +48,3 @@ async def _has_progress(session: ClientSession, group: str, topic: str) -> bool:
         if committed is not None and committed > await offsets.minimum(queue):
             return True
     return False
-
-
-async def _release(session: ClientSession, group: str, topic: str, broker_name: str) -> None:
-    header = ReleaseTopicHeader(topic=topic, group=group)
-    await session.call_leader(broker_name, RequestCode.RELEASE_TOPIC, header)

@@ -1,10 +1,11 @@
-"""A script that only looks at a kept topic does not make it wait."""
+"""A script without a consumer group does not make a kept topic wait."""
 
 import contextlib
 
 import pytest
 
 from dledger import Admin, Message, Producer, PullConsumer
+from dledger.errors import LocalProtocolError
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
 
@@ -32,8 +33,8 @@ def topic(cluster, admin, request):
 
 
 @contextlib.contextmanager
-def looking(cluster, topic, **options):
-    with PullConsumer("script", nameserver=cluster.nameserver, **options) as consumer:
+def looking(cluster, topic, group="script"):
+    with PullConsumer(group, nameserver=cluster.nameserver) as consumer:
         for queue in consumer.queues(topic):
             consumer.seek(queue, 0)
             assert consumer.pull(queue)
@@ -44,14 +45,12 @@ def is_awaited(admin, topic):
     return any("script" in groups for groups in admin.retention().waiting_for(topic).values())
 
 
-def test_a_topic_does_not_wait_for_a_script_that_has_ended(cluster, admin, topic):
+def test_a_topic_does_not_wait_for_a_script_without_a_group(cluster, admin, topic):
     cluster.advance(days=4)
-    with looking(cluster, topic):
-        for queue in admin.queues(topic):
-            admin.set_committed("service", queue, 1)
-        cluster.advance(seconds=0)  # the broker groups also exchange their lists
-        assert [each.offset_min for each in admin.bounds(topic)] == [0, 0]
-    assert not is_awaited(admin, topic)
+    with looking(cluster, topic, None) as consumer, pytest.raises(LocalProtocolError):
+        consumer.commit()
+    for queue in admin.queues(topic):
+        admin.set_committed("service", queue, 1)
     wait_until(
         lambda: cluster.advance(seconds=1) or all(each.offset_min for each in admin.bounds(topic))
     )
@@ -66,18 +65,8 @@ def test_a_topic_waits_for_a_consumer_that_has_committed(cluster, admin, topic, 
     assert "has committed nothing" not in caplog.text
 
 
-def test_a_topic_waits_for_a_consumer_that_has_failed(cluster, admin, topic, caplog):
-    with pytest.raises(ZeroDivisionError), looking(cluster, topic):
-        raise ZeroDivisionError
-    assert "not closed by the normal end" in caplog.text
+def test_a_topic_waits_for_a_group_that_has_not_committed_yet(cluster, admin, topic, caplog):
     with looking(cluster, topic):
-        pass
-    assert is_awaited(admin, topic)
-    assert "has subscribed before" in caplog.text
-
-
-def test_a_topic_waits_for_a_group_whose_start_depends_on_it(cluster, admin, topic, caplog):
-    with looking(cluster, topic, consume_from="latest"):
         pass
     assert is_awaited(admin, topic)
     assert "has committed nothing" in caplog.text
