@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Final
 
 import sqlalchemy as sa
-from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.sql import expression
-from sqlalchemy.util import await_only
 
 from dledger.inbox.table import probe, rolled_back_error
 from dledger.inbox.watch import Watch
+from dledger.message.delivery_state import RecordState
 from dledger.prepared_statements import unprepared
 
-_GUARDS: Final = "dledger_inbox_guards"  # in `Session.info`
 _SAVEPOINT_ENDS: Final = (expression.ReleaseSavepointClause, expression.RollbackToSavepointClause)
 
 
@@ -22,7 +19,7 @@ class CommitGuard:
     """The guard of one connection.
 
     It refuses the commit of a message that was given back, and that of a transaction that has
-    failed. It reports a rollback that the handler has not seen as an exception.
+    failed. It keeps the state of each record current.
 
     Attributes:
         recorded: The messages that the current transaction has recorded, by table and row id.
@@ -30,10 +27,9 @@ class CommitGuard:
 
     def __init__(self, connection: sa.Connection) -> None:
         self.recorded: dict[tuple[sa.Table, str], Watch] = {}
-        self._is_async = connection.dialect.is_async
         self._probe = probe(connection.dialect.name)
         self._later_savepoints: set[str] = set()  # than that of the probe
-        self._undone: list[Watch] = []  # by the last rollback
+        self._pending: list[Watch] = []  # including those of duplicates
         for name in ("commit", "prepare_twophase", "commit_twophase"):
             sa.event.listen(connection, name, self._check)
         for name in ("rollback", "rollback_twophase"):
@@ -44,23 +40,14 @@ class CommitGuard:
     def add(self, connection: sa.Connection, table: sa.Table, identity: str, watch: Watch) -> None:
         """Guard a record that was just inserted."""
         if not self.recorded:
-            self._undone = []
             self._begin_probe(connection)
         self.recorded[table, identity] = watch
+        self.add_copy(watch)
 
-    def follow(self, session: Session) -> None:
-        """Also watch the end of a session's transaction.
-
-        A failed flush rolls back at once. If the handler catches the error, its block ends later.
-        """
-        if _GUARDS not in session.info:
-            sa.event.listen(session, "after_transaction_end", CommitGuard._end_session)
-        session.info.setdefault(_GUARDS, set()).add(self)
-
-    @staticmethod
-    def _end_session(session: Session, transaction: SessionTransaction) -> None:
-        while transaction.parent is None and session.info[_GUARDS]:
-            session.info[_GUARDS].pop()._report_rollback()
+    def add_copy(self, watch: Watch) -> None:
+        """Follow a duplicate whose record belongs to the current transaction."""
+        self._pending.append(watch)
+        watch.note(RecordState.PENDING)
 
     def _begin_probe(self, connection: sa.Connection) -> None:
         self._later_savepoints.clear()
@@ -79,30 +66,29 @@ class CommitGuard:
             else:
                 self._begin_probe(connection)
 
-    def _roll_back(self, *_: object) -> None:
-        self._undone, self.recorded = list(self.recorded.values()), {}
-        self._report_rollback()
+    def _end(self, record: RecordState | None) -> None:
+        pending, self._pending, self.recorded = self._pending, [], {}
+        for watch in pending:
+            watch.note(record)
 
-    def _report_rollback(self) -> None:
-        if self._undone and not (sys.exception() or (self._is_async and await_only(_is_raising()))):
-            for watch in self._undone:
-                watch.note_rollback()
+    def _roll_back(self, *_: object) -> None:
+        self._end(RecordState.ROLLED_BACK)
 
     def _check(self, connection: sa.Connection, *_: object) -> None:
-        recorded, self.recorded = self.recorded, {}
-        if not recorded:
+        if not self.recorded:
             return
         try:
             with unprepared(connection.connection.driver_connection):
                 self._check_alive(connection)
-                for (table, identity), watch in recorded.items():
+                for (table, identity), watch in self.recorded.items():
                     if (refusal := watch.refusal()) and _has_row(connection, table, identity):
                         raise refusal
-                    watch.note_commit()
         except Exception:
+            self._roll_back()
             if not connection.invalidated:
                 connection.connection.rollback()  # SQLAlchemy takes a failed commit for one
             raise
+        self._end(None)
 
     def _check_alive(self, connection: sa.Connection) -> None:
         try:
@@ -116,8 +102,3 @@ class CommitGuard:
 def _has_row(connection: sa.Connection, table: sa.Table, identity: str) -> bool:
     """Return False if a savepoint has undone the record."""
     return connection.execute(table.select().where(table.c.id == identity)).first() is not None
-
-
-async def _is_raising() -> bool:
-    """Ask in the handler's coroutine, since SQLAlchemy's greenlet does not see its exception."""
-    return sys.exception() is not None

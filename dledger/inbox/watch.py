@@ -1,21 +1,15 @@
 """The agreement between the record of a message and its acknowledgement. No I/O.
 
 A message that was given back comes again to be processed. If its record were committed, it would
-be skipped. And a message whose record was rolled back unnoticed would be lost if it were
-acknowledged.
+be skipped. Consumers read the state of each record before they acknowledge its message.
 """
 
 from __future__ import annotations
 
-import functools
-import logging
-
 from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.errors import InvalidParameterError
 from dledger.message import ReceivedMessage
-from dledger.message.delivery_state import DeliveryState, OutputState
-
-logger = logging.getLogger(__name__)
+from dledger.message.delivery_state import DeliveryState, OutputState, RecordState
 
 
 class Watch:
@@ -23,8 +17,6 @@ class Watch:
 
     def __init__(self, message: ReceivedMessage, identity: str = "") -> None:
         self._message, self._identity = message, identity
-        if (state := message.delivery_state) and state.undone_records and not self.is_given_back:
-            state.undone_records -= {identity}  # the handler repeats its transaction
         self._earlier = self._unsent()  # these failures may be made up for by the outbox
 
     def _unsent(self) -> list[OutputState | None]:
@@ -62,28 +54,10 @@ class Watch:
             f"because its retry would be skipped: {remedy}"
         )
 
-    def note_rollback(self) -> None:
-        """Keep the message from being acknowledged, after a rollback without an exception."""
-        state = self._state
-        if self._identity not in state.undone_records and not self.is_given_back:
-            logger.warning(
-                "the transaction with an inbox record was rolled back, so the message is not "
-                "acknowledged; commit it, and catch database errors only around a savepoint: id=%s",
-                self._message.message_id,
-            )
-        state.undone_records |= {self._identity}
-
-    def note_commit(self) -> None:
-        """Warn if a block or a loop has acknowledged the message before this commit."""
-        state = self._state
-        if state.is_acked_by_client:
-            _warn_of_early_ack(state.group)
-
-
-@functools.lru_cache(maxsize=1024)  # once for each group
-def _warn_of_early_ack(group: str) -> None:
-    logger.warning(
-        "a message was acknowledged before its inbox record was committed, so a failed commit "
-        "would lose it; put the transaction inside the loop or `with message:`: group=%s",
-        group,
-    )
+    def note(self, record: RecordState | None) -> None:
+        """Note the new state of the record, or None if it is committed."""
+        records = dict(self._state.records or {})
+        is_abandoned = records.pop(self._identity, None) is RecordState.ABANDONED
+        if is_abandoned and (self.is_given_back or record is RecordState.ROLLED_BACK):
+            return
+        self._state.records = {**records, self._identity: record} if record else records

@@ -22,7 +22,6 @@ _SET_ONCE: Final = (
     "rejection",
     "give_backs",
     "is_dead_letter",
-    "undone_records",
     "is_uncounted",
     "receipt_change",
 )
@@ -54,6 +53,14 @@ class OutputPhase(enum.Enum):
     REJECTED = "rejected"  # failed, and would fail again with the same outputs
     RUNNING = "running"
     DONE = "done"
+
+
+class RecordState(enum.Enum):
+    """The state of an inbox record that is not committed."""
+
+    PENDING = "pending"  # its transaction is open
+    ROLLED_BACK = "rolled back"
+    ABANDONED = "abandoned"  # left pending by a handler, or undone without the application's doing
 
 
 class OutputState(msgspec.Struct, frozen=True):
@@ -90,7 +97,7 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True):
         return cls(delay_ms=delay_ms, reason=str(reason or ""), dead_letter=dead_letter)
 
 
-UNDONE: Final = Rejection(reason="the transaction with its inbox record was rolled back")
+UNDONE: Final = Rejection(reason="its inbox record was not committed")
 
 
 class DeliveryState(msgspec.Struct, weakref=True, eq=False):
@@ -104,7 +111,8 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         outputs: The state of `ack_and_send`, or None if it was not called.
         give_backs: The number of calls that ended a lease to get another delivery or a dead letter.
         is_dead_letter: `reject` has succeeded.
-        undone_records: The inbox records that were rolled back without an exception.
+        records: The inbox records of the message that are not committed, by row id. It is replaced,
+            never changed, because other threads read it.
         is_uncounted: The broker no longer counts this delivery toward the retry limit.
         receipt_change: The receipt handles before and after the delivery was uncounted.
         was_given_back: The broker has stated that the previous delivery did not end in a crash.
@@ -124,7 +132,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     outputs: OutputState | None = None
     give_backs: int = 0
     is_dead_letter: bool = False
-    undone_records: frozenset[str] = frozenset()
+    records: dict[str, RecordState] | None = None
     is_uncounted: bool = False
     receipt_change: tuple[str, str] | None = None
     was_given_back: bool = False
@@ -160,6 +168,17 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         has_block_ended = self.phase is Phase.BLOCK_SUCCEEDED and not self.is_in_handler
         return self.is_acked_implicitly or has_block_ended
 
+    def has_record(self, record: RecordState) -> bool:
+        """Return whether an inbox record of the message is in the given state."""
+        return record in (self.records or {}).values()
+
+    def abandon_records(self) -> None:
+        """Note that the handler has returned without committing its pending inbox records."""
+        self.records = {
+            identity: RecordState.ABANDONED if record is RecordState.PENDING else record
+            for identity, record in (self.records or {}).items()
+        }
+
     def merge(self, other: DeliveryState) -> None:
         """Add what another process has done with its copy of the message.
 
@@ -167,6 +186,8 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         """
         if _precedence(other.outputs) > _precedence(self.outputs):
             self.outputs = other.outputs
+        if other.has_record(RecordState.ABANDONED) and not self.records:
+            self.records = other.records
         for name in _SET_ONCE:
             if getattr(other, name) and not getattr(self, name):
                 setattr(self, name, getattr(other, name))

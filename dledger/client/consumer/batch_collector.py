@@ -11,6 +11,7 @@ import msgspec
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.errors import ConfigError
 from dledger.message import ReceivedMessage
+from dledger.message.delivery_state import RecordState
 
 COUNT_MAX = 100_000
 _NO_BLOCKS = "`with message:` is not available in the batches of an ordered consumer: call nack()"
@@ -182,7 +183,8 @@ class OrderedBatchCollector:
         deliveries = batch.deliveries
         for number, delivery in enumerate(deliveries, 1):
             is_unsent = self._deliveries.unsent.awaits_outputs(delivery.message)
-            has_failed = is_unsent or delivery.rejection is not None or delivery.is_undone
+            is_uncommitted = delivery.has_record(RecordState.PENDING, RecordState.ABANDONED)
+            has_failed = is_unsent or delivery.rejection is not None or is_uncommitted
             if has_failed or number == len(deliveries):
                 self._deliveries.requeue_following(deliveries[number:])
                 self._deliveries.finish(delivery)

@@ -23,6 +23,7 @@ from dledger.client.consumer.ack_and_send import UNSENT_REASON
 from dledger.client.consumer.admin_handlers import OutcomeCallback
 from dledger.client.consumer.decompression import decompress_body
 from dledger.client.consumer.fatal_errors import is_shutdown
+from dledger.client.consumer.inbox_records import may_acknowledge
 from dledger.client.consumer.ordering import OrderedBuffer
 from dledger.client.consumer.process_gate import PROCESS_GATE
 from dledger.client.consumer.process_queue import LocalFailure, ProcessQueue
@@ -33,7 +34,13 @@ from dledger.client.handler_validation import failure_reason
 from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
-from dledger.message.delivery_state import UNDONE, DeliveryState, OutputPhase, next_delivery_number
+from dledger.message.delivery_state import (
+    UNDONE,
+    DeliveryState,
+    OutputPhase,
+    RecordState,
+    next_delivery_number,
+)
 from dledger.message.read_tracking import is_unread
 from dledger.message.records import Content
 
@@ -82,11 +89,10 @@ class Delivery:
         state = self.message.delivery_state
         return (state and state.rejection) or self.message.rejection
 
-    @property
-    def is_undone(self) -> bool:
-        """Whether an inbox record of the message was rolled back without an exception."""
+    def has_record(self, *records: RecordState) -> bool:
+        """Return whether an inbox record of the message is in one of the given states."""
         state = self.message.delivery_state
-        return state is not None and bool(state.undone_records)
+        return state is not None and bool(state.records) and any(map(state.has_record, records))
 
     def open(self, group: str, settler_id: int) -> None:
         """Mark the message as delivered, and decompress it. Changes do not reach a redelivery."""
@@ -458,7 +464,9 @@ class DeliveryQueue:
         message = delivery.message
         state = message.delivery_state
         rejection = (state and state.rejection) or message.rejection  # inlined for speed
-        if rejection is not None or (state is not None and state.undone_records):
+        if rejection is not None or (
+            state and state.records and not may_acknowledge(message, state)
+        ):
             self.call_soon(self._reject, delivery, rejection or UNDONE)
             return
         has_call = self.unsent.is_used or (state is not None and state.outputs is not None)

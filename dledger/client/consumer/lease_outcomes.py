@@ -15,6 +15,7 @@ from dledger.client.config import INVISIBLE_MAX_S, SimpleConsumerConfig
 from dledger.client.consumer.ack_and_send import UNSENT_REASON
 from dledger.client.consumer.fatal_errors import is_exiting_unattributed
 from dledger.client.consumer.give_backs import UNAWAITED_REASON
+from dledger.client.consumer.inbox_records import may_acknowledge
 from dledger.client.consumer.process_gate import PROCESS_GATE
 from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.leasing.leases import Disposition, Lease, LeaseManager, MessageKey, message_key
@@ -232,8 +233,8 @@ class LeaseOutcomes:
             failure = failure or Rejection(reason=UNSENT_REASON)
         if state.is_give_back_requested:
             failure = failure or Rejection(reason=UNAWAITED_REASON)
-        if state.undone_records:
-            failure = failure or UNDONE
+        if state.records and not (failure or state.rejection or state.give_backs):
+            failure = None if may_acknowledge(delivery.message, state) else UNDONE
         if state.give_backs:  # through another consumer
             self._leases.forget(lease)
         elif failure and not state.rejection and is_exiting_unattributed():

@@ -29,6 +29,7 @@ from dledger.client.consumer.ack_and_send import (
 from dledger.client.consumer.auto_ack import AsyncMessageIterator, TaskAcks, Unacked
 from dledger.client.consumer.give_backs import gives_back
 from dledger.client.consumer.handler_runner import AsyncHandler, HandlerRunner, HookRunner
+from dledger.client.consumer.inbox_records import may_acknowledge
 from dledger.client.consumer.lease_outcomes import LeaseOutcomes
 from dledger.client.consumer.leased_deliveries import LeasedDeliveries
 from dledger.client.consumer.loop_bodies import DEFERRAL_S, LoopBodies, TrackedIterator
@@ -68,7 +69,12 @@ def lease_ms(seconds: float) -> int:
 
 def _rollback_error(message: ReceivedMessage) -> ReceiptHandleError | None:
     state = message.delivery_state
-    if state is None or not state.undone_records or state.is_dead_letter:
+    if (
+        state is None
+        or not state.records
+        or state.is_dead_letter
+        or may_acknowledge(message, state)
+    ):
         return None
     return ReceiptHandleError(
         f"message {message.message_id} cannot be acknowledged, because the inbox rolled its work "

@@ -9,6 +9,7 @@ from typing import Any
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.client.consumer.process_queue import is_stored_at
 from dledger.message import ReceivedMessage, Rejection
+from dledger.message.delivery_state import RecordState
 
 _Key = tuple[str, int, int, int, bool]
 
@@ -71,7 +72,7 @@ class ManualAckQueue(DeliveryQueue):
         is_acknowledged = False
         for delivery in self._forget_all(message):
             super().complete(delivery)
-            has_failed = delivery.message.is_nacked or delivery.is_undone
+            has_failed = delivery.message.is_nacked or delivery.has_record(RecordState.ABANDONED)
             is_acknowledged |= self.counts(delivery) and not has_failed
         return is_acknowledged
 

@@ -80,6 +80,8 @@ class Settlements:
     def claim(self, message: ReceivedMessage, state: DeliveryState, was_unread: bool) -> bool:
         """Record that a handler or loop has moved on; return whether to complete the delivery."""
         state.has_moved_on = True  # first, so that a concurrent `nack` or block sees it or is seen
+        if state.records and not state.reading_thread and self._ends_with_handler(state):
+            state.abandon_records()  # only a loop may commit several messages later
         if state.number not in self._pending:
             return state.phase is Phase.BLOCK_SUCCEEDED
         if self._source.is_manual:
@@ -238,6 +240,10 @@ class Settlements:
             self._release(self._cancelled.popitem()[0])
 
     # --- internals ----------------------------------------------------------------------------
+
+    def _ends_with_handler(self, state: DeliveryState) -> bool:
+        is_implicit = state.number in self._pending and not self._source.is_manual
+        return is_implicit or state.phase is Phase.BLOCK_SUCCEEDED
 
     def _probe(self, message: ReceivedMessage, state: DeliveryState) -> None:
         """Look for signs that an acknowledged message is processed elsewhere."""

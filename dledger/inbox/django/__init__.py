@@ -10,16 +10,15 @@
 from __future__ import annotations
 
 import datetime
-import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
-from dledger.django_transactions import check_default_is_meant
+from dledger.django_transactions import atomic_depth, check_default_is_meant
 from dledger.errors import InvalidParameterError
 from dledger.inbox.identity import row_id
 from dledger.inbox.table import (
@@ -34,6 +33,7 @@ from dledger.inbox.table import (
 )
 from dledger.inbox.watch import Watch
 from dledger.message import ReceivedMessage
+from dledger.message.delivery_state import RecordState
 
 __all__ = ["atomic", "clean_up"]
 
@@ -42,6 +42,7 @@ _INSERT = "INSERT INTO {table} (id, recorded_at_s) VALUES (%s, {now}) {if_known}
 _IF_KNOWN = "ON CONFLICT (id) DO NOTHING"
 _IF_KNOWN_MYSQL = "ON DUPLICATE KEY UPDATE recorded_at_s = recorded_at_s + 1"
 _EXISTS = "SELECT 1 FROM {table} WHERE id = %s"
+_IS_COMMITTED = "SELECT 1 WHERE txid_status(%s) = 'committed'"
 _OLDEST = "SELECT id FROM {table} WHERE recorded_at_s < %s ORDER BY recorded_at_s LIMIT %s"
 # `+ 0` keeps InnoDB off the index of ages, where it would wait for open transactions.
 _DELETE = "DELETE FROM {table} WHERE id = %s AND recorded_at_s + 0 < %s"
@@ -79,27 +80,33 @@ def _block(connection: object, message: ReceivedMessage) -> Iterator[_Block]:
             each.error = each.error or error
 
 
-@dataclass
-class _OuterCommit:
-    """The callback for the commit of an enclosing transaction. Django drops it at a rollback."""
+class _Commit:
+    """The callback for the commit of a record. Django drops it at a rollback.
 
-    connection: Any
-    identity: str
-    watch: Watch
-    is_committed: bool = False
+    Django also calls it if a caught error has ended an enclosing transaction, so it then asks the
+    database. It never raises, since that would drop the application's callbacks.
+    """
+
+    def __init__(self, connection: Any, identity: str, watch: Watch, *, is_nested: bool) -> None:
+        self._connection, self._watch, self._has_run = connection, watch, False
+        self._query = (_EXISTS.format(table=TABLE_NAME), [identity]) if is_nested else None
+        if is_nested and connection.vendor == "postgresql":  # `SET LOCAL` may choose the table
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT txid_current()")
+                self._query = _IS_COMMITTED, list(cursor.fetchone())
+        watch.note(RecordState.PENDING)
 
     def __call__(self) -> None:
-        with self.connection.cursor() as cursor:
-            cursor.execute(_EXISTS.format(table=TABLE_NAME), [self.identity])
-            if cursor.fetchone() is None:
-                self.watch.note_rollback()
-                raise rolled_back_error()
-        self.is_committed = True
-        self.watch.note_commit()
+        self._has_run, is_committed = True, self._query is None
+        if self._query is not None:
+            with suppress(Error), self._connection.cursor() as cursor:
+                cursor.execute(*self._query)
+                is_committed = cursor.fetchone() is not None
+        self._watch.note(None if is_committed else RecordState.ABANDONED)
 
     def __del__(self) -> None:
-        if not self.is_committed and sys.exception() is None:
-            self.watch.note_rollback()
+        if not self._has_run:
+            self._watch.note(RecordState.ROLLED_BACK)
 
 
 def _check_alive(connection: Any, sql: str) -> None:
@@ -163,6 +170,11 @@ def atomic(
             if is_added and own_probe.begin:
                 cursor.execute(own_probe.begin)
         watch = Watch(message, identity)
+        is_in_test_case = atomic_depth(connection) < len(connection.atomic_blocks)  # never commits
+        if is_added and not is_in_test_case:
+            transaction.on_commit(_Commit(connection, identity, watch, is_nested=is_nested), alias)
+        else:
+            watch.note(None)
         yield is_added
         if watch.is_given_back and block.is_shared:
             block.error = InvalidParameterError(
@@ -175,14 +187,11 @@ def atomic(
         if watch.is_given_back:
             transaction.set_rollback(True, alias)
             if is_added:
-                watch.note_rollback()
+                watch.note(RecordState.ABANDONED)
         elif is_added:
             if refusal := watch.refusal():
                 raise refusal
             _check_alive(connection, own_probe.check)
-            watch.note_commit()
-            if is_nested:
-                transaction.on_commit(_OuterCommit(connection, identity, watch), alias)
 
 
 def clean_up(*, older_than: datetime.timedelta, using: str = "default") -> int:

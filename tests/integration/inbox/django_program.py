@@ -16,7 +16,7 @@ from django.db.models import F
 from dledger import ReceivedMessage
 from dledger.errors import InvalidParameterError
 from dledger.inbox import django as inbox
-from dledger.message.delivery_state import DeliveryState
+from dledger.message.delivery_state import DeliveryState, RecordState
 
 pymysql.install_as_MySQLdb()
 settings.configure(
@@ -118,17 +118,37 @@ for number, fail in enumerate(failures, 1000):
         deliver(number, fail)
     assert deliver(number), fail
 
-# If an enclosing block does not commit, the message cannot be acknowledged.
-for number, fail in enumerate((*failures, None), 2000):
-    state = DeliveryState(group="bank")
+
+# The state of a record follows the enclosing block, whose callbacks the inbox never drops.
+def received(number):
     message = ReceivedMessage("deposits", b"", properties={"UNIQ_KEY": str(number)})
-    message.delivery_state = state
-    with contextlib.suppress(InvalidParameterError), transaction.atomic("bank"):
+    message.delivery_state = DeliveryState(group="bank")
+    return message, message.delivery_state
+
+
+for number, fail in enumerate((*failures, None), 2000):
+    message, state = received(number)
+    with transaction.atomic("bank"):
         with inbox.atomic(message, using="bank"):
             pass
+        assert state.has_record(RecordState.PENDING)
         if fail:
             fail(message)
-    assert bool(state.undone_records) == deliver(number) == bool(fail), fail
+    assert bool(state.records) == deliver(number) == bool(fail), fail
+    assert not state.has_record(RecordState.PENDING), fail
+    if fail is end_the_transaction:  # Django has reported a commit
+        assert state.has_record(RecordState.ABANDONED)
+
+if connections["bank"].vendor == "postgresql":  # a schema for each tenant
+    (message, state), ran = received(3000), []
+    with transaction.atomic("bank"), connections["bank"].cursor() as cursor:
+        cursor.execute("CREATE SCHEMA acme")
+        cursor.execute("CREATE TABLE acme.dledger_inbox (LIKE dledger_inbox INCLUDING ALL)")
+        cursor.execute("SET LOCAL search_path = acme")
+        with inbox.atomic(message, using="bank"):
+            pass
+        transaction.on_commit(lambda: ran.append("mail"), "bank")
+    assert ran and not state.records
 
 
 # Without an alias, the block does not guess between the default database and another.

@@ -1,4 +1,4 @@
-"""Tests that no consumer acknowledges a message whose inbox record was rolled back unnoticed."""
+"""Tests of the acknowledgement of a message whose inbox record is not committed."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from dledger import Message, Producer, PushConsumer, SimpleConsumer
-from dledger.errors import ReceiptHandleError
 from dledger.inbox.sqlalchemy import Inbox
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
@@ -72,6 +71,28 @@ def roll_back(session, message):
     session.rollback()
 
 
+def roll_back_a_failed_flush(session, message):
+    inbox.record(session, message)
+    try:
+        session.add(Account(id=1))
+        session.flush()
+    except sa.exc.IntegrityError:
+        session.rollback()
+    session.commit()
+
+
+def store_a_refusal(session, message):
+    roll_back(session, message)
+    session.add(Account(id=2))
+    session.commit()
+
+
+def catch_outside_the_block(session, message):
+    with contextlib.suppress(sa.exc.IntegrityError), session.begin():
+        inbox.record(session, message)
+        session.add(Account(id=1))
+
+
 def repeat_the_transaction(session, message):
     roll_back(session, message)
     assert inbox.record(session, message)
@@ -90,12 +111,14 @@ def commit_another_scope(session, message):
     [
         catch_a_failed_flush,
         omit_the_commit,
-        roll_back,
+        roll_back_a_failed_flush,
+        store_a_refusal,
+        catch_outside_the_block,
         commit_another_scope,
         repeat_the_transaction,
     ],
 )
-def test_only_a_committed_record_allows_an_acknowledgement(engine, place, handle, is_async):
+def test_an_acknowledgement_after_a_rollback_is_reported(engine, place, caplog, handle, is_async):
     async def main():
         url = engine.url.set(drivername="sqlite+aiosqlite")
         async with AsyncSession(create_async_engine(url, poolclass=sa.NullPool)) as session:
@@ -108,77 +131,75 @@ def test_only_a_committed_record_allows_an_acknowledgement(engine, place, handle
         else:
             with Session(engine) as session:
                 handle(session, message)
-        refused = pytest.raises(ReceiptHandleError, match="rolled its work back")
-        with contextlib.nullcontext() if handle is repeat_the_transaction else refused:
-            consumer.ack(message)
-
-
-def test_a_handler_may_acknowledge_after_an_exception_has_left_its_block(engine, place):
-    async def main():
-        url = engine.url.set(drivername="sqlite+aiosqlite")
-        session = AsyncSession(create_async_engine(url, poolclass=sa.NullPool))
-        async with session, session.begin():
-            await inbox.record_async(session, message)
-            session.add(Account(id=1))
-
-    with SimpleConsumer(**place) as consumer:
-        [message] = consumer.receive(1)
-        with pytest.raises(sa.exc.IntegrityError), Session(engine) as session, session.begin():
-            inbox.record(session, message)
-            session.add(Account(id=1))
-        with pytest.raises(sa.exc.IntegrityError):
-            asyncio.run(main())
+        assert "inbox record" not in caplog.text
         consumer.ack(message)
+    assert ("record was rolled back" in caplog.text) == (handle is not repeat_the_transaction)
 
 
-@pytest.mark.parametrize("kind", ["push", "manual", "block", "ordered batches", "simple"])
-def test_a_handler_that_returns_gets_the_message_again(cluster, engine, place, caplog, kind):
-    seen, is_back = [], threading.Event()
+@contextlib.contextmanager
+def running(place, kind, handle):
+    """Run a handler in a consumer of the given kind."""
 
-    def handle(message):
-        is_first = message.body == b"first"
-        if is_first and b"first" in seen:
-            is_back.set()
-        elif is_first:
-            with Session(engine) as session:
-                catch_a_failed_flush(session, message)
-        seen.append(message.body)
-        if kind == "manual":
-            consumer.ack(message)
-
-    if kind == "simple":
-        consumer = SimpleConsumer(**place)
-    else:
-        options = {"manual_ack": kind == "manual", "ordered": kind == "ordered batches"}
-        consumer = PushConsumer(**place, consume_from="earliest", **options)
+    def handle_in_block(message):
+        with message:
+            handle(message)
 
     def run():
         if kind == "ordered batches":
             consumer.run_batches(lambda messages: [handle(each) for each in messages])
-        elif kind == "block":
-            for message in consumer:
-                with message:
-                    handle(message)
         else:
-            consumer.run(handle)
+            consumer.run(handle_in_block if "block" in kind else handle)
 
+    if kind == "simple":
+        consumer = SimpleConsumer(**place)
+    else:
+        options = {"manual_ack": "manual" in kind, "ordered": kind == "ordered batches"}
+        consumer = PushConsumer(**place, consume_from="earliest", **options)
     with consumer:
         (thread := threading.Thread(target=run)).start()
-        wait_until(lambda: cluster.advance(seconds=5) or is_back.wait(0.1))
+        yield
     thread.join()
-    assert "inbox record was rolled back" in caplog.text
 
 
-def test_an_acknowledgement_before_the_commit_is_reported(engine, place, caplog):
-    with SimpleConsumer(**place) as consumer:
-        [message] = consumer.receive(1)
-        with message, engine.begin() as connection:
-            inbox.record(connection, message)
-        assert "acknowledged before" not in caplog.text
-        [message] = consumer.receive(1)
-        with engine.begin() as connection, message:
-            inbox.record(connection, message)
-        assert "acknowledged before" in caplog.text
+@pytest.mark.parametrize("kind", ["push", "block", "manual block", "ordered batches", "simple"])
+def test_a_handler_that_leaves_its_record_pending_gets_the_message_again(
+    cluster, engine, place, caplog, kind
+):
+    found = []
+
+    def handle(message):
+        if message.body == b"first":
+            found.append(inbox.record(session, message))
+
+    with Session(engine) as session, running(place, kind, handle):
+        wait_until(lambda: cluster.advance(seconds=30) or len(found) >= 3)
+    assert found[:3] == [True, False, False]  # the copies find the uncommitted record
+    assert "its inbox record was not committed" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["push", "simple"])
+def test_a_handler_that_rolls_back_and_returns_is_acknowledged(engine, place, caplog, kind):
+    def handle(message):
+        if message.body == b"first":
+            with Session(engine) as session:
+                store_a_refusal(session, message)
+
+    with running(place, kind, handle):
+        wait_until(lambda: "acknowledged although its inbox record was rolled back" in caplog.text)
+
+
+@pytest.mark.parametrize("kind", [PushConsumer, SimpleConsumer])
+@pytest.mark.parametrize("has_blocks", [False, True])
+def test_a_loop_may_commit_several_messages_later(engine, place, caplog, kind, has_blocks):
+    options = {"consume_from": "earliest"} if kind is PushConsumer else {}
+    with kind(**place, **options) as consumer, engine.begin() as connection:
+        for message in consumer:
+            with message if has_blocks else contextlib.nullcontext():
+                assert inbox.record(connection, message)
+            if message.body == b"second":
+                break
+        wait_until(lambda: "acknowledged before" in caplog.text)
+    assert "is not acknowledged" not in caplog.text
 
 
 def test_each_consumer_group_is_a_scope_unless_they_share_one(engine, place, caplog):
