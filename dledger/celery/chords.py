@@ -31,16 +31,29 @@ def _mappings(signature: object) -> Iterator[Mapping[str, Any]]:
             yield from _mappings(part)
 
 
-def task_ids(signature: object) -> set[str]:
-    """Return the ids of all tasks in a signature, which may be a chain, a group or a chord."""
+def _parts(signature: object) -> Iterator[Mapping[str, Any]]:
+    """Yield a signature and all its parts. It may be a chain, a group, a chord or a list."""
     if isinstance(signature, list | tuple):
-        return {each for part in signature for each in task_ids(part)}
-    if not isinstance(signature, Mapping):
-        return set()
-    parts = (signature.get("kwargs") or {}) if signature.get("subtask_type") else {}
-    found = task_ids([parts.get(name) for name in ("tasks", "header", "body")])
-    own = (signature.get("options") or {}).get("task_id")
-    return found | {own} if isinstance(own, str) else found
+        for part in signature:
+            yield from _parts(part)
+    elif isinstance(signature, Mapping):
+        yield signature
+        parts = (signature.get("kwargs") or {}) if signature.get("subtask_type") else {}
+        yield from _parts([parts.get(name) for name in ("tasks", "header", "body")])
+
+
+def _id_of(signature: Mapping[str, Any]) -> object:
+    return (signature.get("options") or {}).get("task_id")
+
+
+def task_ids(signature: object) -> set[str]:
+    """Return the ids of all tasks in a signature."""
+    return {each for each in map(_id_of, _parts(signature)) if isinstance(each, str)}
+
+
+def names_without_id(signature: object) -> set[object]:
+    """Return the names of the tasks in a signature that get their id only when they are sent."""
+    return {UNLOCK_TASK} | {part.get("task") for part in _parts(signature) if not _id_of(part)}
 
 
 def is_in_chord(chord: object, chain: object) -> bool:

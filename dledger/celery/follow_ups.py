@@ -7,8 +7,9 @@ between them that a transport could use. So the consuming process gives each tas
 looks for it before it acknowledges the task.
 
 A redelivery cannot undo a failure that a chord has counted, so a task in a chord repeats a failed
-send until it succeeds. So does a task without `acks_late`, which has no marker and is never
-redelivered. A warm shutdown waits for that, as for any running task.
+send until it succeeds. A task without `acks_late` has no marker and is never redelivered, so it
+repeats the sends of its follow-ups, while its own sends raise. A warm shutdown waits for a
+repetition, as for any running task.
 """
 
 from __future__ import annotations
@@ -185,6 +186,22 @@ class Run:
     def _body_ids(self) -> set[str]:
         return chords.task_ids(self._request.chord)
 
+    @functools.cached_property
+    def _successors(self) -> list[object]:
+        """The signatures that Celery sends when the task ends."""
+        request = self._request
+        return [self._chain[-1:], request.callbacks, request.errbacks, request.chord]
+
+    @functools.cached_property
+    def _follow_up_ids(self) -> set[Hashable]:
+        return {self._request.id, *chords.task_ids(self._successors)}  # a retry keeps the id
+
+    def announce(self, name: object, task_id: Hashable) -> None:
+        """Note the task that Celery is about to send."""
+        self.publishing = task_id
+        if not self._marker and name in chords.names_without_id(self._successors):
+            self._follow_up_ids.add(task_id)
+
     def begin(self) -> None:
         """Keep a redelivered task of a chord's header from being counted twice."""
         request, backend = self._request, self._task.backend
@@ -222,7 +239,7 @@ class Run:
 
     def _attempt(self, call: Callable[[], object], keys: Collection[Hashable]) -> None:
         """Call a function, repeatedly if a redelivery cannot do so, and record its failure."""
-        if not keys:
+        if not keys or (not self._marker and self._follow_up_ids.isdisjoint(keys)):
             call()
             return
         is_body = not self._body_ids.isdisjoint(keys)
@@ -372,11 +389,11 @@ def optional_steps() -> Iterator[None]:
         _is_optional.reset(token)
 
 
-def task_publishing(headers: Any = None, body: Any = None, **_: Any) -> None:
+def task_publishing(sender: Any = None, headers: Any = None, body: Any = None, **_: Any) -> None:
     """Receive Celery's `before_task_publish` signal."""
     if _runs and (run := current_run()) is not None:
         fields = body if isinstance(body, dict) else headers or {}  # by version of the protocol
-        run.publishing = fields.get("id", _UNKNOWN)
+        run.announce(sender, fields.get("id", _UNKNOWN))
 
 
 def task_succeeded(sender: Any, **_: Any) -> None:

@@ -89,6 +89,22 @@ def early():
 def once():
     return note("once")
 
+@app.task(name="careful once", acks_late=False)
+def careful_once():
+    try:
+        with Connection(os.environ["SILENT"], connect_timeout=0.1) as other:
+            other.connect()
+    except Exception:
+        note("unreachable")
+    return careful()
+
+@app.task(name="retried once", bind=True, acks_late=False)
+def retried_once(self):
+    if not self.request.retries:
+        note("once")
+        raise self.retry(countdown=0, queue="full")
+    note("after-once")
+
 @app.task(name="fan")
 def fan():
     note("fan")
@@ -161,8 +177,18 @@ class Shop:
         self.refused.clear()
         self.app.control.add_consumer("full")
 
-    def start_worker(self, pool, start="fork", **env):
-        arguments = ["-A", "tasks", "-b", self.url, "worker", "-c", "2", "-P", pool, "-Q", "celery"]
+    def start_worker(self, pool, start="fork", processes=2, **env):
+        arguments = [
+            "-A",
+            "tasks",
+            "-b",
+            self.url,
+            "worker",
+            f"-c{processes}",
+            "-P",
+            pool,
+            "-Qcelery",
+        ]
         worker = subprocess.Popen(
             [sys.executable, "-m", "celery", *arguments, "--without-mingle", "--without-gossip"],
             cwd=self.folder,
@@ -263,14 +289,25 @@ def test_a_task_runs_again_until_its_follow_up_is_sent(shop, pool, start):
     assert shop.notes()["handled"] == 1
 
 
+def test_a_task_without_acks_late_gets_the_errors_of_its_own_calls(shop):
+    shop.fill()
+    (shop.task("careful once") | shop.task("note")).delay()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        shop.start_worker("prefork", SILENT=f"dledger://127.0.0.1:{silent.getsockname()[1]}")
+        shop.wait_for(["unreachable", "handled", "careful"])
+
+
 def test_a_task_without_acks_late_repeats_the_send_of_its_follow_up(shop):
     shop.fill()
     (shop.task("once") | shop.task("note", queue="full")).delay()
-    shop.start_worker("prefork")
-    shop.wait_for_repeats()
+    shop.task("once").apply_async(link=shop.task("note", queue="full"))
+    shop.task("retried once").delay()
+    shop.start_worker("prefork", processes=3)
+    shop.wait_for(["once"], times=3)
+    shop.wait_for_repeats(times=6)
     shop.open()
-    shop.wait_for(["after-once"])
-    assert shop.notes() == {"once": 1, "after-once": 1}
+    shop.wait_for(["after-once"], times=3)
+    assert shop.notes() == {"once": 3, "after-once": 3}
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
