@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 
 from django.apps import apps
+from django.core.signals import request_finished, request_started
 from django.db import DEFAULT_DB_ALIAS, connections, router
 
 from dledger.errors import InvalidParameterError
+
+_thread = threading.local()  # also under ASGI, these signals run in the thread of a sync view
+
+
+def _note_request(signal: object, **_: object) -> None:
+    _thread.is_in_request = signal is request_started
+
+
+request_started.connect(_note_request)
+request_finished.connect(_note_request)
 
 
 def atomic_depth(database: Any) -> int:
@@ -39,7 +51,9 @@ def check_default_is_meant(model: str, remedy: str) -> None:
         if other.alias == DEFAULT_DB_ALIAS:
             continue
         if is_atomic:  # the blocks of ATOMIC_REQUESTS all end with the view
-            is_open = atomic_depth(other) > other.settings_dict["ATOMIC_REQUESTS"]
+            is_in_request = getattr(_thread, "is_in_request", False)
+            has_view_block = is_in_request and other.settings_dict["ATOMIC_REQUESTS"]
+            is_open = atomic_depth(other) > has_view_block
         else:
             is_open = other.in_atomic_block or not has_autocommit(other)
         if is_open:

@@ -9,18 +9,33 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from typing import Any
 
 from celery import Celery, Task
 from kombu import Producer
+from kombu.common import maybe_declare
 from kombu.exceptions import OperationalError
 
 from dledger.celery.options import read_options
 from dledger.celery.outbox.blocks import Blocks, Writer
 from dledger.celery.outbox.declarations import Declarations
-from dledger.celery.outbox.rendering import Publication, render
+from dledger.celery.outbox.rendering import Publication, render, rendering_channel
 from dledger.celery.routing import Names
 from dledger.errors import InvalidParameterError, MessageRejectedError
+from dledger.message import Message
+
+
+@dataclass
+class PostponingWriter:
+    """A writer whose owner makes the declarations later, because they wait for the cluster."""
+
+    write: Writer
+    declarations: list[Callable[[], object]] = field(default_factory=list)
+
+    def __call__(self, message: Message, *, deliver_at: float | None) -> None:
+        """Add the message."""
+        self.write(message, deliver_at=deliver_at)
 
 
 class _UnpooledProducer(Producer):
@@ -73,21 +88,26 @@ class BaseOutboxCelery(Celery):
             producer = None
         if writer is None and (connection or self._known_writer() is None):
             return super().send_task(*task, producer, connection, *others, **options)
-        rendered: list[Publication] = []
         with super().producer_or_acquire(producer) as direct:
             if writer is None:
                 return super().send_task(*task, direct, None, *others, **options)
             names = self._names_on(connection or direct.connection)
-            rendering = functools.partial(render, names, self.amqp.queues)
-            producer = _OutboxProducer(direct, rendering, self._declarations, rendered)
+            postponed = writer.declarations if isinstance(writer, PostponingWriter) else None
+            producer = _OutboxProducer(self, direct, names, postponed)
             result = super().send_task(*task, producer, None, *others, **options)
         # The insert may wait for a transaction that needs a producer from the same pool.
-        for each in rendered:
+        for each in producer.rendered:
             try:
                 writer(each.message, deliver_at=each.deliver_at)
             except MessageRejectedError as error:
                 raise OperationalError(str(error)) from error  # as kombu reports it
         return result
+
+    def _declare_postponed(self, writer: PostponingWriter) -> None:
+        """Make the declarations of a writer, with the errors that `send_task` would raise."""
+        with self.connection_for_write() as connection, connection._reraise_as_library_errors():
+            for declare in writer.declarations:
+                declare()
 
     def _default_writer(self) -> Writer | None:
         """Return the writer that applies outside all blocks."""
@@ -150,26 +170,39 @@ class _OutboxProducer:
 
     def __init__(
         self,
+        app: BaseOutboxCelery,
         direct: Any,
-        rendering: Callable[[object, Mapping[str, Any]], Publication],
-        declarations: Declarations,
-        rendered: list[Publication],
+        names: Names,
+        postponed: list[Callable[[], object]] | None,
     ) -> None:
         self.connection = direct.connection
+        self.rendered: list[Publication] = []
+        self._app = app
         self._direct = direct
-        self._rendering = rendering
-        self._declarations = declarations
-        self._rendered = rendered
+        self._names = names
+        self._postponed = postponed
 
     @property
     def channel(self) -> Any:
-        """A connected channel, on which the backend `rpc://` declares its queue for replies."""
-        return self._direct.channel
+        """The channel on which the backend `rpc://` declares the calling thread's reply queue."""
+        if self._postponed is None:
+            return self._direct.channel
+        self._postponed.append(functools.partial(self._declare_replies, self._app.backend.binding))
+        return rendering_channel(self._names, {})
 
     def publish(self, body: object, **options: Any) -> None:
-        publication = self._rendering(body, options)
-        self._declarations.ensure(publication, options.get("declare") or ())
-        self._rendered.append(publication)
+        publication = render(self._names, self._app.amqp.queues, body, options)
+        entities = options.get("declare") or ()
+        declare = functools.partial(self._app._declarations.ensure, publication, entities)
+        if self._postponed is None:
+            declare()
+        else:
+            self._postponed.append(declare)
+        self.rendered.append(publication)
+
+    def _declare_replies(self, queue: Any) -> None:
+        with self._app.producer_pool.acquire(block=True) as producer:
+            maybe_declare(queue(producer.channel), retry=True)
 
 
 def _bypassing_outbox(method: Callable[..., Any]) -> Callable[..., Any]:

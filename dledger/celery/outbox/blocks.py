@@ -3,7 +3,7 @@
 A block applies to the context that opened it, and to copies of that context. A thread pool may run
 the start of a block, its body and its end in three unrelated contexts, as FastAPI does for a plain
 `def` dependency. The body's tasks would then leave at once. They are refused if the block's context
-is gone, or if the sender has used the block's transaction.
+is gone, or if the sender has used the block's transaction. Such a block always fails.
 """
 
 from __future__ import annotations
@@ -58,7 +58,6 @@ class Blocks:
         self._entry: ContextVar[_Entry | None] = ContextVar("dledger_outbox", default=None)
         self._used: ContextVar[Block | None] = ContextVar("dledger_outbox_used", default=None)
         self._open: dict[Block, weakref.ref[_Entry]] = {}  # those with a writer
-        self._are_split = False  # one has ended in another context than it began in
         self._has_warned = False
         forks.register_fork_handler(self)
 
@@ -74,16 +73,15 @@ class Blocks:
 
     @contextmanager
     def open(self, writer: Writer | None) -> Iterator[Block]:
-        """Return a new block."""
+        """Return a new block, which raises `InvalidParameterError` if it ends elsewhere."""
         block = Block(writer)
         entry = self._enter(block)
         if writer is not None:
             self._open[block] = entry
         try:
             yield block
-            if self.current is not block and not self._are_split:
-                self._are_split = True
-                logger.error("an outbox block did not apply to its body: %s", _REMEDY)
+            if self.current is not block:
+                raise _split_error()
         finally:
             block.has_ended = True
             self._open.pop(block, None)
@@ -91,8 +89,14 @@ class Blocks:
                 self._entry.set(own.outer)
 
     def note_use(self, block: Block) -> None:
-        """Note that this context uses the transaction of a block."""
+        """Note that this context uses the transaction of a block.
+
+        Raises:
+            InvalidParameterError: The block will fail. At its end, a response may have been sent.
+        """
         if self.current is None:
+            if (entry := self._open.get(block)) is not None and entry() is None:
+                raise _split_error()
             self._used.set(block)
 
     def check_outside(self) -> None:
@@ -105,11 +109,8 @@ class Blocks:
         if not blocks:
             return
         is_orphaned = any(entry() is None and not each.has_ended for each, entry in blocks.items())
-        if is_orphaned or self._are_split or self._used.get() in blocks:
-            raise InvalidParameterError(
-                "cannot send a task, because an outbox block is open but does not apply to this "
-                f"code: {_REMEDY}"
-            )
+        if is_orphaned or self._used.get() in blocks:
+            raise _split_error()
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
@@ -121,3 +122,9 @@ class Blocks:
     def _enter(self, block: Block) -> weakref.ref[_Entry]:
         self._entry.set(entry := _Entry(block, self._entry.get()))
         return weakref.ref(entry)
+
+
+def _split_error() -> InvalidParameterError:
+    return InvalidParameterError(
+        f"an outbox block is open but does not apply to this code: {_REMEDY}"
+    )

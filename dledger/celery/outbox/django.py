@@ -15,9 +15,9 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from asgiref.sync import AsyncToSync
+from asgiref.sync import AsyncToSync, SyncToAsync
 from celery.app.registry import TaskRegistry
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.db.backends.signals import connection_created
@@ -29,9 +29,17 @@ from dledger.errors import InvalidParameterError
 from dledger.message import Message
 from dledger.outbox.django import add
 
-# The connections that this context has opened, by alias and each with its thread. Django itself
-# shows a coroutine none of them.
-_opened: ContextVar[dict[str, tuple[Any, int]]] = ContextVar("dledger_django_connections")
+
+class _Opened(NamedTuple):
+    """A connection, with the thread that opened it and the event loop that awaited that thread."""
+
+    connection: Any
+    thread: int
+    loop: object
+
+
+# The connections that this context has opened, by alias. Django shows a coroutine none of them.
+_opened: ContextVar[dict[str, _Opened]] = ContextVar("dledger_django_connections")
 
 
 @dataclass(frozen=True)
@@ -41,6 +49,8 @@ class _Database:
     alias: str
 
     def __call__(self, message: Message, *, deliver_at: float | None) -> None:
+        if not connections[self.alias].in_atomic_block:
+            _check_no_caller_has_transaction()
         add(message, deliver_at=deliver_at, using=self.alias)
 
 
@@ -82,28 +92,36 @@ class OutboxCelery(BaseOutboxCelery):
                 "a task is sent while autocommit is off: send it inside app.outbox() or "
                 "app.without_outbox()"
             )
-        if _has_waiting_transaction():
-            raise InvalidParameterError(
-                "a coroutine cannot send a task in its caller's transaction: write "
-                "await sync_to_async(task.delay)(...), or use app.without_outbox()"
-            )
+        _check_no_caller_has_transaction()
         return None
 
 
+def _awaiting_loop() -> object:
+    """Return the event loop for which this thread runs `sync_to_async`, or None."""
+    loop = getattr(SyncToAsync.threadlocal, "main_event_loop", None)
+    return loop if loop is not None and loop.is_running() else None
+
+
 def _remember(connection: Any, **_: object) -> None:
-    _opened.set({**_opened.get({}), connection.alias: (connection, threading.get_ident())})
+    opened = _Opened(connection, threading.get_ident(), _awaiting_loop())
+    _opened.set({**_opened.get({}), connection.alias: opened})
 
 
 connection_created.connect(_remember)
 
 
-def _has_waiting_transaction() -> bool:
-    """Return whether this code runs under `asyncio.run` or `async_to_sync` in a transaction."""
+def _check_no_caller_has_transaction() -> None:
+    """Refuse a task under an `asyncio.run` or `async_to_sync` that hides a transaction."""
     is_awaited = getattr(AsyncToSync.executors, "current", None) is not None
-    return any(
-        atomic_depth(database) and (is_awaited or thread == threading.get_ident())
-        for database, thread in _opened.get({}).values()
-    )
+    for alias, (connection, thread, loop) in _opened.get({}).items():
+        if not atomic_depth(connection) or connection is connections[alias]:
+            continue
+        if is_awaited or thread == threading.get_ident() or _awaiting_loop() not in (None, loop):
+            raise InvalidParameterError(
+                "a coroutine cannot send a task in its caller's transaction: call the coroutine "
+                "with async_to_sync, not asyncio.run, and write await "
+                "sync_to_async(task.delay)(...); to send at once, use app.without_outbox()"
+            )
 
 
 def _on_commit(

@@ -40,11 +40,14 @@ def render(
         EncodeError: The body cannot be serialized.
         MessageRejectedError: The task's ETA is invalid.
     """
-    transport = virtual.Transport(kombu.Connection(transport="memory"))
-    channel = _RenderingChannel(transport, names, queues)
-    producer = kombu.Producer(channel, auto_declare=False)
+    producer = kombu.Producer(rendering_channel(names, queues), auto_declare=False)
     publication: Publication = producer.publish(body, **{**options, "retry": False})
     return publication
+
+
+def rendering_channel(names: Names, queues: Mapping[str, kombu.Queue]) -> RoutingChannel:
+    """Return a channel that declares and sends nothing."""
+    return _RenderingChannel(virtual.Transport(kombu.Connection(transport="memory")), names, queues)
 
 
 class _RenderingChannel(RoutingChannel):

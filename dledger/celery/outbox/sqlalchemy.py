@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, scoped_session
 
-from dledger.celery.outbox.app import BaseOutboxCelery
+from dledger.celery.outbox.app import BaseOutboxCelery, PostponingWriter
 from dledger.errors import InvalidParameterError
 from dledger.message import Message
 from dledger.outbox.sqlalchemy import Outbox
@@ -41,7 +41,8 @@ class OutboxCelery(BaseOutboxCelery):
         a plain `def` dependency of FastAPI to the endpoint.
 
         Raises:
-            InvalidParameterError: `transaction` is not a connection or a session.
+            InvalidParameterError: `transaction` is not a connection or a session, or the block did
+                not apply to its body.
         """
         if not isinstance(transaction, sa.Connection | Session | scoped_session):
             raise InvalidParameterError(
@@ -59,7 +60,7 @@ class OutboxCelery(BaseOutboxCelery):
     ) -> Any:
         """Return `signature.apply_async(**options)`, in a transaction of the asyncio classes.
 
-        Celery runs in a thread, because it may wait for the cluster or the result backend.
+        Queues are declared in a thread, because that waits for the cluster.
 
         Raises:
             InvalidParameterError: The signature belongs to another application, or `transaction`
@@ -80,16 +81,9 @@ class OutboxCelery(BaseOutboxCelery):
         def collect(message: Message, *, deliver_at: float | None) -> None:
             inserts.append(outbox.insert(message, deliver_at=deliver_at))
 
-        def apply() -> Any:
-            with self._writing_with(collect):
-                return signature.apply_async(**options)
-
-        if running := self.current_worker_task:  # Celery knows it only in this thread
-            parent = running.request
-            options = {"parent_id": parent.id, "root_id": parent.root_id or parent.id, **options}
-            if self.conf.task_inherit_parent_priority and "priority" not in signature.options:
-                options.setdefault("priority", (parent.delivery_info or {}).get("priority"))
-        result = await asyncio.to_thread(apply)
+        with self._writing_with(writer := PostponingWriter(collect)):
+            result = signature.apply_async(**options)  # Celery's app and backend are thread-local
+        await asyncio.to_thread(self._declare_postponed, writer)
         for insert in inserts:
             await transaction.execute(insert)
         return result

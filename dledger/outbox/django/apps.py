@@ -2,6 +2,8 @@
 
 from django.apps import AppConfig
 
+import dledger.django_transactions  # noqa: F401 - it must see the first request
+
 
 class OutboxConfig(AppConfig):
     """The outbox application."""

@@ -12,7 +12,8 @@ from celery.contrib.django.task import DjangoTask
 from celery.contrib.testing.worker import start_worker
 from django.conf import settings
 from django.core.management import call_command
-from django.db import connections, router, transaction
+from django.core.signals import request_finished, request_started
+from django.db import close_old_connections, connections, router, transaction
 
 from dledger import Message
 from dledger.celery.outbox.django import OutboxCelery
@@ -140,7 +141,11 @@ with transaction.atomic("other"):
         assert_refused("'other' has a transaction")
 with transaction.atomic(), transaction.atomic("other"):
     assert_refused("'other' has a transaction")
-    connections["other"].settings_dict["ATOMIC_REQUESTS"] = True  # these are a view's blocks
+    connections["other"].settings_dict["ATOMIC_REQUESTS"] = True
+    assert_refused("'other' has a transaction")
+    for signal in (request_started, request_finished):
+        signal.disconnect(close_old_connections)  # as Django's test client does
+    request_started.send(None)  # now these are a view's blocks
     for call in calls:
         call()
     assert rows.count() == 5
@@ -148,6 +153,8 @@ with transaction.atomic(), transaction.atomic("other"):
     assert_refused("'other' is chosen by a router")
     add(message, using="default")
     router.routers.clear()
+    request_finished.send(None)
+    assert_refused("'other' has a transaction")
     transaction.set_rollback(True)
 transaction.set_autocommit(False, "other")
 assert_refused("'other' has a transaction")
@@ -160,10 +167,16 @@ async def send():
     confirm.delay()
 
 
-for run in (async_to_sync(send), lambda: asyncio.run(send())):
+def send_from_a_thread():
+    asyncio.run(sync_to_async(confirm.delay)())
+
+
+for run in (async_to_sync(send), lambda: asyncio.run(send()), send_from_a_thread):
     run()
     with transaction.atomic(), pytest.raises(InvalidParameterError, match="a coroutine cannot"):
         run()
+with pytest.raises(InvalidParameterError, match="a coroutine"), transaction.atomic(), app.outbox():
+    send_from_a_thread()
 with transaction.atomic():
     async_to_sync(sync_to_async(confirm.delay))()
 assert rows.count() == 3

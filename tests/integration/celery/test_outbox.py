@@ -17,7 +17,7 @@ import httpx
 import kombu.pools
 import pytest
 import sqlalchemy as sa
-from celery import Task, chain, chord, group, signals
+from celery import Task, chain, chord, current_app, group, signals, signature
 from fastapi import Depends, FastAPI
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -26,7 +26,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from dledger import Admin, Message
+from dledger import Admin
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.celery.outbox.sqlalchemy import OutboxCelery
 from dledger.errors import InvalidParameterError, MessageRejectedError
@@ -389,8 +389,7 @@ def post(api, path="/"):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("writes_first", [True, False])
-def test_a_block_in_a_threaded_dependency_sends_no_task(make_shop, caplog, is_async, writes_first):
+def test_a_block_in_a_threaded_dependency_sends_no_task(make_shop, is_async):
     shop, api = make_shop(), FastAPI()
 
     def database():
@@ -398,34 +397,26 @@ def test_a_block_in_a_threaded_dependency_sends_no_task(make_shop, caplog, is_as
             yield session
 
     def order(session: Annotated[Session, Depends(database)]):
-        if writes_first:
-            session.execute(sa.select(1))
+        session.execute(sa.select(1))
         shop.add.delay(1)
 
     async def order_async(session: Annotated[Session, Depends(database)]):
         order(session)
 
-    @api.post("/rows")
-    def write(session: Annotated[Session, Depends(database)]):
-        session.execute(shop.outbox.insert(Message("rows", b"")))
-
     api.post("/")(order_async if is_async else order)
-    if not writes_first:  # the end of the block does not undo a request that has succeeded
-        assert post(api, "/rows").status_code == 200
-        assert shop.relay() == 1
-        assert "did not apply to its body" in caplog.text
     with pytest.raises(InvalidParameterError, match="does not apply to this code"):
         post(api)
     assert (shop.relay(), shop.count()) == (0, 0)
 
 
-def test_a_block_whose_context_is_gone_refuses_tasks_until_it_ends(make_shop):
-    shop = make_shop()
-    with contextlib.ExitStack() as stack:
-        contextvars.copy_context().run(stack.enter_context, shop.transaction())
+def test_a_block_whose_context_is_gone_fails_and_leaves_no_trace(make_shop):
+    shop, stack = make_shop(), contextlib.ExitStack()
+    session = contextvars.copy_context().run(stack.enter_context, shop.transaction())
+    for call in (shop.add.delay, lambda: session.execute(sa.select(1)), stack.close):
         with pytest.raises(InvalidParameterError, match="does not apply to this code"):
-            shop.add.delay(1)
-    shop.add.delay(2)
+            call()
+    with shop.transaction():  # an unrelated task overlaps with a correct block
+        contextvars.Context().run(shop.add.delay, 2)
     assert (shop.relay(), shop.count()) == (0, 1)
 
 
@@ -499,7 +490,17 @@ def test_the_event_loop_runs_while_a_declaration_waits_for_the_broker(cluster, m
         cluster.resume()
     assert shop.relay() == 1
     with start_worker(shop.app):
-        assert result.get(timeout=60) == 3
+        assert shop.app.AsyncResult(result.id).get(timeout=60) == 3
+
+
+def test_a_coroutine_applies_a_group_with_the_current_application_of_its_thread(make_shop):
+    shop, previous = make_shop(), current_app._get_current_object()
+    shop.app.set_current()
+    try:
+        asyncio.run(apply_in_outbox(shop, group(shop.add.s(1), signature("billing.charge"))))
+    finally:
+        previous.set_current()
+    assert (shop.count(), shop.relay()) == (0, 2)
 
 
 def test_a_task_that_a_coroutine_applies_knows_its_parent(make_shop):
