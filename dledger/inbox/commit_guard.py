@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
 import sqlalchemy as sa
+from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.sql import expression
+from sqlalchemy.util import await_only
 
 from dledger.inbox.table import probe, rolled_back_error
 from dledger.inbox.watch import Watch
 from dledger.message.delivery_state import RecordState
 from dledger.prepared_statements import unprepared
 
+_GUARDS: Final = "dledger_inbox_guards"  # in `Session.info`
 _SAVEPOINT_ENDS: Final = (expression.ReleaseSavepointClause, expression.RollbackToSavepointClause)
 
 
@@ -20,6 +24,10 @@ class CommitGuard:
 
     It refuses the commit of a message that was given back, and that of a transaction that has
     failed. It keeps the state of each record current.
+
+    A record that is rolled back is abandoned, so that its message is retried, unless the
+    application knows of the rollback. It does if it gets an exception, calls `Session.rollback`, or
+    commits something else on the connection.
 
     Attributes:
         recorded: The messages that the current transaction has recorded, by table and row id.
@@ -30,6 +38,8 @@ class CommitGuard:
         self._probe = probe(connection.dialect.name)
         self._later_savepoints: set[str] = set()  # than that of the probe
         self._pending: list[Watch] = []  # including those of duplicates
+        self._undone: list[Watch] = []  # by the last rollback
+        self._is_async = connection.dialect.is_async
         for name in ("commit", "prepare_twophase", "commit_twophase"):
             sa.event.listen(connection, name, self._check)
         for name in ("rollback", "rollback_twophase"):
@@ -40,6 +50,7 @@ class CommitGuard:
     def add(self, connection: sa.Connection, table: sa.Table, identity: str, watch: Watch) -> None:
         """Guard a record that was just inserted."""
         if not self.recorded:
+            self._undone = []
             self._begin_probe(connection)
         self.recorded[table, identity] = watch
         self.add_copy(watch)
@@ -48,6 +59,38 @@ class CommitGuard:
         """Follow a duplicate whose record belongs to the current transaction."""
         self._pending.append(watch)
         watch.note(RecordState.PENDING)
+
+    def follow(self, session: Session) -> None:
+        """Also watch the end of a session's transaction.
+
+        A failed flush rolls back at once. If the handler catches the error, its block ends later.
+        """
+        if _GUARDS not in session.info:
+            sa.event.listen(session, "after_transaction_end", CommitGuard._end_session)
+            sa.event.listen(session, "after_soft_rollback", CommitGuard._roll_back_session)
+        current = (each for each in session.info.get(_GUARDS, ()) if each.recorded)
+        session.info[_GUARDS] = {*current, self}
+
+    @staticmethod
+    def _end_session(session: Session, transaction: SessionTransaction) -> None:
+        if transaction.parent is None:
+            for guard in session.info[_GUARDS]:
+                guard._abandon_if_unnoticed()
+
+    @staticmethod
+    def _roll_back_session(session: Session, transaction: SessionTransaction) -> None:
+        if transaction.parent is None:
+            for guard in session.info[_GUARDS]:
+                guard._accept_rollback()
+
+    def _abandon_if_unnoticed(self) -> None:
+        if self._undone and not (sys.exception() or (self._is_async and await_only(_is_raising()))):
+            for watch in self._undone:
+                watch.note(RecordState.ABANDONED)
+
+    def _accept_rollback(self) -> None:
+        while self._undone:
+            self._undone.pop().accept_rollback()
 
     def _begin_probe(self, connection: sa.Connection) -> None:
         self._later_savepoints.clear()
@@ -72,9 +115,13 @@ class CommitGuard:
             watch.note(record)
 
     def _roll_back(self, *_: object) -> None:
-        self._end(RecordState.ROLLED_BACK)
+        if self._pending:
+            self._undone = [each for each in self._pending if not each.is_abandoned]
+            self._end(RecordState.ROLLED_BACK)
+            self._abandon_if_unnoticed()
 
     def _check(self, connection: sa.Connection, *_: object) -> None:
+        self._accept_rollback()
         if not self.recorded:
             return
         try:
@@ -102,3 +149,8 @@ class CommitGuard:
 def _has_row(connection: sa.Connection, table: sa.Table, identity: str) -> bool:
     """Return False if a savepoint has undone the record."""
     return connection.execute(table.select().where(table.c.id == identity)).first() is not None
+
+
+async def _is_raising() -> bool:
+    """Ask in the handler's coroutine, since SQLAlchemy's greenlet does not see its exception."""
+    return sys.exception() is not None

@@ -73,7 +73,7 @@ class Inbox:
         `change_invisible_duration` without `extend`. Otherwise the commit raises
         `InvalidParameterError` and rolls back everything, since the retry would be skipped. So it
         does after a failed `ack_and_send`, and after a caught error that has ended the transaction.
-        If a handler returns while the transaction is open, the message is delivered again.
+        If a handler returns without a commit or a rollback, the message is delivered again.
 
         Args:
             transaction: The connection or session that makes the handler's changes.
@@ -112,6 +112,8 @@ class Inbox:
         if guard is None:
             guard = _guards[connection] = CommitGuard(connection)
         guard.add(connection, self.table, identity, watch)
+        if not isinstance(transaction, sa.Connection):
+            guard.follow(transaction() if isinstance(transaction, scoped_session) else transaction)
         return True
 
     async def record_async(

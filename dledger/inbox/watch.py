@@ -54,6 +54,17 @@ class Watch:
             f"because its retry would be skipped: {remedy}"
         )
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the record keeps the message from being acknowledged."""
+        return (self._state.records or {}).get(self._identity) is RecordState.ABANDONED
+
+    def accept_rollback(self) -> None:
+        """Note that the application knows of the rollback that has abandoned the record."""
+        if self.is_abandoned and not self.is_given_back:
+            records = self._state.records or {}
+            self._state.records = {**records, self._identity: RecordState.ROLLED_BACK}
+
     def note(self, record: RecordState | None) -> None:
         """Note the new state of the record, or None if it is committed."""
         records = dict(self._state.records or {})

@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from dledger import Message, Producer, PushConsumer, SimpleConsumer
+from dledger.errors import ReceiptHandleError
 from dledger.inbox.sqlalchemy import Inbox
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
@@ -99,6 +100,12 @@ def repeat_the_transaction(session, message):
     session.commit()
 
 
+def commit_after_a_rollback(connection, message):
+    roll_back(connection, message)
+    connection.execute(sa.insert(Account).values(id=2))
+    connection.commit()
+
+
 def commit_another_scope(session, message):
     roll_back(session, message)
     inbox.record(session, message, scope=message.topic + "-other")
@@ -111,6 +118,7 @@ def commit_another_scope(session, message):
     [
         catch_a_failed_flush,
         omit_the_commit,
+        roll_back,
         roll_back_a_failed_flush,
         store_a_refusal,
         catch_outside_the_block,
@@ -118,7 +126,9 @@ def commit_another_scope(session, message):
         repeat_the_transaction,
     ],
 )
-def test_an_acknowledgement_after_a_rollback_is_reported(engine, place, caplog, handle, is_async):
+def test_an_acknowledgement_after_a_rollback_is_refused_or_reported(
+    engine, place, caplog, handle, is_async
+):
     async def main():
         url = engine.url.set(drivername="sqlite+aiosqlite")
         async with AsyncSession(create_async_engine(url, poolclass=sa.NullPool)) as session:
@@ -132,8 +142,22 @@ def test_an_acknowledgement_after_a_rollback_is_reported(engine, place, caplog, 
             with Session(engine) as session:
                 handle(session, message)
         assert "inbox record" not in caplog.text
+        if handle in (catch_a_failed_flush, omit_the_commit):
+            with pytest.raises(ReceiptHandleError, match="inbox"):
+                consumer.ack(message)
+            return
         consumer.ack(message)
     assert ("record was rolled back" in caplog.text) == (handle is not repeat_the_transaction)
+
+
+@pytest.mark.parametrize("handle", [omit_the_commit, roll_back, commit_after_a_rollback])
+def test_a_connection_must_commit_something_for_an_acknowledgement(engine, place, handle):
+    with SimpleConsumer(**place) as consumer:
+        [message] = consumer.receive(1)
+        with engine.connect() as connection:
+            handle(connection, message)
+        [error] = consumer.ack_all([message])
+    assert (error is None) == (handle is commit_after_a_rollback)
 
 
 @contextlib.contextmanager
