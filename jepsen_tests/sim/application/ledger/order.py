@@ -129,7 +129,9 @@ def one_at_a_time(journal: Journal) -> Iterator[str]:
 
 
 def due_order(journal: Journal) -> Iterator[str]:
-    """Delayed messages enter a queue in the order of their due times."""
+    """Delayed messages enter a queue in the order of their due times, unless one is damaged."""
+    if not journal.scenario.faults.isdisjoint({"bit-flip", "bit-rot"}):
+        return
     if not journal.has_steady_clocks or journal.find("retire", "restore", during=ALWAYS):
         return
     delayed = [
