@@ -176,6 +176,7 @@ class RequestCode(IntEnum):
     ADOPT_TOPIC_GROUPS = 30_159
     GET_GROUP_FILTER = 30_160
     SET_GROUP_FILTER = 30_161
+    LEAVE_GROUP_FILTER = 30_162
     SEND_DEDUPLICATED = 30_166
     ACK_AND_SEND = 30_167
     JOIN_DEDUP_PEERS = 30_168
@@ -336,6 +337,7 @@ class Refusal(StrEnum):
 # EXT_DUE_MS: in the response to such a batch, the due time of each message, separated by commas.
 # EXT_WITHHELD: in a response without messages, why the next one waits for another consumer.
 EXT_WITHHELD = "dlWithheld"
+EXT_NARROWER = "dlNarrower"  # with a member list: those left out because of their filters
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
 EXT_BORN_HOST = "dlBornHost"

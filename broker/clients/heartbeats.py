@@ -30,7 +30,7 @@ from broker.service import Service
 from broker.topics.catalog import Catalog
 from broker.topics.subscribers import Subscribers
 from dledger.attributes import GUARD, REFUSE, value_of
-from dledger.codes import LANGUAGE, RequestCode, ResponseCode
+from dledger.codes import EXT_NARROWER, LANGUAGE, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     FlowControlError,
@@ -192,6 +192,7 @@ class ClientHandlers(Service):
             consumer_group=header.consumer_group or None,
         )
         if changed:
+            self._context.filters.left(header.client_id, header.consumer_group)
             self._notify_later(header.consumer_group)
         connection.reply(command)
 
@@ -223,7 +224,10 @@ class ClientHandlers(Service):
         if not ids:
             self._catalog.check_group(header.consumer_group)
             raise GroupOfflineError(f"no consumer for this group, {header.consumer_group}")
-        connection.reply(command, body=encode_consumer_ids(ids))
+        narrower = self._context.filters.narrower_members(header.consumer_group, header.topic)
+        ext = {EXT_NARROWER: "\n".join(sorted(narrower))} if narrower else None
+        body = encode_consumer_ids([each for each in ids if each not in narrower])
+        connection.reply(command, 0, ext, body=body)
 
     @handles(Code.CHECK_CLIENT_CONFIG, at=HandledBy.HERE, requires=[SUBSCRIPTION_IN_BODY])
     def check_config(self, connection: Connection, command: Command) -> None:
@@ -300,7 +304,8 @@ class ClientHandlers(Service):
             self._notify_later(group)
 
     def expire(self) -> None:
-        """Remove the clients whose heartbeats have expired."""
+        """Remove the clients whose heartbeats have expired, and the filters that nobody uses."""
+        self._context.filters.expire()
         for group in self._context.clients.expire(self._now_ms()):
             self._notify_later(group)
 

@@ -1,8 +1,8 @@
 """Filters in normal form, and the rules by which members change their group's filter. No I/O.
 
 A group's filter for a topic is the list of the filters that its members have stated. It accepts a
-message if any of them does. A filter that a wider one covers stays listed, so that a member that
-returns to it, as in a rollback, changes nothing.
+message if any of them does. A filter that a wider one covers stays listed, so that a member can
+return to it, as in a rollback, while the wider one is in use.
 """
 
 from __future__ import annotations
@@ -52,11 +52,6 @@ class Filter(NamedTuple):
             return _tags(other.text) <= _tags(self.text)
         return self in (EVERYTHING, other)
 
-    def omits(self, other: Filter) -> bool:
-        """Return whether this is known to be too narrow for `other`. SQL is not compared."""
-        is_comparable = other == EVERYTHING or self.type == other.type == TAG
-        return is_comparable and not self.covers(other)
-
 
 EVERYTHING: Final = Filter(TAG, ALL)
 
@@ -76,15 +71,13 @@ def _tags(text: str) -> frozenset[str]:
     return frozenset(tag for part in text.split("||") if (tag := trim(part)))
 
 
-def with_filter(filters: Sequence[Filter], new: Filter, *, may_replace: bool) -> list[Filter]:
+def with_filter(filters: Sequence[Filter], new: Filter) -> list[Filter]:
     """Return a group's filter after a member has stated one that is not listed.
 
     Raises:
         SubscriptionDiffersError: The list is full.
     """
     covered = [each for each in filters if new.covers(each)]
-    if may_replace and len(covered) < len(filters):
-        return [*covered, new]
     if len(filters) < FILTERS_MAX:
         return [*filters, new]
     if not covered:

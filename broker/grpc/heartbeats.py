@@ -23,12 +23,13 @@ from broker.grpc.message_validation import topic_name
 from broker.grpc.service import ServiceCall, rpc
 from broker.runtime.client_registry import ClientIdentity
 from dledger.clock import Clock
-from dledger.codes import PROTOCOL_VERSION
+from dledger.codes import PROTOCOL_VERSION, RequestCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType, Code, FilterType
 from dledger.net.addresses import join_address
 from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, SubscriptionData
 from dledger.remoting.commands import LANGUAGES
+from dledger.remoting.headers import UnregisterClientHeader
 from dledger.remoting.server import Connection
 
 OK = pb.Status(code=Code.OK, message="OK")
@@ -80,6 +81,9 @@ class GrpcHeartbeatHandlers:
     def terminate(self, call: ServiceCall, request: pb.NotifyClientTerminationRequest) -> None:
         """Unregister a client."""
         self._renewal.left(call.client.client_id)
+        if group := request.group.name:
+            header = UnregisterClientHeader(client_id=call.client.client_id, consumer_group=group)
+            call.submit(RequestCode.LEAVE_GROUP_FILTER, header, done=lambda _response: None)
         self._clients.on_client_closed(call.client.id)
         self._table.leave(call.client)
         call.reply(pb.NotifyClientTerminationResponse(status=OK))

@@ -136,7 +136,11 @@ class GrpcReceiveHandlers:
         The response stream is a status, the messages, and the delivery timestamp.
         """
         is_lite = self._is_lite(call, request)
-        header = self._lite_header(call, request) if is_lite else self._header(request)
+        header = (
+            self._lite_header(call, request)
+            if is_lite
+            else self._header(request, call.client.client_id)
+        )
         # Leases cannot be renewed for a client without an id.
         auto_renew = request.auto_renew and bool(call.client.client_id)
         self._renewal.seen(call.client.client_id, call.call.connection, is_push=auto_renew)
@@ -216,7 +220,7 @@ class GrpcReceiveHandlers:
                 # expires. An ordered pop with the same attempt id gets them immediately.
                 await asyncio.sleep(_NO_LEADER_PAUSE_S)
 
-    def _header(self, request: pb.ReceiveMessageRequest) -> PopMessageHeader:
+    def _header(self, request: pb.ReceiveMessageRequest, client_id: str) -> PopMessageHeader:
         invisible_ms = FIRST_INVISIBLE_MS
         if not request.auto_renew:
             invisible_ms = milliseconds(request.invisible_duration)
@@ -244,6 +248,7 @@ class GrpcReceiveHandlers:
             order=is_ordered,
             attempt_id=request.attempt_id if is_ordered else "",
             first_seen_ms=since_ms,
+            client_id=client_id,
         )
 
     def _is_lite(self, call: ServiceCall, request: pb.ReceiveMessageRequest) -> bool:
@@ -256,7 +261,7 @@ class GrpcReceiveHandlers:
         return is_known or group_rules(store.group(group)).parent == topic.name
 
     def _lite_header(self, call: ServiceCall, request: pb.ReceiveMessageRequest) -> PopLiteHeader:
-        pop = self._header(request)
+        pop = self._header(request, call.client.client_id)
         if pop.expression.strip() not in ("", "*"):
             text = "lite topics cannot be filtered: subscribe to fewer of them instead"
             raise CallRefusedError(Code.ILLEGAL_FILTER_EXPRESSION, text)

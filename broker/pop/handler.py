@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, Final
 
 from broker.access.permissions import SUB, on_group, on_topic
+from broker.clients.heartbeats import CLIENT_ID_LENGTH_MAX
 from broker.context import BrokerContext
 from broker.filters.group_filter import normal_filter
 from broker.filters.sql import SqlFilter, compile_sql
@@ -322,7 +323,8 @@ class PopHandlers(Service):
             client_id = context.clients.client_id_of(request.group, connection.id)
             own = normal_filter(header.expression_type, header.expression)
             context.filters.check_guard(client_id, request.group, topic.name, own, is_pull=False)
-            context.filters.record(client_id, request.group, topic.name, own)
+            reader = client_id or header.client_id[:CLIENT_ID_LENGTH_MAX]
+            context.filters.record(reader, request.group, topic.name, own)
         request.queue_id = header.queue_id
         request.criteria = PopCriteria(
             header.consumer_group,
@@ -438,12 +440,11 @@ class PopHandlers(Service):
             if not pending and self._needs_subscription_time(request, queue_id):
                 scan.needs_subscription_time = True
                 break
-            # Only a pop can pass expired messages, so they must trigger a notification.
-            expiry = (
-                None
-                if request.is_notification
-                else self._expired.filter_for(criteria.group, topic, is_pop=True)
-            )
+            expiry = self._expired.filter_for(criteria.group, topic, is_pop=True)
+            if request.is_notification and expiry is not None:
+                # Only a pop can pass expired messages, so they must trigger a notification.
+                test = partial(holdback.wakes, expiry.passes) if holdback else criteria.test
+                criteria, expiry = replace(criteria, test=test), None
             choice = self._view(request, criteria, queue_id, pending).choose(
                 now_ms,
                 count_max=count_max - scan.count,

@@ -385,7 +385,11 @@ class QueueView:
                 if self._passes(at, size, code) and (expiry is None or expiry.passes(at, size)):
                     if not builder.put(SelectedMessage(offset, at, size)):
                         break
-                elif reads_messages and self._criteria.withholds(at, size):
+                elif (
+                    reads_messages
+                    and self._criteria.withholds(at, size)
+                    and (expiry is None or expiry.passes(at, size))
+                ):
                     choice.is_withheld, stop = True, offset
                     break
                 elif reads_messages and builder.budget.charge(at, size):

@@ -566,12 +566,14 @@ class PullHandlers(Service):
         )
         stop = offset_max
         step = pull.count_max
-        codes, withholds = pull.codes, None
+        codes = pull.codes
+        withholds: Test | None = None
         test = None if pull.sql is None else self._tester(pull.sql)
         if holdback is not None:
             codes, test, withholds = None, holdback.passes, holdback.withholds
         if expiry is not None:
             test = expiry.passes if test is None else _both(test, expiry.passes)
+            withholds = withholds and _both(withholds, expiry.passes)
         if codes is not None or test is not None:
             stop = min(stop, start + (MESSAGES_TESTED_MAX if test else UNITS_SCANNED_MAX))
             step = UNITS_PER_READ if expiry is None else UNITS_PER_CHECK
@@ -742,6 +744,7 @@ class PullHandlers(Service):
     def _adopt(self, pull: Pull, own: Filter) -> None:
         client_id = self._context.clients.client_id_of(pull.group, pull.connection.id)
         self._context.filters.check_guard(client_id, pull.group, pull.topic.name, own, is_pull=True)
+        self._context.filters.pulled(pull.connection.id, pull.group, pull.topic.name, own)
         pull.filter = own
 
     def _filter(self, pull: Pull, header: PullMessageHeader) -> tuple[TagCodes, SqlFilter | None]:

@@ -4,9 +4,10 @@ Members share offsets, so a message that one of them passes is gone for all. A r
 a message only if the group's filter rejects it. It stops at a message that only the reader's own
 filter rejects, which stays for another member.
 
-Members state their filters in heartbeats and pops. A new filter is added to the group's. It
-replaces the group's only if no other member is left, and the topic does not keep messages until
-they are consumed. Pulls state nothing: an application may choose a filter for each of them.
+Members state their filters in heartbeats and pops, and a new one is added to the group's. Unless
+the topic keeps messages until they are consumed, a filter that is not in use (`FilterUsage`) is
+dropped: at once if a member starts with another one, and otherwise after `IN_USE_S`. A
+`PullConsumer` states nothing, because it may choose a filter for each pull.
 
 While a group has no stored filter, as below `Level.GROUP_FILTERS`, its online members' count.
 """
@@ -17,10 +18,12 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from broker import system_topics
+from broker.filters.filter_usage import FilterUsage
 from broker.filters.group_filter import (
     EVERYTHING,
     FILTERS_MAX,
@@ -43,7 +46,8 @@ from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from dledger.attributes import GUARD, REFUSE, WARN, value_of
 from dledger.clock import Clock
-from dledger.errors import DLedgerError, RequestError
+from dledger.codes import LANGUAGE
+from dledger.errors import DLedgerError, FlowControlError, NotLeaderError, RequestError
 from dledger.message import decode_properties, stored_properties
 from dledger.message.dead_letter_ids import input_topics
 from store.state.state_store import StateStore
@@ -78,6 +82,13 @@ class Holdback:
         self.reason = reason or self.reason
         return bool(reason)
 
+    def wakes(
+        self, is_live: Callable[[int, int], bool], physical_offset: int, size_bytes: int
+    ) -> bool:
+        """Return whether a pop would get a message, or pass it only because it has expired."""
+        place = physical_offset, size_bytes
+        return self.passes(*place) or (self.withholds(*place) and not is_live(*place))
+
     def _properties(self, physical_offset: int, size_bytes: int) -> Properties:
         return decode_properties(stored_properties(self._read(physical_offset, size_bytes)))
 
@@ -94,6 +105,8 @@ class GroupFilters(Service):
         self._clients = clients
         self._clock = clock
         self._proposed: dict[tuple[str, str], list[Filter]] = {}  # by group and topic
+        self._usage: dict[str, dict[str, FilterUsage]] = {}  # by group and topic; leader only
+        self._serving_since_s = 0.0
         self._warned_s = -math.inf
 
     def stored(self, group: str, topic: str) -> list[Filter]:
@@ -111,7 +124,29 @@ class GroupFilters(Service):
 
     def of(self, group: str, topic: str) -> list[Filter]:
         """Return the filter that decides which messages a group may skip."""
-        return self.stored(group, topic) or self.online(group, topic)
+        usage = self._usage.get(group, {}).get(topic)
+        filters = self.stored(group, topic) or self.online(group, topic)
+        return filters + usage.pending if usage and usage.pending else filters
+
+    def narrower_members(self, group: str, topic: str) -> set[str]:
+        """Return the members that get none of a topic's queues, because they would stop in them.
+
+        There are none unless another member covers the group's filter. RocketMQ's clients divide
+        the queues among all members, so they rule it out too.
+        """
+        entry = self._clients.consumer_group(group)
+        members = entry.members.values() if entry and entry.differs and topic else ()
+        if any(member.identity.language != LANGUAGE for member in members):
+            return set()
+        is_retry = topic == system_topics.retry_topic(group)
+        narrower = {
+            member.identity.client_id
+            for member in members
+            for name, *own in member.wanted or ()
+            if (is_retry or name == topic)
+            and not all(map(Filter(*own).covers, self.stored(group, name)))
+        }
+        return set() if narrower.issuperset(self._clients.client_ids(group, topic)) else narrower
 
     # --- reads ----------------------------------------------------------------------------------
 
@@ -170,19 +205,29 @@ class GroupFilters(Service):
         """Refuse a dledger client that is about to subscribe, if it would stop at some messages.
 
         Raises:
-            SubscriptionDiffersError: The filter is new and too narrow, or the guard refuses it.
+            SubscriptionDiffersError: The filter is too narrow, or the guard refuses it.
         """
         self.check_guard(client_id, group, topic, own, is_pull=False)
-        filters = self.of(group, topic)
-        if own in filters or self._guard(group) == WARN or not any(map(own.omits, filters)):
-            return
-        if not self._may_replace(client_id, group, topic, own):
+        if refusal := self._start_refusal(client_id, group, topic, own):
             self._clients.guard_counts.refused += 1
-            raise SubscriptionDiffersError(
-                f"filter {describe([own])} would narrow {describe(widest(filters))}, with which "
-                f"consumer group {group} reads {topic}: another filter needs another group, or "
-                f"stop the other members and run {_narrowing(group, topic, own)}"
-            )
+            raise SubscriptionDiffersError(refusal)
+
+    def _start_refusal(self, client_id: str, group: str, topic: str, own: Filter) -> str:
+        stored = self.stored(group, topic)
+        omitted = [each for each in stored or self.online(group, topic) if not own.covers(each)]
+        if not omitted or self._guard(group) == WARN:
+            return ""
+        if stored:
+            used = self._omitted_in_use(client_id, group, topic, own)
+        else:
+            used = [f for _, f in self._rivals(client_id, group, topic, own) if f in omitted]
+        if own in stored if used else not self._is_kept(topic):
+            return ""
+        return (
+            f"filter {describe([own])} would narrow {describe(widest(omitted))}, with which "
+            f"consumer group {group} reads {topic}: another filter needs another group, or "
+            f"stop the other members and run {_narrowing(group, topic, own)}"
+        )
 
     def check_guard(
         self, client_id: str, group: str, topic: str, own: Filter, *, is_pull: bool
@@ -223,7 +268,9 @@ class GroupFilters(Service):
         for topic, type_, text in member.wanted or ():
             own, stored = Filter(type_, text), self.stored(group, topic)
             is_outdated = stored and member.is_popping and not is_changed
-            if own in stored or is_outdated or not _is_binding(member, own) or topic == retries:
+            if is_outdated and own not in stored:
+                continue
+            if not _is_binding(member, own) or topic == retries:
                 continue
             if not stored and self._store.topic(topic) is None:
                 room = (self.room(group) if room is None else room) - 1
@@ -231,39 +278,101 @@ class GroupFilters(Service):
                     continue
             try:
                 if not self.guard_refusal(client_id, group, topic, own, is_pull=False):
-                    self.record(client_id, group, topic, own)
+                    may_be_refused = member.identity.language == LANGUAGE
+                    self.record(client_id, group, topic, own, may_be_refused=may_be_refused)
             except FATAL_ERRORS:
                 raise
             except DLedgerError as error:
                 logger.debug("cannot record a filter: group=%s reason=%s", group, error)
 
-    def record(self, client_id: str, group: str, topic: str, own: Filter) -> None:
-        """Make a reader's filter part of its group's. `client_id` is empty unless it is a member.
+    def record(
+        self, client_id: str, group: str, topic: str, own: Filter, *, may_be_refused: bool = False
+    ) -> None:
+        """Note the use of a filter, and make it part of its group's.
+
+        Args:
+            client_id: The reader, or an empty text if it is unknown.
+            group: Its consumer group.
+            topic: The topic.
+            own: Its filter.
+            may_be_refused: The client may still call `check_start`, as dledger 0.3 does after its
+                first heartbeat. A filter that would be refused is only pending until it reads.
 
         Raises:
             DLedgerError: The filter is invalid, the group has too many, or nothing was proposed.
         """
         if topic == system_topics.retry_topic(group) or not self._can_record(group):
             return
+        usage, now_s = self._usage_of(group, topic), self._clock.monotonic()
         if own in (stored := self.stored(group, topic)):
+            is_start = usage.use(own, client_id, now_s)
+            if is_start and self._may_replace(client_id, group, topic, own):
+                self._change(group, topic, [each for each in stored if own.covers(each)])
             return
         own.validate()
-        # Without a heartbeat, nothing shows that the reader is the only one.
-        may_replace = bool(client_id) and self._may_replace(client_id, group, topic, own)
-        filters = stored or [each for each in self.online(group, topic) if each != own]
-        filters = with_filter(filters[-FILTERS_MAX:], own, may_replace=may_replace)
-        self._propose(group, topic, filters, lambda _error: None)
+        is_checked = may_be_refused and stored and self._store.topic(topic) is not None
+        if is_checked and self._start_refusal(client_id, group, topic, own):
+            if own not in usage.pending and len(usage.pending) < FILTERS_MAX:
+                usage.pending.append(own)
+            if own in usage.pending:
+                usage.use(own, client_id, now_s)
+            return
+        if not stored:
+            stored = [each for each in self.online(group, topic) if each != own][-FILTERS_MAX:]
+            for each in stored:
+                usage.use(each, "", now_s)
+        elif client_id and self._may_replace(client_id, group, topic, own):
+            stored = [each for each in stored if own.covers(each)]
+        self._change(group, topic, with_filter(stored, own))
+        usage.use(own, client_id, now_s)
+
+    def pulled(self, connection_id: int, group: str, topic: str, own: Filter) -> None:
+        """Note the use of a filter that a member has stated before. Raises as `record` does."""
+        usage = self._usage.get(group, {}).get(topic)
+        if usage is None or own not in usage or self._keeps_own_offsets(connection_id, group):
+            return
+        client_id = self._clients.client_id_of(group, connection_id)
+        usage.use(own, client_id, self._clock.monotonic())
+        if own in usage.pending:
+            self.record(client_id, group, topic, own)
+
+    def left(self, client_id: str, group: str) -> None:
+        """Note that a client has unregistered. A lost connection does not show that."""
+        for usage in self._usage.get(group, {}).values() if client_id else ():
+            usage.leave(client_id, self._clock.monotonic())
+
+    def expire(self) -> None:
+        """Drop the filters that were not in use for `IN_USE_S`, while another one is."""
+        now_s = self._clock.monotonic()
+        for group, topics in [*self._usage.items()]:
+            for topic, usage in [*topics.items()]:
+                if not (recent := usage.expire(now_s)):
+                    del topics[topic]
+                elif self._store.topic(topic) is not None and not self._is_kept(topic):
+                    stored = self.stored(group, topic)
+                    needed = [f for f in stored if any(each.covers(f) for each in recent)]
+                    if needed != stored and set(needed).intersection(usage.in_use(now_s)):
+                        with suppress(NotLeaderError, FlowControlError):  # the next call repeats it
+                            self._change(group, topic, needed)
+            if not topics:
+                del self._usage[group]
 
     async def replace(self, group: str, topic: str, filters: list[Filter]) -> None:
-        """Commit a group's filter.
+        """Commit a group's filter. Its widest parts count as just used.
 
         Raises:
             DLedgerError: As for `RaftNode.submit`.
         """
         errors: asyncio.Queue[DLedgerError | None] = asyncio.Queue()
         self._propose(group, topic, filters, errors.put_nowait)
+        for each in widest(filters):
+            self._usage_of(group, topic).use(each, "", self._clock.monotonic())
         if error := await errors.get():
             raise error
+
+    def _change(self, group: str, topic: str, filters: list[Filter]) -> None:
+        if filters != self.stored(group, topic):
+            self._propose(group, topic, filters, lambda _error: None)
 
     def _propose(
         self,
@@ -284,6 +393,8 @@ class GroupFilters(Service):
             decided(error)
 
         self._raft.propose(encode_entry(filter_table.PutFilters(group, topic, [*filters])), done)
+        usage = self._usage_of(group, topic)
+        usage.pending = [each for each in usage.pending if each not in filters]
         self._proposed[key] = filters
         if former and former != (new := widest(filters)):
             text = "filter of a consumer group changed: group=%s topic=%s from=%s to=%s"
@@ -291,7 +402,12 @@ class GroupFilters(Service):
 
     def on_serving(self, term: int) -> None:
         """Record the filters that members announced while there was no leader."""
+        self._serving_since_s = self._clock.monotonic()
         asyncio.get_running_loop().call_soon(self._record_online)
+
+    def on_stopped_serving(self) -> None:
+        """Forget which filters are in use."""
+        self._usage.clear()
 
     def _record_online(self) -> None:
         for group in self._clients.consumer_groups():
@@ -303,10 +419,28 @@ class GroupFilters(Service):
         is_ready = self._raft.is_serving and self._store.level >= Level.GROUP_FILTERS
         return is_ready and not system_topics.is_tool_group(group)
 
+    def _usage_of(self, group: str, topic: str) -> FilterUsage:
+        """Return a usage. A new leader assumes that all stored filters were just used."""
+        topics = self._usage.setdefault(group, {})
+        if (usage := topics.get(topic)) is None:
+            usage = topics[topic] = FilterUsage()
+            for each in self.stored(group, topic):
+                usage.use(each, "", self._serving_since_s)
+        return usage
+
+    def _omitted_in_use(self, client_id: str, group: str, topic: str, own: Filter) -> list[Filter]:
+        """Return the parts of a group's filter that other clients use and `own` does not cover."""
+        used = self.stored(group, topic)
+        if self._raft.is_serving:
+            used = self._usage_of(group, topic).in_use(self._clock.monotonic(), but_for=client_id)
+        return [each for each in self.stored(group, topic) if each in used and not own.covers(each)]
+
     def _may_replace(self, client_id: str, group: str, topic: str, own: Filter) -> bool:
+        return not self._is_kept(topic) and not self._omitted_in_use(client_id, group, topic, own)
+
+    def _is_kept(self, topic: str) -> bool:
         config = self._store.topic(topic)
-        is_kept = config is not None and policy_of(config).keep_until_consumed
-        return not is_kept and not any(self._rivals(client_id, group, topic, own))
+        return config is not None and policy_of(config).keep_until_consumed
 
     def _guard(self, group: str) -> str | None:
         config = self._store.group(group)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.access.permissions import SEE, UPDATE, USE, on_group, on_topic
+from broker.access.permissions import SEE, SUB, UPDATE, USE, on_group, on_topic
 from broker.context import BrokerContext
 from broker.filters.group_filter import FILTERS_MAX, Filter, describe, normal_filter, widest
 from broker.handler_registry import HandledBy, handles
@@ -14,6 +14,7 @@ from dledger.message import validate_group, validate_topic
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.topic_groups import Filters, GroupFilterHeader
 from dledger.remoting.commands import Command
+from dledger.remoting.headers import UnregisterClientHeader
 from dledger.remoting.server import Connection
 
 
@@ -60,11 +61,18 @@ class FilterHandlers:
                 f"topic {topic} does not exist, and consumer group {group} has filters for "
                 f"{TOPICS_PER_GROUP_MAX} topics: create the topic first"
             )
-        # Members with a covered filter stay known, or they would replace the new one.
+        # A covered filter stays listed, so that its members can restart.
         known = [each for each in context.filters.of(group, topic) if _covers(new, each)]
         await context.filters.replace(group, topic, [*dict.fromkeys(new + known)][:FILTERS_MAX])
         context.audit(command, f"set the filter of group {group} for {topic}: {describe(new)}")
         await context.raft.apply_barrier()
+        connection.reply(command)
+
+    @handles(Code.LEAVE_GROUP_FILTER, at=HandledBy.LEADER, requires=[on_group(SUB)])
+    def leave(self, connection: Connection, command: Command) -> None:
+        """Note that a gRPC client, which only one replica knows, no longer uses its filters."""
+        header = command.header(UnregisterClientHeader)
+        self._context.filters.left(header.client_id, header.consumer_group)
         connection.reply(command)
 
 

@@ -21,12 +21,21 @@ from cli.output import is_output_terminal, print_notice, terminal_bytes, write_o
 from cli.runner import check_broker_groups
 from cli.streams.shutdown import ShutdownSignals
 from cli.streams.wait_notices import WaitReporter
-from dledger.errors import DLedgerError, InvalidParameterError, NotFoundError, OffsetOutOfRangeError
+from dledger.codes import ResponseCode
+from dledger.errors import (
+    BrokerResponseError,
+    DLedgerError,
+    InvalidParameterError,
+    NotFoundError,
+    OffsetOutOfRangeError,
+    RouteNotFoundError,
+)
 from dledger.lite import WILDCARD, check_subscribed_name
 from dledger.message.json_format import json_line
 from dledger.model import ConsumeFrom, MessageQueue
 
 if TYPE_CHECKING:
+    from dledger.client.consumer.filters import Sql
     from dledger.client.consumer.pull_consumer import AsyncPullConsumer
     from dledger.client.consumer.push_consumer import AsyncPushConsumer
     from dledger.message import ReceivedMessage
@@ -56,6 +65,7 @@ class ConsumeJob:
         count: Stop after this many messages, or None for no limit.
         timeout_s: Stop after this long without a message.
         as_json: Print a JSON object per line instead of the raw body.
+        expression: The filter, or None for the consumer group's.
         lite_topics: Read these lite topics below `topic`.
     """
 
@@ -68,7 +78,7 @@ class ConsumeJob:
     count: int | None = None
     timeout_s: float | None = None
     as_json: bool = False
-    expression: str = "*"
+    expression: str | Sql | None = None
     lite_topics: Sequence[str] = ()
 
 
@@ -158,7 +168,12 @@ Timeout = Annotated[
     float | None,
     typer.Option("--timeout", min=0.0, help="Stop after this many seconds without a message."),
 ]
-Tags = Annotated[str, typer.Option("--tags", help="Tag filter, such as 'a || b'.")]
+Tags = Annotated[
+    str | None,
+    typer.Option(
+        "--tags", help="Tag filter, such as 'a || b'. Default: the consumer group's filter, or '*'."
+    ),
+]
 Format = Annotated[
     str,
     typer.Option(
@@ -175,7 +190,7 @@ def consume(
     queue: Queue = None,
     count: Count = None,
     timeout: Timeout = None,
-    tags: Tags = "*",
+    tags: Tags = None,
     format_: Format = "raw",
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
@@ -198,7 +213,7 @@ def consume(
             raise UsageError("--lite-topic needs --group: lite topics are read by subscription")
         start = start or "earliest"
     if names:
-        _check_lite_options(names, start, queue, tags)
+        _check_lite_options(names, start, queue, tags or "*")
     job = ConsumeJob(
         topic=topic,
         group=_NO_GROUP if group is None else group,
@@ -243,9 +258,33 @@ def _check_lite_options(names: list[str], start: str | None, queue: int | None, 
 async def run_consume(job: ConsumeJob, output: Output, shutdown: ShutdownSignals) -> bool:
     """Consume, print and commit messages. Return whether the idle timeout ended the job."""
     stopping = shutdown.event()
+    if job.expression is None and job.commits and not job.lite_topics:
+        lookup, stop = asyncio.create_task(_group_filter(job)), asyncio.create_task(stopping.wait())
+        await asyncio.wait([lookup, stop], return_when=asyncio.FIRST_COMPLETED)
+        stop.cancel()
+        if lookup.cancel():  # a signal came first
+            return False
+        job.expression = lookup.result()
     read = _consume_share if job.queue is None and job.commits else _consume_queues
     await (_consume_lite if job.lite_topics else read)(job, output, stopping)
     return not stopping.is_set() and (job.count is None or output.count < job.count)
+
+
+async def _group_filter(job: ConsumeJob) -> str | Sql | None:
+    """Return the consumer group's filter, if it has one. `*` would widen it for all members."""
+    from dledger.client.admin.client import AsyncAdmin
+
+    try:
+        async with AsyncAdmin(nameserver=job.nameserver) as admin:
+            filters = await admin.group_filter(job.group, job.topic)
+    except RouteNotFoundError:
+        return None
+    except BrokerResponseError as error:
+        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            raise
+        return None
+    tags = [each for each in filters if isinstance(each, str)]
+    return " || ".join(tags) or next(iter(filters), None)
 
 
 async def _consume_share(job: ConsumeJob, output: Output, stopping: asyncio.Event) -> None:
@@ -255,7 +294,7 @@ async def _consume_share(job: ConsumeJob, output: Output, stopping: asyncio.Even
 
     consumer = AsyncPushConsumer(
         job.group,
-        subscriptions={job.topic: job.expression},
+        subscriptions={job.topic: job.expression or "*"},
         nameserver=job.nameserver,
         consume_from=job.start,
         config=PushConsumerConfig(commit_interval_s=_NEVER_S),
@@ -376,7 +415,7 @@ async def _pull(
     """Print the next messages of a queue and return whether there were any."""
     try:
         messages = await consumer.pull(
-            queue, count_max=count_max, timeout_s=wait_s, expression=job.expression
+            queue, count_max=count_max, timeout_s=wait_s, expression=job.expression or "*"
         )
     except OffsetOutOfRangeError as error:
         print_notice(

@@ -25,6 +25,7 @@ class PopMessageHeader(Struct, kw_only=True):
     order: bool = False
     attempt_id: str = field(name="attemptId", default="")
     first_seen_ms: Int64 = field(name="dlCameMs", default=0)
+    client_id: str = field(name="dlClientId", default="")  # of a gRPC client, at any replica
 
 
 class PopMessageResponse(Struct, kw_only=True):

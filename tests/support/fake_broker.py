@@ -171,7 +171,7 @@ class FakeReplica:
     def _on_send_deduplicated(self, connection: Connection, command: Command) -> None:
         connection.reply(command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # as an older broker
 
-    _on_get_subscription_time = _on_send_deduplicated
+    _on_get_subscription_time = _on_get_group_filter = _on_send_deduplicated
 
     def _fail(self, connection: Connection, command: Command, fault: Fault) -> None:
         if fault.store:

@@ -13,7 +13,7 @@ from dledger.client.config import PushConsumerConfig
 from dledger.client.consumer.assigned_queues import AssignedQueues
 from dledger.client.retry import backoff_s
 from dledger.client.tasks import log_failure, run_concurrently
-from dledger.codes import RequestCode
+from dledger.codes import EXT_NARROWER, RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError, RouteNotFoundError
 from dledger.model import MessageModel, MessageQueue
 from dledger.remoting.bodies.lists import decode_consumer_ids
@@ -140,13 +140,13 @@ class Rebalancer:
             self._session.refresh_soon(topic)
             return False
         wanted: Sequence[MessageQueue] = route.subscribe_queues
-        members = [self._session.client_id]
+        members, is_known = [self._session.client_id], True
         if self._message_model is MessageModel.CLUSTERING:
-            members = await self._members(topic, names)
-            if self._session.client_id not in members:
+            members, is_known = await self._members(topic, names)
+            if not is_known:
                 # The leader does not list us yet, so the other members do not count us either.
                 await self._session.heartbeat_now()
-                members = await self._members(topic, names)
+                members, is_known = await self._members(topic, names)
             wanted = self._allocate(route.subscribe_queues, members, self._session.client_id)
         self._wanted[topic] = wanted
         assigned = [queue for queue in self._assigned.windows if queue.topic == topic]
@@ -168,7 +168,7 @@ class Rebalancer:
         if topic == self._retry_topic and self._lacks_broker_group(names):
             self._session.refresh_soon(topic)
             return False
-        return is_complete and self._session.client_id in members
+        return is_complete and is_known
 
     def _lacks_broker_group(self, names: Sequence[str]) -> bool:
         """Return whether this member consumes from a broker group that is not among `names`."""
@@ -238,11 +238,11 @@ class Rebalancer:
             self._session.has_leader(queue.broker_name) for queue in lacking
         )
 
-    async def _members(self, topic: str, broker_names: Sequence[str]) -> list[str]:
-        """Return the members that subscribe to `topic`, from the first broker group that responds.
+    async def _members(self, topic: str, broker_names: Sequence[str]) -> tuple[list[str], bool]:
+        """Return the members that divide a topic's queues, and whether the broker knows this one.
 
-        All members query the broker groups in the same order, leaderless ones last, so that they
-        get the same list.
+        The first broker group that responds decides. All members query them in the same order,
+        leaderless ones last, so that they get the same list.
 
         Raises:
             DLedgerError: No broker group responds.
@@ -263,10 +263,12 @@ class Rebalancer:
                     self._group,
                     error,
                 )
-                return []
+                return [], False
             except DLedgerError:
                 if name == names[-1]:
                     raise
             else:
-                return decode_consumer_ids(response.body)
-        return []
+                members = decode_consumer_ids(response.body)
+                narrower = response.ext.get(EXT_NARROWER, "").split("\n")
+                return members, self._session.client_id in (*members, *narrower)
+        return [], False

@@ -2,13 +2,17 @@
 
 import asyncio
 import contextlib
+import json
+from types import SimpleNamespace
 
 import pytest
 
+from broker.filters.filter_usage import IN_USE_S
 from broker.filters.group_filter import FILTERS_MAX
 from broker.replicated import filter_table
 from dledger.codes import EXT_LANGUAGE, EXT_WITHHELD, ResponseCode
 from dledger.codes import RequestCode as Code
+from dledger.grpc import definitions_pb2 as pb
 from dledger.message import iter_stored
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.topic_groups import Filters
@@ -23,13 +27,15 @@ KEPT = "+keep.until.consumed=true"
 
 
 @contextlib.asynccontextmanager
-async def member(broker, expression, topic="t", **options):
-    """Yield the client of a member, and wait until it has left."""
+async def member(broker, expression, topic="t", *, unregisters=False, **options):
+    """Yield the client of a member, and wait until it has disconnected or unregistered."""
     context = broker._services.context
     client, client_id = TestClient(context.address), f"{topic}-{expression}"
     try:
         await client.heartbeat(client_id, "g", {topic: expression}, **options)
         yield client
+        if unregisters:
+            await client.call(Code.UNREGISTER_CLIENT, {"clientID": client_id, "consumerGroup": "g"})
     finally:
         await client.close()
     await until(lambda: client_id not in context.clients.client_ids("g"))
@@ -122,7 +128,7 @@ async def test_a_redelivery_waits_for_a_member_that_wants_it(tmp_path):
     [
         ("", ["mail", "sms"], ["sms"]),
         ("", ["*", "sms"], ["sms"]),
-        ("", ["mail", "sms || mail", "mail"], ["mail || sms"]),  # a rollback
+        ("", ["mail", "sms || mail", "mail"], ["mail"]),  # a rollback
         (KEPT, ["mail", "sms"], ["mail", "sms"]),
     ],
 )
@@ -132,9 +138,72 @@ async def test_the_only_member_restarts_with_other_filters(
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=1, attributes=attributes)
         for expression in versions:
-            async with member(broker, expression):
-                pass
+            async with member(broker, expression, unregisters=True) as each:
+                await popped(each, expression)
         assert await group_filter(client) == expected
+
+
+def pass_time(broker, monkeypatch, seconds):
+    """Move only the clock by which filters are in use."""
+    filters = broker._services.context.filters
+    now_s = filters._clock.monotonic() + seconds
+    monkeypatch.setattr(filters, "_clock", SimpleNamespace(monotonic=lambda: now_s))
+
+
+@pytest.mark.parametrize(("attributes", "expected"), [("", ["mail"]), (KEPT, ["*"])])
+async def test_an_unused_filter_is_dropped_unless_the_topic_is_kept(
+    tmp_path, monkeypatch, attributes, expected
+):
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=1, attributes=attributes)
+        await send(client, "sms", "mail")
+        async with member(broker, "mail") as old:
+            async with member(broker, "*", unregisters=True):
+                pass
+            for step in range(3):  # a forwarded pull has no member either
+                pass_time(broker, monkeypatch, 0.6 * IN_USE_S)
+                if step == 0:
+                    await pulled(client, "*")
+                await old.pull("t", 0, expression="mail")
+                broker._services.clients.expire()
+                assert await group_filter(client) == (["*"] if step < 2 else expected)
+            assert await popped(old, "mail") == ([] if attributes else ["mail"])
+
+
+async def test_the_filter_of_a_member_that_is_refused_after_its_heartbeat_is_not_recorded(tmp_path):
+    """That is the order in dledger 0.3."""
+    subscription = {"topic": "t", "subString": "refund"}
+    check = json.dumps({"clientId": "t-refund", "group": "g", "subscriptionData": subscription})
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=1, attributes=KEPT)
+        async with member(broker, "paid") as service:
+            async with member(broker, "refund", unregisters=True) as stray:
+                refused = await stray.call(Code.CHECK_CLIENT_CONFIG, None, check.encode())
+                assert "would narrow" in refused.remark
+            await send(client, "refund", "paid", "fax")
+            async with member(broker, "fax", unregisters=True) as unchecked:
+                assert await pulled(service, "paid") == (["paid"], 2)
+                assert await pulled(unchecked, "fax", 2) == (["fax"], 3)
+            assert await group_filter(client) == ["paid", "fax"]
+
+
+async def test_the_leader_knows_whether_a_grpc_member_at_a_follower_has_left(tmp_path):
+    async with broker_group(tmp_path, grpc_port=0) as brokers:
+        leader = await ready_leader(brokers)
+        follower = next(each for each in brokers.values() if each is not leader)
+        async with (
+            member(leader, "*", topic="other") as client,
+            grpc_consumer(follower.grpc_port, "wide") as wide,
+        ):
+            await client.create_topic("t", queues=1)
+            await until(lambda: follower.store.topic("t"))
+            assert not await wide.receive(expression="mail || sms")
+            async with member(leader, "mail", unregisters=True):
+                assert await group_filter(client) == ["mail || sms"]
+            await wide.one(pb.NotifyClientTerminationRequest(group=pb.Resource(name="g")))
+            async with grpc_consumer(follower.grpc_port, "new") as new:
+                assert not await new.receive(expression="fax")
+            assert await group_filter(client) == ["fax"]
 
 
 async def test_an_operator_narrows_the_filter_once_the_wider_members_have_left(tmp_path):

@@ -179,6 +179,20 @@ def test_message_explain_shows_replicas_and_log_position(cluster: LocalCluster) 
     assert found["groups"] == []
 
 
+def test_consume_does_not_widen_the_groups_filter(cluster) -> None:
+    at = {"nameserver": cluster.nameserver}
+    with Admin(**at) as admin, Producer(**at) as producer:
+        admin.create_topic("looked", queue_count=1)
+        with SimpleConsumer("service", subscriptions={"looked": "paid"}, **at):
+            for tag in ("created", "paid"):
+                producer.send(Message("looked", tag.encode(), tags=tag))
+        options = ("--group", "service", "--from", "earliest", "--count", "1")
+        assert (
+            run("consume", "looked", *options, "--nameserver", at["nameserver"])["tags"] == "paid"
+        )
+        assert admin.group_filter("service", "looked") == ["paid"]
+
+
 def test_a_message_that_the_groups_filter_keeps_is_not_called_filtered(cluster) -> None:
     at = {"nameserver": cluster.nameserver}
     with Admin(**at) as admin, Producer(**at) as producer:

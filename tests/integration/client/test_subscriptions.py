@@ -15,6 +15,7 @@ from dledger import (
     ConsumeFrom,
     Message,
     PushConsumerConfig,
+    Sql,
 )
 from dledger.errors import BrokerResponseError
 from dledger.message import ReceivedMessage
@@ -100,7 +101,7 @@ async def test_a_redelivered_message_is_not_handled_by_a_non_subscriber() -> Non
                 assert found is not None and found.body == b"payment"
 
 
-def worker(cluster: AsyncLocalCluster, **subscriptions: str) -> AsyncSimpleConsumer:
+def worker(cluster: AsyncLocalCluster, **subscriptions: str | Sql) -> AsyncSimpleConsumer:
     return AsyncSimpleConsumer(
         "billing", subscriptions=subscriptions, nameserver=cluster.nameserver
     )
@@ -142,6 +143,73 @@ async def test_two_versions_with_different_filters_lose_no_job(way, caplog) -> N
         async with worker(cluster, jobs="fax") as last:
             await send(cluster, "jobs", "sms", "fax")
             assert [job.body for job in await last.receive()] == [b"fax"]
+
+
+async def test_a_narrower_filter_replaces_one_that_is_not_in_use_unless_the_topic_is_kept() -> None:
+    wide, narrow = Sql("TAGS <> 'fax'"), Sql("TAGS = 'mail'")
+    async with (
+        AsyncLocalCluster(replicas=1) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await admin.create_topic("jobs", queue_count=1)
+        await admin.create_topic("kept", queue_count=1, keep_until_consumed=True)
+        async with worker(cluster, jobs=wide, kept=wide):
+            with pytest.raises(BrokerResponseError, match="would narrow"):
+                await worker(cluster, jobs=narrow).start()
+        async with worker(cluster, kept="*"):
+            pass
+        for former_or_new in (wide, narrow):
+            with pytest.raises(BrokerResponseError, match="dledger consumer filter"):
+                await worker(cluster, kept=former_or_new).start()
+
+        async def check(consumer: AsyncSimpleConsumer) -> None:
+            await send(cluster, "jobs", "sms", "mail")
+            assert [job.body for job in await consumer.receive()] == [b"mail"]
+
+        async with worker(cluster, jobs=narrow) as only:
+            await check(only)
+            await only.subscribe("jobs", "*")
+            await only.subscribe("jobs", narrow)
+            await check(only)
+        async with worker(cluster, jobs="*"):
+            pass
+        async with worker(cluster, jobs=narrow) as rolled_back:
+            await check(rolled_back)
+
+
+async def test_only_members_that_cover_the_groups_filter_get_queues() -> None:
+    async with AsyncLocalCluster(replicas=1) as cluster:
+        await cluster.create_topic("orders", queue_count=QUEUES)
+        async with member(cluster, orders="mail") as old:
+            async with member(cluster, orders="mail || sms") as new:
+                await until(lambda: topics(new) == {"orders": QUEUES} and not topics(old))
+                async with member(cluster, orders="mail") as restarted:
+                    assert await restarted.wait_assigned(60) and not topics(restarted)
+            await until(lambda: topics(old) == {"orders": QUEUES})
+
+
+@pytest.mark.parametrize("way", ["pop", "notification", "pull"])
+async def test_an_expired_message_is_not_withheld(way) -> None:
+    async with (
+        AsyncLocalCluster(replicas=1) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+        AsyncProducer("shop", nameserver=cluster.nameserver) as producer,
+    ):
+        await admin.create_topic("jobs", queue_count=1)
+        async with worker(cluster, jobs="mail"):
+            await admin.set_group_filter("billing", "jobs", "mail || sms")
+        await producer.send(Message("jobs", b"sms", tags="sms").with_ttl(5))
+        await cluster.advance(minutes=5)
+        await send(cluster, "jobs", "mail")
+        if way == "pull":
+            async with member(cluster, jobs="mail") as pushed:
+                job = await pushed.poll(60)
+                assert job is not None and job.body == b"mail"
+        else:
+            async with worker(cluster, jobs="mail") as old:
+                assert way == "pop" or await old.wait_messages()
+                assert [job.body for job in await old.receive()] == [b"mail"]
+        assert await admin.group_filter("billing", "jobs") == ["mail || sms"]
 
 
 async def test_a_wider_filter_is_deployed_while_the_old_version_finishes_a_job() -> None:
@@ -187,6 +255,7 @@ async def test_a_retry_keeps_its_attempts_while_only_other_members_run(other) ->
             assert message is not None
             message.nack(3600)
             await new.commit()
+        await admin.set_group_filter("billing", "orders", "mail || sms")  # keeps it in use
         await cluster.advance(seconds=3601)
         async with member(cluster, **other) as old:
             await until(lambda: has_met_the_retry(old))

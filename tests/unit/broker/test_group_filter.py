@@ -24,10 +24,9 @@ def test_equivalent_expressions_have_one_normal_form():
 @given(filters, filters)
 def test_a_filter_accepts_all_that_it_covers(one, other):
     assert not one.covers(other) or accepted(other) <= accepted(one)
-    assert not one.omits(other) or not accepted(other) <= accepted(one) or one.type == "SQL92"
 
 
 @given(st.lists(filters, unique=True, min_size=1))
 def test_an_added_filter_only_widens(stated):
-    widened = with_filter(stated[1:], stated[0], may_replace=False)
+    widened = with_filter(stated[1:], stated[0])
     assert accepted(*widest(widened)) == accepted(*stated)

@@ -42,7 +42,10 @@ KEPT = {
     "dedup/peers.py:TopicPeers": (LEADER_ONLY, "_joined_terms"),
     "runtime/team_usage.py:TeamUsage": (NOTIFIED, "_creating _ended _names _sums"),
     "runtime/fence.py:Fence": (SELF_INVALIDATING, "_notices is_fenced stored"),
-    "runtime/group_filters.py:GroupFilters": ("proposals in flight", "_proposed _warned_s"),
+    "runtime/group_filters.py:GroupFilters": (
+        "proposals in flight, and recent requests",
+        "_proposed _serving_since_s _usage _warned_s",
+    ),
     "runtime/missed_switch.py:MissedSwitchGuard": ("earlier responses", "_reported _served"),
     "runtime/rewinds.py:Rewinds": (
         "compares the epoch at each call",
