@@ -8,6 +8,7 @@ from typing import Final
 from broker.filters.group_filter import Filter
 
 IN_USE_S: Final = 90.0  # three heartbeat intervals
+USERS_MAX: Final = 4096  # of one filter; further ones count as unknown
 
 
 @dataclass(slots=True)
@@ -36,10 +37,16 @@ class FilterUsage:
         """Note a request. Return whether it is the first of a known client with this filter."""
         if (use := self._uses.get(filter_)) is None:
             use = self._uses[filter_] = _Use(now_s)
+        if len(use.users) >= USERS_MAX and user not in use.users:
+            user = ""
         if is_first := bool(user) and user not in use.users:
             self.leave(user, now_s)
         use.last_s = use.users[user] = now_s
         return is_first
+
+    def filter_of(self, user: str) -> Filter | None:
+        """Return the filter of a known client's latest request."""
+        return next((filter_ for filter_, use in self._uses.items() if user in use.users), None)
 
     def leave(self, user: str, now_s: float) -> None:
         """Note that a known client has unregistered."""

@@ -213,6 +213,7 @@ class GroupFilters(Service):
             raise SubscriptionDiffersError(refusal)
 
     def _start_refusal(self, client_id: str, group: str, topic: str, own: Filter) -> str:
+        """Admit a filter that covers the group's, is listed beside a wider one, or replaces it."""
         stored = self.stored(group, topic)
         omitted = [each for each in stored or self.online(group, topic) if not own.covers(each)]
         if not omitted or self._guard(group) == WARN:
@@ -221,7 +222,7 @@ class GroupFilters(Service):
             used = self._omitted_in_use(client_id, group, topic, own)
         else:
             used = [f for _, f in self._rivals(client_id, group, topic, own) if f in omitted]
-        if own in stored if used else not self._is_kept(topic):
+        if (used and own in stored) or not (used or self._is_kept(topic)):
             return ""
         return (
             f"filter {describe([own])} would narrow {describe(widest(omitted))}, with which "
@@ -267,8 +268,9 @@ class GroupFilters(Service):
         client_id, retries, room = member.identity.client_id, system_topics.retry_topic(group), None
         for topic, type_, text in member.wanted or ():
             own, stored = Filter(type_, text), self.stored(group, topic)
-            is_outdated = stored and member.is_popping and not is_changed
-            if is_outdated and own not in stored:
+            usage = self._usage.get(group, {}).get(topic)
+            latest = usage and usage.filter_of(client_id)
+            if member.is_popping and not is_changed and latest not in (None, own):
                 continue
             if not _is_binding(member, own) or topic == retries:
                 continue

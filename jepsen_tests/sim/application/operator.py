@@ -175,7 +175,8 @@ class Operator:
     async def _create_group(self, group: Group) -> None:
         config = GroupConfig(name=group.name, retry_max=group.retry_max)
         await self._repeat(lambda: self.admin.create_group(config))
-        # As if both versions had run before. The ledger then needs no rule for the older one.
+        # As if both versions had just run. The wider filter then stays in use for longer than a
+        # scenario lasts, so the ledger needs no rule for the older version.
         filters = [("TAG", steps.OLD_FILTER), ("TAG", group.tag)]
         for name in sorted(self._cluster.running) if group.old_version_s else ():
             for topic in group.topics:

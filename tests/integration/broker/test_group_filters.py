@@ -206,6 +206,15 @@ async def test_the_leader_knows_whether_a_grpc_member_at_a_follower_has_left(tmp
             assert await group_filter(client) == ["fax"]
 
 
+async def test_an_outdated_heartbeat_does_not_undo_the_filter_of_a_pop(tmp_path):
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=1)
+        async with member(broker, "mail", consume_type="CONSUME_POP") as only:
+            await popped(only, "mail || sms")
+            await only.heartbeat("t-mail", "g", {"t": "mail"}, consume_type="CONSUME_POP")
+            assert await group_filter(client) == ["mail || sms"]
+
+
 async def test_an_operator_narrows_the_filter_once_the_wider_members_have_left(tmp_path):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=1)
