@@ -28,8 +28,8 @@ from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType, Code, FilterType
 from dledger.net.addresses import join_address
 from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, SubscriptionData
+from dledger.remoting.bodies.topic_groups import GroupMemberHeader
 from dledger.remoting.commands import LANGUAGES
-from dledger.remoting.headers import UnregisterClientHeader
 from dledger.remoting.server import Connection
 
 OK = pb.Status(code=Code.OK, message="OK")
@@ -67,6 +67,7 @@ class GrpcHeartbeatHandlers:
                 self._register(client, _heartbeat_of(client, consumers=[group], is_complete=False))
             else:
                 self.refresh(client)
+            _report(call, request.group.name, has_left=False)
             client.is_lite |= request.client_type in LITE_CONSUMERS
             is_push = request.client_type in _PUSH_CONSUMERS
             self._renewal.seen(client.client_id, call.call.connection, is_push=is_push)
@@ -81,9 +82,7 @@ class GrpcHeartbeatHandlers:
     def terminate(self, call: ServiceCall, request: pb.NotifyClientTerminationRequest) -> None:
         """Unregister a client."""
         self._renewal.left(call.client.client_id)
-        if group := request.group.name:
-            header = UnregisterClientHeader(client_id=call.client.client_id, consumer_group=group)
-            call.submit(RequestCode.LEAVE_GROUP_FILTER, header, done=lambda _response: None)
+        _report(call, request.group.name, has_left=True)
         self._clients.on_client_closed(call.client.id)
         self._table.leave(call.client)
         call.reply(pb.NotifyClientTerminationResponse(status=OK))
@@ -138,6 +137,13 @@ class GrpcHeartbeatHandlers:
             version=PROTOCOL_VERSION,
         )
         self._clients.register(cast("Connection", client), identity, groups)
+
+
+def _report(call: ServiceCall, group: str, *, has_left: bool) -> None:
+    """Tell the leader about a consumer, because it decides which filters are in use."""
+    if group:
+        header = GroupMemberHeader(group=group, client_id=call.client.client_id, has_left=has_left)
+        call.submit(RequestCode.REPORT_GROUP_MEMBER, header, done=lambda _response: None)
 
 
 def _heartbeat_of(

@@ -338,6 +338,12 @@ class GroupFilters(Service):
         if own in usage.pending:
             self.record(client_id, group, topic, own)
 
+    def seen(self, client_id: str, group: str) -> None:
+        """Note a heartbeat that names no filters: the client still uses its latest ones."""
+        for usage in self._usage.get(group, {}).values() if client_id else ():
+            if own := usage.filter_of(client_id):
+                usage.use(own, client_id, self._clock.monotonic())
+
     def left(self, client_id: str, group: str) -> None:
         """Note that a client has unregistered. A lost connection does not show that."""
         for usage in self._usage.get(group, {}).values() if client_id else ():

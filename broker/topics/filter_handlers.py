@@ -12,9 +12,8 @@ from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
 from dledger.message import validate_group, validate_topic
 from dledger.remoting.bodies.migration import decode_body, encode_body
-from dledger.remoting.bodies.topic_groups import Filters, GroupFilterHeader
+from dledger.remoting.bodies.topic_groups import Filters, GroupFilterHeader, GroupMemberHeader
 from dledger.remoting.commands import Command
-from dledger.remoting.headers import UnregisterClientHeader
 from dledger.remoting.server import Connection
 
 
@@ -68,11 +67,11 @@ class FilterHandlers:
         await context.raft.apply_barrier()
         connection.reply(command)
 
-    @handles(Code.LEAVE_GROUP_FILTER, at=HandledBy.LEADER, requires=[on_group(SUB)])
-    def leave(self, connection: Connection, command: Command) -> None:
-        """Note that a gRPC client, which only one replica knows, no longer uses its filters."""
-        header = command.header(UnregisterClientHeader)
-        self._context.filters.left(header.client_id, header.consumer_group)
+    @handles(Code.REPORT_GROUP_MEMBER, at=HandledBy.LEADER, requires=[on_group(SUB, "group")])
+    def report(self, connection: Connection, command: Command) -> None:
+        """Note whether a gRPC client, which only one replica knows, still uses its filters."""
+        header, filters = command.header(GroupMemberHeader), self._context.filters
+        (filters.left if header.has_left else filters.seen)(header.client_id, header.group)
         connection.reply(command)
 
 

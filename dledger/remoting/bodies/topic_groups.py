@@ -21,6 +21,14 @@ class ReleaseTopicHeader(Struct, kw_only=True):
     group: str
 
 
+class GroupMemberHeader(Struct, kw_only=True):
+    """Header of REPORT_GROUP_MEMBER: a gRPC client has sent a heartbeat, or has terminated."""
+
+    group: str
+    client_id: str
+    has_left: bool = False
+
+
 class GroupFilterHeader(Struct, kw_only=True):
     """Header of GET_GROUP_FILTER and SET_GROUP_FILTER, whose bodies are `Filters`."""
 

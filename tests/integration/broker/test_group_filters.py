@@ -187,17 +187,21 @@ async def test_the_filter_of_a_member_that_is_refused_after_its_heartbeat_is_not
             assert await group_filter(client) == ["paid", "fax"]
 
 
-async def test_the_leader_knows_whether_a_grpc_member_at_a_follower_has_left(tmp_path):
+async def test_the_leader_knows_whether_a_grpc_member_at_a_follower_has_left(tmp_path, monkeypatch):
     async with broker_group(tmp_path, grpc_port=0) as brokers:
         leader = await ready_leader(brokers)
         follower = next(each for each in brokers.values() if each is not leader)
         async with (
             member(leader, "*", topic="other") as client,
+            member(follower, "*", topic="other") as relay,
             grpc_consumer(follower.grpc_port, "wide") as wide,
         ):
             await client.create_topic("t", queues=1)
             await until(lambda: follower.store.topic("t"))
             assert not await wide.receive(expression="mail || sms")
+            pass_time(leader, monkeypatch, 2 * IN_USE_S)
+            await wide.one(pb.HeartbeatRequest(group=pb.Resource(name="g")))
+            await group_filter(relay)  # follows the heartbeat
             async with member(leader, "mail", unregisters=True):
                 assert await group_filter(client) == ["mail || sms"]
             await wide.one(pb.NotifyClientTerminationRequest(group=pb.Resource(name="g")))
