@@ -25,11 +25,12 @@ class Database(NamedTuple):
 class Transaction:
     """A transaction. Leaving its `with` block commits it, or aborts it after an exception."""
 
-    __slots__ = ("_changed", "_checksums", "_raw")
+    __slots__ = ("_changed", "_checksums", "_cursors", "_raw")
 
     def __init__(self, raw: Any, checksums: PageChecksums) -> None:
         self._raw = raw
         self._checksums = checksums
+        self._cursors: list[Cursor] = []
         # The leaf of each database's last put, and of its last deletion.
         self._changed: dict[tuple[bytes | None, bool], Leaf] = {}
 
@@ -37,7 +38,11 @@ class Transaction:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._raw.__exit__(*exception)
+        # py-lmdb frees a reader's slot only with the object, which a traceback could keep alive.
+        raw, self._raw = self._raw, None
+        while self._cursors:
+            self._cursors.pop()._raw = None
+        raw.__exit__(*exception)
 
     def get(self, key: bytes, *, db: Database) -> bytes | None:
         """Return a value, or None."""
@@ -79,7 +84,8 @@ class Transaction:
 
     def cursor(self, db: Database) -> Cursor:
         """Return a cursor that has no position yet."""
-        return Cursor(self._raw.cursor(db.handle), self, self._checksums, db)
+        self._cursors.append(Cursor(self._raw.cursor(db.handle), self, self._checksums, db))
+        return self._cursors[-1]
 
     def verify_change(self, db: Database, key: bytes, *, is_deletion: bool) -> Leaf:
         """Verify the pages that a row's change reads, unless the last one has. Return its leaf."""

@@ -272,3 +272,11 @@ SortedFile(directory / "sorted").close()
 StateStore.open(directory).close()
 """
     run_alone(program, str(tmp_path), first="import os; os.environ['LMDB_DEFAULT_LIB_VERSION']='1'")
+
+
+def test_an_ended_transaction_that_is_still_referenced_holds_no_reader_slot(tmp_path: Path) -> None:
+    environment, ended = opened(tmp_path), []
+    for _ in range(300):  # LMDB has 126 slots
+        with environment.read() as transaction:
+            ended += [transaction, transaction.cursor(environment.databases[NAMES[0]])]
+    environment.close()
