@@ -351,10 +351,11 @@ class WorkQueueClient:
 
     async def _restore_parts(self, queue: str, parts: Mapping[str, TopicConfig]) -> None:
         topology = self.admin.topology()
-        with contextlib.suppress(NotPermittedError), for_output():
+        with contextlib.suppress(NotPermittedError, TopicNotFoundError), for_output():
             group = next(filter(None, await self.group_configs(queue)), None)
-            for name, config in parts.items():
-                if await topology.extend(name, [config]) and group is not None:
+            for name in sorted(parts.keys() - await self.admin.topic(queue)):
+                await topology.copy_topic(name, parts[name])
+                if group is not None:
                     await topology.extend_groups(name, [group])
         self.session.routes.forget(queue)
 

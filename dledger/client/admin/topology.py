@@ -112,17 +112,18 @@ class Topology:
             On return, a majority of the broker group has committed the topics.
         """
         there = await self.topics(broker_name)
-        created: list[str] = []
-        for config in configs:
-            if config.name in there:
-                continue
-            count = config.read_queue_goal or config.read_queue_count
-            header = header_with_attributes(replace(config, read_queue_count=count))
-            await self._session.call_leader(
-                broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, replace(header, is_copy=True)
-            )
-            created.append(config.name)
-        return created
+        missing = [config for config in configs if config.name not in there]
+        for config in missing:
+            await self.copy_topic(broker_name, config)
+        return [config.name for config in missing]
+
+    async def copy_topic(self, broker_name: str, config: TopicConfig) -> None:
+        """Create one topic as `extend` does, in a broker group that is known to lack it."""
+        count = config.read_queue_goal or config.read_queue_count
+        header = header_with_attributes(replace(config, read_queue_count=count))
+        await self._session.call_leader(
+            broker_name, RequestCode.UPDATE_AND_CREATE_TOPIC, replace(header, is_copy=True)
+        )
 
     async def extend_groups(
         self, broker_name: str, configs: Iterable[GroupConfig], *, is_copy: bool = False
