@@ -181,7 +181,7 @@ async def _raise_lost_queues(self: PulledInputs, call: Any, sender: Any) -> Any:
         self._is_manual = is_manual
 
 
-async def _drop_result(call: Any) -> None:
+async def _drop_result(call: Any, **_options: object) -> None:
     await call
 
 
@@ -284,7 +284,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     "unread-job-acknowledged": application_fault(
         "a loop acknowledges the message that it has not read before its `break`",
         "early-break",
-        (Settlements, "release_unread", lambda *_: False),
+        (Settlements, "release_unprocessed", lambda *_: False),
     ),
     "returned-task-not-awaited": application_fault(
         "a message is acknowledged while the task that its handler has returned still runs",

@@ -9,14 +9,15 @@ import itertools
 import json
 import os
 import signal
+import socket as sockets
 import subprocess
 import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-import httpx
 import sqlalchemy as sa
 
 from tests.support.databases import database_server
@@ -63,10 +64,17 @@ class Service:
 
     def put(self, number, is_declined):
         """Return the status of a request, or 0 if its connection has failed."""
-        transport = httpx.HTTPTransport(uds=self._socket, verify=False)
-        with httpx.Client(transport=transport) as client, contextlib.suppress(httpx.TransportError):
-            query = "?decline=1" if is_declined else ""
-            return client.put(f"http://shop/orders/{number}{query}").status_code
+        query, client = "?decline=1" if is_declined else "", HTTPConnection("shop")
+        with (
+            sockets.socket(sockets.AF_UNIX) as client.sock,
+            contextlib.suppress(OSError, HTTPException),
+        ):
+            client.sock.settimeout(DEADLINE_S)
+            client.sock.connect(self._socket)
+            client.request("PUT", f"/orders/{number}{query}")
+            with client.getresponse() as response:
+                response.read()
+                return response.status
         return 0
 
     def close(self):

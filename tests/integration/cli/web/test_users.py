@@ -62,7 +62,7 @@ def cluster(tmp_path_factory, chromium):
             nameserver=running.nameserver,
             consume_from=ConsumeFrom.EARLIEST,
         ) as consumer:
-            assert consumer.poll(30.0) is not None
+            assert consumer.poll(30.0).body == b"first"
         send(running, HOSTILE)
         yield running
 
