@@ -7,6 +7,7 @@ show that the group's own consumers moved it, with a filter that matches the mes
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from cli.diagnosis.causes import At, Cause, Reason, State, because, unknown
@@ -36,7 +37,8 @@ def explain_passed(message: ReceivedMessage, history: Sequence[OffsetEvent], now
                 return reason
     if found[-1].cause is Cause.FILTERED and _had_another_filter(message, history):
         # An offset does not record what was finished beyond it.
-        return found[-1].after("the group's earlier filter may have matched it; afterwards it was ")
+        text = "unknown: the group's earlier filter may have matched it; afterwards it was "
+        return replace(found[-1].after(text), state=State.UNKNOWN, cause=Cause.UNKNOWN)
     return found[-1]
 
 

@@ -294,5 +294,5 @@ def test_a_filtered_message_may_have_been_consumed_with_an_earlier_filter(stored
     history = [CONSUMED, OffsetEvent(EventKind.CONSUMED, 10, detail="A")]
     message = ReceivedMessage(topic="t", body=b"", queue_offset=1, store_timestamp_ms=stored_ms)
     reason = explain_passed(message, history, NOW)
-    assert reason.cause is Cause.FILTERED
+    assert reason.cause is (Cause.UNKNOWN if is_qualified else Cause.FILTERED)
     assert ("earlier filter may have matched it" in reason.text) == is_qualified
