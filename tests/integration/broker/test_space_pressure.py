@@ -680,9 +680,11 @@ async def test_dead_letters_leave_room_to_reclaim_what_running_consumers_log(run
         later = messages(await group.client.pull("jobs"))[1]
         group.leave_free(8 * MIB)
         await group.run_retention(1)
-        for _ in range(1000):
+        for number in range(1000):
             if (answer := await send_back(group.client, "g", later, delay_level=-1)).code:
                 break
+            if number == 200:  # a fast machine would see no pass that reserves space for moves
+                await group.run_retention(1)
         assert "delete dead letters" in answer.remark
         await group.run_retention(1)
         kept = group.context.gate.kept
