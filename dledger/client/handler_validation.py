@@ -80,6 +80,12 @@ def failure_reason(error: BaseException) -> str:
         return type(error).__name__
 
 
+def mark_failed(message: ReceivedMessage) -> None:
+    """Keep an inbox from committing the record of a message whose processing has failed."""
+    if message.delivery_state is not None:
+        message.delivery_state.has_failed = True
+
+
 class FailureLog:
     """Rate-limited log of handler exceptions. Suppressed exceptions are counted."""
 
@@ -92,7 +98,9 @@ class FailureLog:
     def record(
         self, given: ReceivedMessage | Sequence[ReceivedMessage], error: BaseException
     ) -> None:
-        """Log the exception that a handler raised for a message or a batch. Thread-safe."""
+        """Mark a handler's message or batch as failed, and log the exception. Thread-safe."""
+        for each in [given] if isinstance(given, ReceivedMessage) else given:
+            mark_failed(each)
         message = given if isinstance(given, ReceivedMessage) else given[0]
         state = message.delivery_state
         if state is not None and state.phase is Phase.BLOCK_FAILED:

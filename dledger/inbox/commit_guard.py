@@ -7,6 +7,7 @@ from typing import Final
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.pool import ConnectionPoolEntry, Pool, PoolResetState
 from sqlalchemy.sql import expression
 from sqlalchemy.util import await_only
 
@@ -15,6 +16,7 @@ from dledger.inbox.watch import Watch
 from dledger.message.delivery_state import RecordState
 from dledger.prepared_statements import unprepared
 
+_GUARD: Final = "dledger_inbox_guard"  # in `Connection.info`
 _GUARDS: Final = "dledger_inbox_guards"  # in `Session.info`
 _SAVEPOINT_ENDS: Final = (expression.ReleaseSavepointClause, expression.RollbackToSavepointClause)
 
@@ -26,8 +28,7 @@ class CommitGuard:
     failed. It keeps the state of each record current.
 
     A record that is rolled back is abandoned, so that its message is retried, unless the
-    application knows of the rollback. It does if it gets an exception, calls `Session.rollback`, or
-    commits something else on the connection.
+    application knows of the rollback. It does if it gets an exception or calls `rollback`.
 
     Attributes:
         recorded: The messages that the current transaction has recorded, by table and row id.
@@ -50,7 +51,7 @@ class CommitGuard:
     def add(self, connection: sa.Connection, table: sa.Table, identity: str, watch: Watch) -> None:
         """Guard a record that was just inserted."""
         if not self.recorded:
-            self._undone = []
+            self._undone, connection.info[_GUARD] = [], self
             self._begin_probe(connection)
         self.recorded[table, identity] = watch
         self.add_copy(watch)
@@ -115,13 +116,10 @@ class CommitGuard:
             watch.note(record)
 
     def _roll_back(self, *_: object) -> None:
-        if self._pending:
-            self._undone = [each for each in self._pending if not each.is_abandoned]
-            self._end(RecordState.ROLLED_BACK)
-            self._abandon_if_unnoticed()
+        self._undone = [each for each in self._pending if not each.is_abandoned]
+        self._end(RecordState.ROLLED_BACK)
 
     def _check(self, connection: sa.Connection, *_: object) -> None:
-        self._accept_rollback()
         if not self.recorded:
             return
         try:
@@ -144,6 +142,14 @@ class CommitGuard:
             if error.connection_invalidated:
                 raise
             raise rolled_back_error() from error
+
+
+@sa.event.listens_for(Pool, "reset")
+def _on_close(_driver: object, entry: ConnectionPoolEntry | None, reset: PoolResetState) -> None:
+    """Abandon the records of a connection that is closed in the middle of its transaction."""
+    guard = entry.info.pop(_GUARD, None) if entry is not None else None
+    if guard is not None and reset.transaction_was_reset:
+        guard._abandon_if_unnoticed()
 
 
 def _has_row(connection: sa.Connection, table: sa.Table, identity: str) -> bool:

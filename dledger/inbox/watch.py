@@ -6,10 +6,14 @@ be skipped. Consumers read the state of each record before they acknowledge its 
 
 from __future__ import annotations
 
+import logging
+
 from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.errors import InvalidParameterError
 from dledger.message import ReceivedMessage
-from dledger.message.delivery_state import DeliveryState, OutputState, RecordState
+from dledger.message.delivery_state import DeliveryState, OutputState, RecordState, settler_of
+
+logger = logging.getLogger("dledger.inbox")
 
 
 class Watch:
@@ -30,9 +34,10 @@ class Watch:
 
     @property
     def is_given_back(self) -> bool:
-        """Whether the handler has asked for another delivery, or for a dead letter."""
+        """Whether the handler has failed, or has asked for another delivery or a dead letter."""
         return (
-            self._state.give_backs > 0
+            self._state.has_failed
+            or self._state.give_backs > 0
             or self._state.is_give_back_requested
             or self._message.is_nacked
         )
@@ -43,6 +48,8 @@ class Watch:
         remedy = "roll back the transaction or a savepoint"
         if message.is_nacked:
             cause = "nack()"
+        elif self._state.has_failed:
+            cause = "its processing has failed"
         elif self.is_given_back:
             cause = "suspend(), reject() or change_invisible_duration() without extend=True"
         elif any(all(call is not each for each in self._earlier) for call in self._unsent()):
@@ -72,3 +79,9 @@ class Watch:
         if is_abandoned and (self.is_given_back or record is RecordState.ROLLED_BACK):
             return
         self._state.records = {**records, self._identity: record} if record else records
+        if record is RecordState.ABANDONED and self._state.number and not settler_of(self._state):
+            logger.warning(
+                "the inbox record of another process's message was not committed; that process "
+                "acknowledges it unless it gets an exception or the message back: id=%s",
+                self._message.message_id,
+            )

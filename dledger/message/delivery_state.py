@@ -37,7 +37,7 @@ class Phase(enum.Enum):
     RELEASED = "released"  # given back, because the application had not read it
     IN_BLOCK = "in block"
     BLOCK_SUCCEEDED = "block succeeded"
-    BLOCK_FAILED = "block failed"  # with an `Exception`, which has been logged
+    BLOCK_FAILED = "block failed"  # its exception has been logged
     BLOCK_INTERRUPTED = "block interrupted"
 
     @property
@@ -122,6 +122,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
         phase: The progress of its `with` block.
         is_acked_implicitly: A handler or loop has acknowledged it by moving on.
         has_moved_on: Its handler has returned, or its loop has requested another message.
+        has_failed: An exception has ended its handler, loop or block.
         reading_thread: The thread that first accessed a message from a loop or `poll`, or 0.
     """
 
@@ -142,6 +143,7 @@ class DeliveryState(msgspec.Struct, weakref=True, eq=False):
     phase: Phase = Phase.DELIVERED
     is_acked_implicitly: bool = False
     has_moved_on: bool = False
+    has_failed: bool = False
     reading_thread: int = 0
 
     def __post_init__(self) -> None:

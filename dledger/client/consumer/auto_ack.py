@@ -447,6 +447,8 @@ class AsyncMessageIterator(MessageIterator):
         acks = self._acks
         delivery = acks.deliveries.take_nowait() if acks.hooked is None else None
         delivery = delivery or await acks.take(self._idle_timeout_s)
+        while delivery is None and acks.deliveries.settlements.holds_up_delivery():
+            delivery = await acks.take(self._idle_timeout_s)
         if delivery is None:
             raise StopAsyncIteration
         self._set_current(unacked, delivery)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import msgspec
 
 from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
+from dledger.client.consumer.inbox_records import may_acknowledge
 from dledger.errors import ConfigError
 from dledger.message import ReceivedMessage
 from dledger.message.delivery_state import RecordState
@@ -189,6 +190,8 @@ class OrderedBatchCollector:
                 self._deliveries.requeue_following(deliveries[number:])
                 self._deliveries.finish(delivery)
                 return
+            if (state := delivery.message.delivery_state) and state.records:
+                may_acknowledge(delivery.message, state)  # warns of a rollback
             self._deliveries.finish_before(delivery, deliveries[number])
 
     def fail(self, batch: Batch, error: BaseException) -> None:

@@ -30,7 +30,7 @@ from dledger.client.consumer.process_queue import LocalFailure, ProcessQueue
 from dledger.client.consumer.redelivery import BrokerRedelivery, LocalRedelivery
 from dledger.client.consumer.settlements import Settlements
 from dledger.client.consumer.unsent_inputs import UnsentInputs
-from dledger.client.handler_validation import failure_reason
+from dledger.client.handler_validation import failure_reason, mark_failed
 from dledger.client.tracing import DeliveryTrace, Tracer
 from dledger.codes import MessageFlag
 from dledger.message import ReceivedMessage, Rejection
@@ -157,6 +157,7 @@ class DeliveryQueue:
         self._failed_loop: Delivery | None = None  # the latest one that has ended a loop
         self._pending: dict[int, Delivery] = {}
         self.settlements = Settlements(self, self._pending, broker.group)
+        self.is_ordered = ordered_buffer is not None
         self._ordered_buffer = ordered_buffer
         self._lost = lost
         self._check_resets = check_resets
@@ -526,6 +527,7 @@ class DeliveryQueue:
         of a handler. If the consumer closes first, it has the broker count the failure.
         """
         self._failed_loop = delivery
+        mark_failed(delivery.message)
         self._retry(delivery, "its loop ended without `break`, probably by an exception")
 
     def abandon(self, delivery: Delivery) -> None:

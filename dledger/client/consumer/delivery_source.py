@@ -57,6 +57,7 @@ class DeliverySource(WorkSource[Any], Protocol):
     """A consumer's deliveries. The methods that do not wait are thread-safe, except `stop`."""
 
     settlements: Settlements
+    is_ordered: bool  # a message can wait for the outcome of an earlier one
     is_manual: bool  # `finish` acknowledges nothing
 
     @property

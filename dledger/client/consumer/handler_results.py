@@ -12,8 +12,15 @@ import concurrent.futures
 import inspect
 import sys
 from collections import deque
+from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, Final
+
+_OTHER_FUTURES: Final = (
+    ("multiprocessing.pool", "AsyncResult", "get"),
+    ("gevent", "Greenlet", "get"),
+    ("eventlet.greenthread", "GreenThread", "wait"),
+)
 
 
 def waited(result: Any, *, is_manual: bool = False) -> object:
@@ -32,8 +39,8 @@ def waited(result: Any, *, is_manual: bool = False) -> object:
             result = result.result()
         elif asyncio.isfuture(result) and _runs_elsewhere(loop := result.get_loop()):
             result = asyncio.run_coroutine_threadsafe(asyncio.wait_for(result, None), loop)
-        elif _is_pool_result(result):
-            result = result.get()
+        elif wait := _waiting_method(result):
+            result = wait()
         else:
             return result
 
@@ -52,8 +59,8 @@ async def awaited(result: Any, *, is_manual: bool = False) -> object:
     while True:
         if isinstance(result, concurrent.futures.Future) or asyncio.isfuture(result):
             result = await asyncio.wrap_future(result)  # type: ignore[arg-type]
-        elif _is_pool_result(result):
-            result = await asyncio.to_thread(result.get)
+        elif wait := _waiting_method(result):
+            result = await asyncio.to_thread(wait)
         else:
             return result
 
@@ -68,13 +75,15 @@ def _futures_in(result: object) -> list[object]:
 
 def _is_future(result: object) -> bool:
     is_concurrent = isinstance(result, concurrent.futures.Future)
-    return is_concurrent or inspect.isawaitable(result) or _is_pool_result(result)
+    return is_concurrent or inspect.isawaitable(result) or bool(_waiting_method(result))
 
 
-def _is_pool_result(result: object) -> bool:
-    """Return whether `result` comes from `multiprocessing.Pool`, without importing that."""
-    pool = sys.modules.get("multiprocessing.pool")
-    return pool is not None and isinstance(result, pool.AsyncResult)
+def _waiting_method(result: object) -> Callable[[], object] | None:
+    """Return the method that waits for the future of another library, without importing that."""
+    for module, kind, method in _OTHER_FUTURES:
+        if isinstance(result, getattr(sys.modules.get(module), kind, ())):
+            return getattr(result, method)  # type: ignore[no-any-return]
+    return None
 
 
 def _runs_elsewhere(loop: asyncio.AbstractEventLoop) -> bool:

@@ -16,7 +16,7 @@ from dledger.client.consumer.delivery_source import (
     WorkSource,
     interrupt,
 )
-from dledger.client.consumer.handler_results import awaited, waited
+from dledger.client.consumer.handler_results import awaited
 from dledger.client.handler_validation import FailureLog, check_ran
 from dledger.client.hooks import AsyncHookError, HandleHook, Incoming, around, handle_hooks
 from dledger.errors import ConfigError, LocalProtocolError
@@ -50,7 +50,7 @@ class HookRunner:
     def call(self, handler: Callable[[Any], object], work: Work) -> object:
         """Call a synchronous handler inside the hooks."""
         with around(self._hooks, self._incoming(work, has_handler=True)):
-            return waited(handler(work.message), is_manual=self._deliveries.is_manual)
+            return handler(work.message)
         return None  # a hook suppressed the exception
 
     async def await_call(self, handler: Callable[[Any], object], work: Work) -> object:

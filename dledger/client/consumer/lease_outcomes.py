@@ -98,7 +98,7 @@ class LeaseOutcomes:
         self.pending: dict[int, LeasedDelivery] = {}
         self.ended = asyncio.Event()
         self._detached_unread: deque[LeasedDelivery] = deque(maxlen=_DETACHED_MAX)
-        self._is_lite = is_lite
+        self.is_lite = is_lite
         self._popper = popper
         self._unsent = unsent
         self._config = config
@@ -121,7 +121,7 @@ class LeaseOutcomes:
                     lease, copy.copy(message), state, Content.of(message)
                 )
                 self.pending[state.number] = delivery
-                if not self._is_lite or self._claim_lite_topic(delivery):
+                if not self.is_lite or self._claim_lite_topic(delivery):
                     deliveries.append(delivery)
         try:
             suspects = [each for each in deliveries if each.is_suspect]

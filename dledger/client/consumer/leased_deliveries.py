@@ -62,6 +62,7 @@ class LeasedDeliveries:
     ) -> None:
         self.is_stopping = False
         self.is_manual = is_manual
+        self.is_ordered = outcomes.is_lite
         self.settlements = Settlements(self, outcomes.pending, outcomes.group)
         self._passed_on = PassedOn(outcomes, config.unacknowledged_max)
         self._receive = receive
@@ -92,6 +93,15 @@ class LeasedDeliveries:
         self._wake(len(self._waiters))
         self._release_ready()
 
+    async def wait_passed_on(self) -> None:
+        """Wait for the open blocks, and for the messages that are queued for one."""
+        settlements = self.settlements
+        if settlements.waits_for_blocks and self.is_manual:
+            await self._passed_on.drain(
+                lambda: settlements.has_blocks and settlements.waits_for_blocks
+            )
+        await settlements.wait_for_blocks()
+
     async def close(self) -> None:
         """Stop delivery, and report the outcomes so far. Other messages' leases are left to end."""
         self.stop()
@@ -100,6 +110,8 @@ class LeasedDeliveries:
             try:
                 await asyncio.sleep(0)  # the outcomes from `_end` arrive
                 await self._tasks.drain(_CLOSE_S)
+                if self.settlements.has_seen_block:
+                    self._passed_on.release_unclaimed()
                 self._passed_on.close()
                 await self._outcomes.close()
             except asyncio.CancelledError:
@@ -259,6 +271,7 @@ class LeasedDeliveries:
     def fail_silently(self, delivery: LeasedDelivery) -> None:
         """Fail a delivery whose `for` loop ended with an exception that the client cannot see."""
         reason = "its loop ended without `break`, probably by an exception"
+        delivery.state.has_failed = True
         self._end(delivery, Rejection(reason=reason))
 
     def abandon(self, delivery: LeasedDelivery) -> None:

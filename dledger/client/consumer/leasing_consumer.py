@@ -228,12 +228,14 @@ class LeasingConsumer(AsyncLifetime):
             await finish_closing(self._closing, self._session.close)
 
     async def _wait_for_handlers(self) -> None:
-        if (self._settlements.has_blocks or not self._handling.is_idle) and not self._closed:
+        if self._closed:
+            return
+        if self._settlements.has_blocks or not self._handling.is_idle:
             logger.info("waiting for running handlers: group=%s", self.group)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self.config.drain_timeout_s):
-                    await self._handling.wait_idle()
-                    await self._settlements.wait_for_blocks()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.config.drain_timeout_s):
+                await self._handling.wait_idle()
+                await self.deliveries.wait_passed_on()
 
     async def __aenter__(self) -> Self:
         """Start the consumer and return it."""

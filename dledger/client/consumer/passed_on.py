@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 from typing import Final
 
 from dledger.client.consumer.lease_outcomes import LeasedDelivery, LeaseOutcomes
@@ -13,6 +14,7 @@ logger = logging.getLogger(__name__)
 
 OVERDUE_S: Final = 300.0
 _CHECK_S: Final = 1.0
+_GRACE_S: Final = 5.0  # for a queued message to begin its block, while the consumer closes
 
 
 class PassedOn:
@@ -52,6 +54,24 @@ class PassedOn:
             await self._outcomes.ended.wait()
             self.full_until_s = asyncio.get_running_loop().time()
         return self._count_max - len(self._due_s)
+
+    async def drain(self, is_working: Callable[[], bool]) -> None:
+        """Wait for the outcomes, for as long as they arrive or the application is working."""
+        await asyncio.sleep(0)  # as in `wait_for_room`
+        while self._prune():
+            self._outcomes.ended.clear()
+            was_working = is_working()
+            try:
+                await asyncio.wait_for(self._outcomes.ended.wait(), _GRACE_S)
+            except TimeoutError:
+                if not (was_working or is_working()):
+                    return
+
+    def release_unclaimed(self) -> None:
+        """Give back the messages whose blocks have not begun."""
+        for delivery in list(self._due_s):
+            if delivery.state.number in self._outcomes.pending:
+                self._outcomes.release(delivery)
 
     def close(self) -> None:
         """Stop the periodic check."""

@@ -18,7 +18,8 @@ from contextvars import ContextVar, Token
 from threading import get_ident
 from typing import Any, Final, NamedTuple
 
-from dledger.client.consumer.delivery_source import Delivered, DeliverySource, interrupt
+from dledger.client.consumer.delivery_source import Delivered, DeliverySource
+from dledger.client.consumer.fatal_errors import is_shutdown
 from dledger.client.handler_validation import FailureLog
 from dledger.errors import ClientClosedError, LocalProtocolError, ReceiptHandleError
 from dledger.message import ReceivedMessage
@@ -54,6 +55,8 @@ class Settlements:
         id: The value of `DeliveryState.settler_id` for the consumer's messages.
         misuse: The error with which handlers and loops end, after delivery has been stopped.
         refusal: Why this consumer's messages cannot have blocks; empty if they can.
+        has_seen_block: A message of a handler or loop has had a block.
+        waits_for_blocks: Closing waits for the messages that were passed on.
         has_late_block: The implicit acknowledgements were wrong, so they must not be committed.
     """
 
@@ -61,7 +64,7 @@ class Settlements:
         self.id = register_settler(self)
         self.misuse: LocalProtocolError | None = None
         self.refusal = ""
-        self.has_late_block = False
+        self.has_late_block = self.has_seen_block = False
         self._source = source
         self._pending = pending
         self._group = group
@@ -69,10 +72,10 @@ class Settlements:
         self._blocks: dict[int, _Block] = {}
         self._cancelled: dict[Delivered, None] = {}  # an ordered set
         self._blocks_ended = asyncio.Event()
-        self._has_seen_block = False
+        self._has_block_ended = False  # outside its loop, since `holds_up_delivery`
         self._probes = _PROBES
         self._warned: set[str] = set()
-        self._waits_for_blocks = True
+        self.waits_for_blocks = True
         self._is_closed = False
 
     # --- implicit outcomes --------------------------------------------------------------------
@@ -107,15 +110,21 @@ class Settlements:
         if state is None or state.rejection is not None or state.outputs is not None:
             return False
         if self._source.is_manual:  # another thread may still begin its block
-            is_unprocessed = self._has_seen_block and is_unread(message)
+            is_unprocessed = self.has_seen_block and is_unread(message)
         else:
-            is_unprocessed = self._has_seen_block or is_unread(message)
+            is_unprocessed = self.has_seen_block or is_unread(message)
         if not is_unprocessed or self._pending.pop(state.number, None) is None:
             return False
         self._release(delivery)
         state.phase = Phase.RELEASED
         watch(message)
         return True
+
+    def holds_up_delivery(self) -> bool:
+        """Return whether an idle loop may have waited for its own blocks, to keep the order."""
+        has_ended, self._has_block_ended = self._has_block_ended, False
+        is_busy = has_ended or (self.has_blocks and _CURRENT_BLOCK.get() not in self._blocks)
+        return is_busy and self._source.is_ordered and not self._source.is_stopping
 
     def stop(self, error: LocalProtocolError) -> None:
         """Stop delivery, and have the handlers and loops raise an error."""
@@ -145,7 +154,7 @@ class Settlements:
         if state.phase is Phase.RECEIVED:
             delivery, state.has_moved_on = self._source.adopt(message, state), True
         else:
-            self._has_seen_block = True
+            self.has_seen_block = True
             delivery = self._pending.pop(state.number, None)
         if delivery is not None:
             state.phase = Phase.IN_BLOCK
@@ -173,16 +182,15 @@ class Settlements:
             state.phase = Phase.BLOCK_SUCCEEDED
             if not state.is_in_handler:
                 self._source.complete(block.delivery)
-        elif isinstance(error, Exception):
+        elif is_shutdown(error):  # or a timeout, which looks the same
+            state.phase, state.has_failed = Phase.BLOCK_INTERRUPTED, True
+            self._cancelled[block.delivery] = None
+            self._source.call_soon(self._fail_later, block.delivery, error)
+        else:
             self._failures.record(message, error)  # a pool or a task would hide it
             state.phase = Phase.BLOCK_FAILED
             self._source.fail(block.delivery, error)
-        elif isinstance(error, asyncio.CancelledError):
-            state.phase, self._cancelled[block.delivery] = Phase.BLOCK_INTERRUPTED, None
-            self._source.call_soon(self._fail_later, block.delivery, error)
-        else:
-            state.phase = Phase.BLOCK_INTERRUPTED
-            interrupt(self._source, self._source, block.delivery, error)
+        self._has_block_ended |= state.has_moved_on
         del self._blocks[state.number]
         with suppress(ValueError):  # a generator can end its block in another context
             _CURRENT_BLOCK.reset(block.token)
@@ -215,12 +223,12 @@ class Settlements:
 
     def abort_wait(self) -> None:
         """Make `wait_for_blocks` return."""
-        self._waits_for_blocks = False
+        self.waits_for_blocks = False
         self._source.call_soon(self._blocks_ended.set)
 
     async def wait_for_blocks(self) -> None:
         """Wait until no block is open. Stop delivery first."""
-        while self._blocks and self._waits_for_blocks:
+        while self._blocks and self.waits_for_blocks:
             await self._blocks_ended.wait()
             self._blocks_ended.clear()
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from types import FrameType, TracebackType
-from typing import Any, Generic, Never, Protocol, TypeVar
+from typing import Any, Final, Generic, Never, Protocol, TypeVar
 
 from dledger.client.consumer.auto_ack import MessageIterator, ThreadAcks, Unacked
 from dledger.client.consumer.delivery_source import (
@@ -30,6 +30,8 @@ from dledger.client.sync.primitives import ActivityCounter
 from dledger.errors import ClientClosedError, LocalProtocolError
 from dledger.message import ReceivedMessage
 from dledger.message.read_tracking import watch
+
+_STEP_S: Final = 0.1
 
 Handler = Callable[[ReceivedMessage], object]
 CoroutineHandler = Callable[[ReceivedMessage], Coroutine[Any, Any, object]]
@@ -61,7 +63,9 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
         self._acks = ThreadAcks(deliveries)
         self._hooked = inner.hooked or None
         self._handling = ActivityCounter()
+        self._future_waits = ActivityCounter()
         self._closes_later = False
+        self._is_exiting = False  # its `with` block has ended
         self._workers = HandlerThreads(f"handler {inner.group}", drain_timeout_s)
 
     @property
@@ -95,6 +99,16 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
             return
         self._close_now()
 
+    def _defers_to_run(self) -> bool:
+        """Leave closing to `run` if it waits for a future, whose job may be the caller."""
+        if self._is_exiting:
+            return False
+        while self._handling and not self._future_waits:
+            self._handling.wait_idle(_STEP_S)
+        if self._future_waits:
+            self._closes_later = True
+        return bool(self._future_waits)  # a `run` that has just ended may have missed the flag
+
     def _close_now(self) -> None:
         ctrl_c: KeyboardInterrupt | None = None
         if self._loop.is_running and not self._loop.is_here:
@@ -102,6 +116,8 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
             self._deliveries.settlements.begin_close()
             try:
                 if not self._workers.is_drain_aborted:
+                    if self._drain_timeout_s is None and self._defers_to_run():
+                        return
                     self._handling.wait_idle(self._drain_timeout_s)
             except KeyboardInterrupt as error:  # skip the handlers, but still close
                 ctrl_c = error
@@ -130,6 +146,7 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
         If the block raised no exception, first acknowledge the last message from `poll` or from a
         loop that ended with `break`.
         """
+        self._is_exiting = True
         if kind is None:
             self._acknowledge(Unacked.on_consumer_exit)
         self.close()
@@ -230,6 +247,16 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
         unacked.add_polled(delivery)
         return watch(delivery.message)
 
+    def _waited(self, result: object) -> object:
+        """Wait for a future that a handler has returned."""
+        if result is None:
+            return None
+        wait = self._future_waits.begin()
+        try:
+            return waited(result, is_manual=self._deliveries.is_manual)
+        finally:
+            self._future_waits.end(wait)
+
     def _work(
         self,
         handler: Callable[[Any], object],
@@ -242,10 +269,9 @@ class BlockingConsumer(BlockingClient[_C], Generic[_C, _S]):
             try:
                 if hooked is None:
                     result = handler(delivery.message)
-                    if result is not None:
-                        result = waited(result, is_manual=self._deliveries.is_manual)
+                    result = result if result is None else self._waited(result)
                 else:
-                    result = hooked.call(handler, delivery)
+                    result = hooked.call(lambda given: self._waited(handler(given)), delivery)
             except AsyncHookError as error:
                 interrupt(self._deliveries, source, delivery, error)
                 raise
@@ -292,6 +318,8 @@ class BlockingMessages(MessageIterator):
         unacked = self._consumer._acks.unacked
         unacked.on_next_request()
         delivery = self._consumer._take_ready(self._idle_timeout_s)
+        while delivery is None and self._consumer._deliveries.settlements.holds_up_delivery():
+            delivery = self._consumer._take_ready(self._idle_timeout_s)
         if delivery is not None:
             self._set_current(unacked, delivery)
         if delivery is None or self._is_withdrawn:

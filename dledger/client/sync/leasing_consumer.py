@@ -39,10 +39,11 @@ class BlockingLeasingConsumer(BlockingConsumer[_C, LeasedDeliveries]):
     def close(self) -> None:
         """Stop delivery, wait for running handlers, and disconnect. Further calls do nothing.
 
-        The call returns immediately if it comes from a message handler, from a signal handler that
-        interrupted this consumer, or during the body of a `for` loop. The consumer then closes when
-        `run` or the loop ends, and at the latest with its `with` block. See the asyncio consumer's
-        `close` for the time limit and the effect on unacknowledged messages.
+        The call returns immediately if it comes from a message handler or from a signal handler
+        that interrupted this consumer, during the body of a `for` loop, or while `run` waits for a
+        future. The consumer then closes when `run` or the loop ends, and at the latest with its
+        `with` block. See the asyncio consumer's `close` for the time limit and the effect on
+        unacknowledged messages.
         """
         self.stop()
         if self._bodies.defer_close():

@@ -237,3 +237,14 @@ def test_a_handler_can_terminate_its_forked_child(options, prefix):
     arguments = prefix, options["group"], options["nameserver"]
     command = [sys.executable, "-c", FORKING_SERVICE, *arguments]
     assert subprocess.check_output(command, timeout=DEADLINE_S) == b"-15\n"
+
+
+def test_the_job_of_a_returned_future_can_close_its_consumer():
+    with LocalCluster(replicas=1) as cluster, ThreadPoolExecutor(1) as pool:
+        with Producer(nameserver=cluster.nameserver) as producer:
+            producer.send(Message("last", b"job"))
+        consumer = SimpleConsumer("g", subscriptions={"last": "*"}, nameserver=cluster.nameserver)
+        consumer.start()
+        consumer.run(lambda _: pool.submit(consumer.close))
+        with pytest.raises(ClientClosedError):
+            consumer.receive()

@@ -74,15 +74,14 @@ def test_a_loop_leases_no_more_than_the_limit_and_reports_forgotten_jobs(simulat
             assert id_of(jobs[0].body) not in again
 
 
-@only_plain
 def test_the_wait_for_running_blocks_is_not_idle_time(simulated):
-    @simulated("a b c d e")
+    @simulated("a1 a2 a3 a4 a5")
     async def _(rig):
         done = []
         async with rig.consumer(manual_ack=True, unacknowledged_max=2) as consumer:
             async for job in consumer.messages(idle_timeout_s=1):
                 asyncio.create_task(work(job, done))
-        assert sorted(done) == list("abcde")
+        assert sorted(done) == ["a1", "a2", "a3", "a4", "a5"]
 
 
 def test_a_block_succeeds_only_together_with_its_handler(simulated):
@@ -112,6 +111,22 @@ def test_close_waits_for_open_blocks_and_releases_the_other_jobs(simulated):
         with pytest.raises(ClientClosedError):
             await work(second, done)
         assert await rig.rest(wait_s=1) == {id_of(second.body): 0}
+
+
+def test_close_waits_for_the_jobs_that_are_queued_for_a_block(simulated):
+    async def pool(jobs, done):
+        for job in jobs:
+            await asyncio.sleep(1)
+            await work(job, done)
+
+    @simulated("a b c")
+    async def _(rig):
+        done = []
+        async with rig.consumer(manual_ack=True) as consumer:
+            jobs = [job async for job in consumer.messages(idle_timeout_s=1) if job.body]
+            asyncio.create_task(pool(jobs[:2], done))
+        assert len(done) == 2
+        assert await rig.rest(wait_s=1) == {id_of(jobs[2].body): 0}
 
 
 def test_a_block_can_close_its_consumer(simulated):

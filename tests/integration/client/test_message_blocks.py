@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import copy
 import itertools
 import logging
@@ -10,10 +11,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.pool import ThreadPool
 
+import gevent
 import msgspec
 import pytest
 
 from dledger import ReceivedMessage
+from dledger.client.consumer import settlements
 from dledger.errors import LocalProtocolError
 from tests.support.consuming import committed, consumer, fill, running, sync_consumer
 from tests.support.fake_cluster import FakeCluster
@@ -241,6 +244,24 @@ def test_calls_that_a_block_makes_ineffective_are_reported(caplog):
     assert "nack() after a failed `with` block" in caplog.text
 
 
+@pytest.mark.parametrize("error", [SystemExit(2), gevent.Timeout(), KeyboardInterrupt()])
+def test_a_caught_base_exception_fails_the_message_of_a_block(error, monkeypatch):
+    monkeypatch.setattr(settlements, "CANCELLATION_S", 0.01)
+    with running(1) as cluster, sync_consumer(cluster) as reader:
+        with pytest.raises(type(error)), reader.poll(30):
+            raise error
+        wait_until(lambda: failed(cluster))
+
+
+def test_an_ordered_loop_is_not_idle_while_another_thread_has_a_block():
+    with running(2) as cluster, sync_consumer(cluster, manual_ack=True, ordered=True) as reader:
+        first = contextvars.Context().run(reader.poll(30).__enter__)
+        threading.Timer(0.3, first.__exit__, [None] * 3).start()
+        messages = reader.messages(idle_timeout_s=0.05)
+        with next(messages) as second:
+            assert second.body == b"1"
+
+
 def test_a_late_block_stops_the_consumer_and_reports_its_failure(caplog):
     with running(5) as cluster:
         with sync_consumer(cluster, commit_interval_s=600) as reader:
@@ -294,13 +315,19 @@ def executor_with_dictionaries():
 
 
 @contextlib.contextmanager
+def greenlets():
+    yield lambda message: gevent.spawn(process, message)
+
+
+@contextlib.contextmanager
 def multiprocessing_pool():
     with ThreadPool(1) as pool:
         yield lambda message: pool.apply_async(process, (message,))
 
 
 @pytest.mark.parametrize(
-    "pool", [executor, executor_with_lists, executor_with_dictionaries, multiprocessing_pool]
+    "pool",
+    [executor, executor_with_lists, executor_with_dictionaries, multiprocessing_pool, greenlets],
 )
 @pytest.mark.parametrize("hooks", [(), (lambda _: None,)])
 def test_run_waits_for_a_returned_future(pool, hooks):

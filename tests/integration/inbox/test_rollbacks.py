@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from dledger import Message, Producer, PushConsumer, SimpleConsumer
-from dledger.errors import ReceiptHandleError
+from dledger.errors import InvalidParameterError, ReceiptHandleError
 from dledger.inbox.sqlalchemy import Inbox
 from dledger.testing import LocalCluster
 from tests.support.waiting import wait_until
@@ -151,13 +151,13 @@ def test_an_acknowledgement_after_a_rollback_is_refused_or_reported(
 
 
 @pytest.mark.parametrize("handle", [omit_the_commit, roll_back, commit_after_a_rollback])
-def test_a_connection_must_commit_something_for_an_acknowledgement(engine, place, handle):
+def test_a_connection_must_commit_or_roll_back_for_an_acknowledgement(engine, place, handle):
     with SimpleConsumer(**place) as consumer:
         [message] = consumer.receive(1)
         with engine.connect() as connection:
             handle(connection, message)
         [error] = consumer.ack_all([message])
-    assert (error is None) == (handle is commit_after_a_rollback)
+    assert (error is None) == (handle is not omit_the_commit)
 
 
 @contextlib.contextmanager
@@ -224,6 +224,28 @@ def test_a_loop_may_commit_several_messages_later(engine, place, caplog, kind, h
                 break
         wait_until(lambda: "acknowledged before" in caplog.text)
     assert "is not acknowledged" not in caplog.text
+
+
+@pytest.mark.parametrize("kind", [PushConsumer, SimpleConsumer])
+def test_the_record_of_a_failed_block_cannot_be_committed(engine, place, kind):
+    options = {"consume_from": "earliest"} if kind is PushConsumer else {}
+    with kind(**place, **options) as consumer, engine.connect() as connection:
+        with contextlib.suppress(KeyError), next(messages := iter(consumer)) as message:
+            inbox.record(connection, message)
+            raise KeyError
+        with pytest.raises(InvalidParameterError, match="has failed"):
+            connection.commit()
+        del messages
+
+
+def test_a_rollback_within_an_ordered_batch_is_reported(engine, place, caplog):
+    def handle(message):
+        if message.body == b"first":
+            with Session(engine) as session:
+                roll_back(session, message)
+
+    with running(place, "ordered batches", handle):
+        wait_until(lambda: "record was rolled back" in caplog.text)
 
 
 def test_each_consumer_group_is_a_scope_unless_they_share_one(engine, place, caplog):
