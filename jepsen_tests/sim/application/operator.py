@@ -267,7 +267,9 @@ class Operator:
             except DLedgerError as error:
                 # A switch can delay the replay until dead letters have filled a small disk.
                 cluster = self._scenario.cluster
-                if cluster.standbys and cluster.disk_bytes and "disk full" in str(error):
+                is_full = cluster.standbys and cluster.disk_bytes and "disk full" in str(error)
+                # A topic that was created again may have accepted a message before its size limit.
+                if is_full or "exceeds message.bytes.max" in str(error):
                     await self._run(steps.DeleteDeadLetters(at_s=step.at_s, number=step.number))
                 # A consumer whose outputs exceed the limit on ids keeps the topic's backlog full.
                 if cluster.ids_max and "[BACKLOG]" in str(error):

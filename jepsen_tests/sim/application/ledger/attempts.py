@@ -69,6 +69,11 @@ def _may_be_dead_letter(journal: Journal, group: Group, sent: Sent, at_s: float)
     if group.kind in _LEASING:  # a lease counts, even if its response never reached a handler
         attempts += journal.ends[group.name]
         attempts += _LOST_RESPONSES_MAX if journal.scenario.cluster.has_followers else 0
+        if group.automatic:  # skipped time ends a running handler's lease, and it gets the next
+            attempts += sum(
+                len(journal.find("skip-time", during=(each.begin_s, min(each.end_s, at_s))))
+                for each in deliveries
+            )
     return attempts > group.retry_max
 
 

@@ -316,6 +316,15 @@ def test_skipped_time_repeats_only_a_dead_letter_that_a_client_is_storing(
     assert story.broken == broken
 
 
+@pytest.mark.parametrize(("skipped_s", "is_allowed"), [(2.5, True), (0.5, False)])
+def test_time_that_is_skipped_during_a_handler_uses_up_an_attempt(skipped_s, is_allowed):
+    story = Story("simple", retry_max=1, automatic="handler")
+    story.deliver(story.send("m", offset=0), 2.0, processed_s=math.inf, end_s=2.9)
+    story.operate("skip-time", skipped_s, seconds=7200.0)
+    story.store("m", 0, 3.0, topic="%DLQ%g")
+    assert ("dead-letters" not in story.broken) == is_allowed
+
+
 def test_doctor_must_report_a_topic_that_refuses_sends():
     story = Story(policy={"backlog_messages_max": 0})
     error = "its backlog of 0 plus 1 would exceed backlog.messages.max = 0"
