@@ -23,10 +23,8 @@ class _Watched(ReceivedMessage):
         if name == "__class__":
             return ReceivedMessage
         state = peek(self, "delivery_state")
-        if state is None:
+        if state is None or not (state.is_acked_implicitly or state.phase is Phase.RELEASED):
             _unwatch(self)
-        elif not (state.is_acked_implicitly or state.phase is Phase.RELEASED):
-            self.__class__, state.reading_thread = ReceivedMessage, get_ident()  # type: ignore[assignment]
         elif name in _CONTENT:
             _unwatch(self)
             if settler := settler_of(state):
@@ -59,4 +57,6 @@ def is_unread(message: ReceivedMessage) -> bool:
 
 def _unwatch(message: ReceivedMessage) -> ReceivedMessage:
     message.__class__ = ReceivedMessage
+    if (state := message.delivery_state) is not None:
+        state.reading_thread = get_ident()
     return message

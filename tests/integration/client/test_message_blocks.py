@@ -189,6 +189,13 @@ def test_blocks_in_a_pool_decide_the_outcomes(ordered, caplog):
     assert logged(caplog) == []
 
 
+def test_the_block_of_a_printed_message_acknowledges_at_once():
+    with running(2) as cluster, sync_consumer(cluster, commit_interval_s=0.01) as reader:
+        print(message := reader.poll(30))
+        work(message)
+        wait_until(lambda: committed(cluster) == {0: 1})
+
+
 def test_a_block_in_a_handler_is_logged_and_retried_once(caplog):
     def handle(message):
         if message.body == b"2":
