@@ -84,6 +84,9 @@ class Switch(Choice):
     def store(self, argument: Any) -> str | None:
         return super().store(bool(argument) if argument in (0, 1) else argument)
 
+    def show(self, value: Any) -> str:
+        return "on" if value else "off"
+
 
 class Rate(Text):
     """A positive number, which may have a fraction."""

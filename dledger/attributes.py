@@ -111,6 +111,7 @@ class TopicOptions(TypedDict, total=False):
     dedup_window_s: float | None
     message_bytes_max: int | None
     lite_expiration_s: float | None
+    wait_only_for_subscribers: bool | None
 
 
 _TABLE: Final = (
@@ -215,6 +216,18 @@ _TABLE: Final = (
         argument="lite_expiration_s",
         option="lite-expiration",
         label="Lite topics expire after",
+    ),
+    Attribute(
+        lite.WAIT_ONLY_FOR_SUBSCRIBERS,
+        Switch(),
+        "Keep a lite topic's messages only for the consumer groups that subscribe to it or have "
+        "read it, and for all groups while there is none.",
+        default="Off",
+        owner=Owner.LITE_PARENT,
+        level=5,
+        argument="wait_only_for_subscribers",
+        option="wait-only-for-subscribers",
+        label="Wait only for subscribers",
     ),
     Attribute(
         MESSAGE_TYPE,

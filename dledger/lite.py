@@ -19,6 +19,7 @@ WILDCARD: Final = "*"
 TYPE: Final = "LITE"  # the value of `message.type`
 EXPIRATION: Final = "lite.topic.expiration"
 EXPIRATION_MINUTES_MAX: Final = 43_200
+WAIT_ONLY_FOR_SUBSCRIBERS: Final = "lite.wait.only.for.subscribers"
 
 # Attributes of a consumer group.
 BIND_TOPIC: Final = "lite.bind.topic"

@@ -6,8 +6,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from broker.context import BrokerContext
-from broker.messages.lite_rules import group_rules
-from broker.messages.retention_policy import policy_of
+from broker.messages.lite_rules import group_rules, keeps_for_all_groups
 from broker.replicated.lite_commands import lite_name
 from broker.replicated.lite_table import QUEUE_ID, GroupRow, InFlight, LiteTable, Progress, TopicRow
 from broker.replicated.pop_leases import holder_of
@@ -42,7 +41,7 @@ class LiteReport:
             return
         offset = store.consumer_offset(group, parent.name, QUEUE_ID)
         self._start = max(offset or 0, self._low)
-        self._is_kept = policy_of(parent).keep_until_consumed
+        self._keeps_for_all = keeps_for_all_groups(parent)
         # After an offset reset, the positions are void, though only the next pop replaces them.
         self._state = table.current_group(group, offset)
         self._wildcards = set(table.subscribers(WILDCARD, group))
@@ -77,15 +76,12 @@ class LiteReport:
 
     def counted_lag(self, name: str) -> int:
         """Return what a lite topic adds to the consumer group's lag; see `broker.lite.sweeper`."""
-        if (topic := self.table.topic(name)) is None or not (lag := self.lag(name, topic).messages):
+        table, group = self.table, self._group
+        if (topic := table.topic(name)) is None or not (lag := self.lag(name, topic).messages):
             return 0
-        return lag if self.is_awaited(name) else 0
-
-    def is_awaited(self, name: str) -> bool:
-        """Return whether a lite topic counts toward the consumer group's lag."""
-        if self._group not in self._groups:
-            return self._is_kept or not self.table.followers(name, self._groups)
-        return self._group in self.table.awaited(name, self._groups, is_kept=self._is_kept)
+        if self._keeps_for_all:
+            return lag
+        return lag if group in (table.followers(name, self._groups) or [group]) else 0
 
     def describe_lag(self, name: str, topic: TopicRow) -> LiteLag:
         """Describe the consumer group's lag in a lite topic."""

@@ -9,10 +9,13 @@ A pass does three things for each parent topic:
 
 A lite topic expires only after every group that the parent waits for has acknowledged its messages:
 any of them may subscribe to it later. There is one exception, so that groups with different lite
-topics cannot stop the sends. If a parent is close to its limit of lite topics, only the groups that
-follow a lite topic count. In a kept parent, those are all that it waits for.
+topics cannot stop the sends. If a parent is not kept until consumed and is close to its limit of
+lite topics, only the groups that follow a lite topic count.
 
-A group's offset and lag cover the lite topics that wait for it: see `LiteTable.awaited`.
+In a parent that is not kept, a group's offset and lag cover the lite topics that it follows, and
+those that no group follows. With `lite.wait.only.for.subscribers`, that also holds in a kept
+parent, and only the followers delay an expiry. Retention then leaves a followed lite topic in
+place, because its positions are the only record of the followers that are offline.
 
 A pass visits only the lite topics that have had a send or a delivery since the previous one, and
 takes the backlogs of the others from `findings`. A *full pass* visits them all. It follows any
@@ -31,7 +34,7 @@ from broker.context import BrokerContext
 from broker.lite.delivery import LiteDelivery
 from broker.lite.findings import Findings, Usage
 from broker.lite.subscriptions import LiteSubscriptions
-from broker.messages.lite_rules import expiration_ms
+from broker.messages.lite_rules import expiration_ms, waits_only_for_subscribers
 from broker.messages.retention_policy import policy_of
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.commands import encode_entry
@@ -71,6 +74,8 @@ class _Pass:
         self._expiration_ms = expiration_ms(topic.attributes)
         self._low, self._high = context.store.queue_bounds(topic.topic_id, QUEUE_ID)
         self.is_kept = policy_of(topic).keep_until_consumed
+        self._only_followers = waits_only_for_subscribers(topic)
+        self._keeps_for_all = self.is_kept and not self._only_followers
         self._name, self._attributes = topic.name, topic.attributes
         self.groups = self._lite_groups()
         crowded_count = _CROWDED_SHARE * context.config.limits.lite_topics_max
@@ -160,10 +165,7 @@ class _Pass:
         """Count a lite topic's backlog; return the offset below which to remove messages, or 0."""
         table, context = self.table, self._context
         low, _ = context.store.queue_bounds(table.topic_id, QUEUE_ID)
-        if self.is_kept:
-            followers = table.awaited(name, self.groups, is_kept=True)
-        else:
-            followers = table.followers(name, self.groups)
+        followers = list(self.groups) if self._keeps_for_all else table.followers(name, self.groups)
         has_backlog, sent_count = False, table.count_from(name, topic, self._high)
         for group in followers or self.groups:
             self._undelivered[group] += self.delivered[name, group] - sent_count
@@ -183,13 +185,14 @@ class _Pass:
             and all(self._has_consumed(group, name, low) for group in followers)
         ):
             others = (group for group in self.groups if group not in followers)
-            if all(self._has_consumed(group, name, low) for group in others):
+            if self._only_followers or all(self._has_consumed(each, name, low) for each in others):
                 return topic.end
             if self.expired_unread < self._surplus:
                 self.expired_unread += 1
                 return topic.end
         first = table.messages(name, 0, 1) if low > self._trimmed_offset else []
-        return low if topic.end <= low or (first and first[0][0] < low) else 0
+        stop = min(low, topic.end - 1) if self._only_followers and followers else low
+        return stop if topic.end <= stop or (first and first[0][0] < stop) else 0
 
     def _has_consumed(self, group: str, name: str, low: int) -> bool:
         progress = self.table.progress(name, group, self.groups[group], low)
@@ -232,8 +235,8 @@ class LiteSweeper(Service):
         self._sweeping = asyncio.Lock()
         # By topic ID. Two sweeps of one parent would both correct the lag.
         self._parent_locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        # By topic ID of a kept parent: a term, and whether a pass in it found safe offsets.
-        self._coverage: dict[int, tuple[int, bool]] = {}
+        # By topic ID of a kept parent: a `_coverage_basis`, and whether a pass found safe offsets.
+        self._coverage: dict[int, tuple[object, bool]] = {}
         self._urgent: set[int] = set()  # the parents for whose sweep retention waits
         self._urgent_turn = asyncio.Lock()  # concurrent sweeps would add up in one loop iteration
         self._findings: dict[int, Findings] = {}  # by topic ID
@@ -284,7 +287,7 @@ class LiteSweeper(Service):
     async def is_covered(self, topic_id: int) -> bool | None:
         """Return whether the offsets in a kept parent cover all its lite topics; None if unknown.
 
-        They may not, if they advanced before the parent was kept. If that is unknown, this starts a
+        They may not, if they advanced under other attributes. If that is unknown, this starts a
         sweep. It waits only briefly, because the retention of all other topics waits too.
         """
         if self._known_coverage(topic_id) is None and topic_id not in self._urgent:
@@ -295,19 +298,24 @@ class LiteSweeper(Service):
         return self._known_coverage(topic_id)
 
     def _known_coverage(self, topic_id: int) -> bool | None:
-        term, is_covered = self._coverage.get(topic_id, (None, False))
-        return is_covered if term == self._context.raft.term else None
+        basis, is_covered = self._coverage.get(topic_id, (None, False))
+        return is_covered if basis == self._coverage_basis(topic_id) else None
+
+    def _coverage_basis(self, topic_id: int) -> object:
+        topic = self._context.store.topic_by_id(topic_id)
+        return self._context.raft.term, topic and waits_only_for_subscribers(topic)
 
     async def _sweep_urgently(self, topic_id: int) -> None:
         raft = self._context.raft
         try:
             async with self._urgent_turn, self._parent_locks[topic_id]:
-                topic, term = self._context.store.topic_by_id(topic_id), raft.term
+                topic = self._context.store.topic_by_id(topic_id)
+                basis = self._coverage_basis(topic_id)
                 if topic and raft.is_serving and self._known_coverage(topic_id) is None:
                     self._forget(topic_id)
                     await self._reporting(self._sweep_parent(topic))
                     if self._known_coverage(topic_id) is None:  # retention goes on without it
-                        self._coverage[topic_id] = term, False
+                        self._coverage[topic_id] = basis, False
         finally:
             self._urgent.remove(topic_id)
 
@@ -364,8 +372,8 @@ class LiteSweeper(Service):
     async def _make_pass(self, topic: TopicConfig, sweep: _Pass, findings: Findings) -> bool:
         """Return False if a new term or the parent's deletion has interrupted the pass."""
         raft = self._context.raft
-        term = raft.term
-        if not sweep.is_kept:
+        term, basis = raft.term, self._coverage_basis(topic.topic_id)
+        if not sweep.is_kept or self._known_coverage(topic.topic_id) is None:
             self._coverage.pop(topic.topic_id, None)
         group_count = max(1, len(sweep.groups))
         size = max(1, min(PAGE, VISITS_PER_PAGE_MAX // group_count))
@@ -392,7 +400,7 @@ class LiteSweeper(Service):
             findings.is_due = True  # one command may not finish the work
             await self._submit(SweepLite(topic.topic_id, groups=changes))
         if sweep.is_kept and not self._known_coverage(topic.topic_id):
-            self._coverage[topic.topic_id] = term, sweep.is_covered()
+            self._coverage[topic.topic_id] = basis, sweep.is_covered()
         return True
 
     async def _remove(self, sweep: _Pass, removals: list[tuple[str, int]]) -> None:

@@ -320,12 +320,13 @@ class LiteTools:
         group, count = header.group, min(max(1, header.top_k), NAMES_PER_ITERATION)
         longest: list[tuple[str, Lag]] = []
         oldest: list[tuple[str, Lag]] = []
-        total = 0
+        total, groups = 0, self._table(parent).groups()
         async for report, page in self._pages(connection, parent.name, group):
             lags = [
                 (name, lag)
                 for name, topic in page
-                if (lag := report.lag(name, topic)).messages and report.is_awaited(name)
+                if (lag := report.lag(name, topic)).messages
+                and group in (report.table.followers(name, groups) or [group])
             ]
             total += sum(lag.messages for _, lag in lags)
             longest = heapq.nlargest(count, longest + lags, key=lambda each: each[1].messages)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from broker.messages.retention_policy import policy_of
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from dledger import lite
 from dledger.attributes import ATTRIBUTES, TTL_MS, Owner, value_of
@@ -83,6 +84,23 @@ def expiration_ms(attributes: Mapping[str, str]) -> int:
     return int(value_of(attributes, lite.EXPIRATION, 0)) * 60_000
 
 
+def waits_only_for_subscribers(parent: TopicConfig) -> bool:
+    """Return whether a lite topic that has followers waits for no other consumer group."""
+    return bool(value_of(parent.attributes, lite.WAIT_ONLY_FOR_SUBSCRIBERS))
+
+
+def keeps_for_all_groups(parent: TopicConfig) -> bool:
+    """Return whether each message is kept even for the groups that do not follow its lite topic."""
+    return policy_of(parent).keep_until_consumed and not waits_only_for_subscribers(parent)
+
+
+def subscribers_advice(topic: TopicConfig) -> str:
+    """Return a clause for a text about a topic's backlog, or "" if the advice does not apply."""
+    if not (topic.is_lite and keeps_for_all_groups(topic)):
+        return ""
+    return f"; if its groups read different lite topics, set {lite.WAIT_ONLY_FOR_SUBSCRIBERS}=true"
+
+
 def check_parent(existing: TopicConfig | None, wanted: TopicConfig, level: int) -> None:
     """Check a new or changed topic against the rules for parents of lite topics.
 
@@ -96,8 +114,9 @@ def check_parent(existing: TopicConfig | None, wanted: TopicConfig, level: int) 
             f"topic {name} {kind} a parent of lite topics, and that cannot change: create another"
         )
     if not wanted.is_lite:
-        if lite.EXPIRATION in attributes:
-            raise InvalidParameterError(f"{lite.EXPIRATION} needs message.type={lite.TYPE}")
+        for each in (lite.EXPIRATION, lite.WAIT_ONLY_FOR_SUBSCRIBERS):
+            if each in attributes:
+                raise InvalidParameterError(f"{each} needs message.type={lite.TYPE}")
         return
     if level < Level.TOPIC_POLICIES:
         raise LevelTooLowError("a parent of lite topics", Level.TOPIC_POLICIES, level)

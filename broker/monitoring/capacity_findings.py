@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from broker.append.kept_share import DELAYED, SHARE, TRANSACTIONS
 from broker.context import BrokerContext
 from broker.disk.queue_walk import paced
+from broker.messages.lite_rules import subscribers_advice
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.disk_usage import find_pin
 from broker.monitoring.finding_texts import amount_of, describe_pin, some_topics
@@ -234,7 +235,7 @@ class CapacityFindings:
             if pin.message_count and (
                 resource is Resource.KEPT_BYTES or 2 * pin.size_bytes >= amount
             ):
-                return f"{text}, {describe_pin(pin)}", pin.group or ""
+                return f"{text}, {describe_pin(pin)}{subscribers_advice(topic)}", pin.group or ""
         for each in (Resource.TRANSACTIONS, Resource.DELAYED_MESSAGES):
             if count := context.usage.of(each, name):
                 text += f", with {amount_of(each, count)}"

@@ -9,6 +9,7 @@ from typing import Final
 from broker.context import BrokerContext
 from broker.dedup.peers import TopicPeers
 from broker.dedup.table import IdTable
+from broker.messages.lite_rules import subscribers_advice
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.capacity_findings import sendable_topics
 from broker.monitoring.disk_usage import find_pin
@@ -104,10 +105,11 @@ class TopicFindings:
             pin = pin._replace(group=group if viewer.sees_group(group) else "")
         verb = "refuses" if is_full else "will soon refuse"
         text = f"topic {topic.name} {verb} sends: it has a backlog of {amounts}"
+        cause = describe_pin(pin) + subscribers_advice(topic)
         finding = Finding(
             kind=Kind.BACKLOG,
             level=Level.PROBLEM if is_full else Level.WARNING,
-            text=f"{text}, {describe_pin(pin)}" if pin.message_count else text,
+            text=f"{text}, {cause}" if pin.message_count else text,
             topic=topic.name,
             group=pin.group or "",
         )

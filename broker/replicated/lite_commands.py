@@ -15,7 +15,6 @@ from broker.replicated import forced_switch, offset_resets, pop_table, topic_gro
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import (
-    HISTORY_MAX,
     NUMBER,
     QUEUE_ID,
     ClientRow,
@@ -272,8 +271,6 @@ class _Group:
             is_reset = is_pending and not forced_switch.is_only_rewind(batch.rows, key)
             start = self.low if state is None and not is_reset else offset
             start = min(max(start, self.low), self.high)
-            if state is None and batch.level >= Level.GROUP_FILTERS:
-                batch.rows.put(LITE, table.complete_history_key(group), b"")
             follows_all = state is not None and state.follows_all
             state = GroupRow(parent.generation, start, start, follows_all=follows_all)
             # New receipt handles must differ from all earlier ones.
@@ -452,7 +449,6 @@ def apply_subscriptions(
             topic_groups.enter(batch, topic.name, command.group)
         for name in command.added:
             change += table.subscription(group.name, client, name) is None
-            _add_to_history(batch, table, name, group.name)
             if _subscribe(batch, table, command, name, effects):
                 group.follow(name)
         for name, offset in command.seeks:
@@ -462,24 +458,6 @@ def apply_subscriptions(
     for name in (*command.added, *(name for name, _ in command.seeks)):
         effects.lite_topics[topic.topic_id, name] = None
     _count_subscriptions(batch, table, command, change)
-
-
-def _add_to_history(batch: WriteBatch, table: LiteTable, name: str, group: str) -> None:
-    """Record that a group has subscribed to a name, or else that its history is incomplete."""
-    rows, key = batch.rows, table.history_key(name, group)
-    if batch.level < Level.GROUP_FILTERS or name == WILDCARD or rows.get(LITE, key) is not None:
-        return
-    others = table.past_subscribers(name)
-    overlaps = (table.overlap_key(group, other) for other in others)
-    added = [key, *(each for each in overlaps if rows.get(LITE, each) is None)]
-    count = int.from_bytes(rows.get(LITE, table.history_key()) or b"") + len(added)
-    if count > HISTORY_MAX:
-        for each in (group, *others):
-            rows.delete(LITE, table.complete_history_key(each))
-        return
-    for new in added:
-        rows.put(LITE, new, b"")
-    rows.put(LITE, table.history_key(), NUMBER.pack(count))
 
 
 def _count_subscriptions(

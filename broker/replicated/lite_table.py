@@ -20,13 +20,6 @@ length (u8), and a client is the hash of its id (`pop_leases.holder_of`):
     "c", group, client, name  -> msgpack Subscription
     "s", name, group, client  -> empty: index of the subscriptions that are not evicted
 
-From `Level.GROUP_FILTERS` on, the *history* has the names to which each group has ever subscribed:
-
-    "h"                       -> u64: the number of the other "h" rows and of the "o" rows
-    "h", name, group          -> empty
-    "o", group, group         -> empty: their histories overlap; the names are in sorted order
-    "H", group                -> empty: the group's history is complete
-
 Row in `pop`, next to the consumer group's `QueueRow` for the parent's queue:
 
     "g", queue                -> msgpack GroupRow
@@ -58,7 +51,6 @@ from store.state.feature_tables import LITE, POP, RowChanges, RowReader
 from store.state.keys import TOPIC_ID, group_prefix
 
 QUEUE_ID: Final = 0  # a parent's only queue
-HISTORY_MAX: Final = 100_000  # rows per parent
 NUMBER: Final = Struct(">Q")
 _ALL: Final = 1 << 30
 
@@ -221,18 +213,6 @@ class LiteTable:
         """Return a subscription's index key; without `client`, the prefix for the group."""
         return self._prefix + b"s" + _sized(name) + _sized(group) + client
 
-    def history_key(self, name: str = "", group: str = "") -> bytes:
-        """Return the key of a name in a group's history; without arguments, that of the count."""
-        return self._prefix + b"h" + (_sized(name) + group.encode() if name else b"")
-
-    def overlap_key(self, *groups: str) -> bytes:
-        """Return the key of the row that says that two groups have subscribed to the same name."""
-        return self._prefix + b"o" + b"".join(map(_sized, sorted(groups)))
-
-    def complete_history_key(self, group: str) -> bytes:
-        """Return the key of the row that says that a group's history lacks no name."""
-        return self._prefix + b"H" + group.encode()
-
     def queue_key(self, group: str) -> bytes:
         """Return the key of a consumer group's state in `pop_table`."""
         return queue_key(group, self.topic_id, QUEUE_ID)
@@ -391,33 +371,6 @@ class LiteTable:
             if state.follows_all
             or self.rows.get(LITE, self.position_key(name, group)) is not None
             or self.subscribers(name, group, 1)
-        ]
-
-    def past_subscribers(self, name: str) -> list[str]:
-        """Return the consumer groups whose history has a name."""
-        prefix = self.history_key(name)
-        return [key[len(prefix) :].decode() for key, _ in self.rows.scan(LITE, prefix, limit=_ALL)]
-
-    def awaited(self, name: str, groups: dict[str, GroupRow], *, is_kept: bool) -> list[str]:
-        """Return those of `groups` for which a lite topic's messages count as unconsumed.
-
-        A lite topic without followers waits for all. In a kept parent, so does one to which no
-        group has subscribed by name. Otherwise a group is left out there only if it has certainly
-        never shared a name with such a subscriber. If it has, it may ask for this one later.
-        """
-        followers, get = self.followers(name, groups), self.rows.get
-        if not is_kept or len(followers) == len(groups):
-            return followers or list(groups)
-        named = {group for group in self.past_subscribers(name) if group in groups}
-        named.update(group for group in followers if not groups[group].follows_all)
-        return [
-            group
-            for group in groups
-            if not named
-            or group in named
-            or group in followers
-            or get(LITE, self.complete_history_key(group)) is None
-            or any(get(LITE, self.overlap_key(group, other)) is not None for other in named)
         ]
 
 

@@ -26,6 +26,7 @@ from typing import Final
 
 from broker.context import BrokerContext
 from broker.messages.envelopes import find_reached_queue
+from broker.messages.lite_rules import subscribers_advice
 from broker.messages.retention_policy import RetentionPolicy, policy_of
 from broker.send.encoding import Origin
 from broker.send.unacknowledged import Survey
@@ -312,6 +313,7 @@ class BacklogLimits:
         else:
             group = self._slowest_group(topic)
             text += f"; its slowest consumer group is {group}" if group else "; it has no consumer"
+        text += subscribers_advice(topic)
         now_s = self._context.clock.monotonic()
         if now_s >= self._quiet_until_s:
             self._quiet_until_s = now_s + LOG_INTERVAL_S

@@ -25,7 +25,11 @@ if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
 
 # A request that only brokers know which support a feature level. Those check the level themselves.
-_PROBES: Final = {3: RequestCode.GET_RETENTION_RISKS, 4: RequestCode.GET_TOPIC_GROUPS}
+_PROBES: Final = {
+    3: RequestCode.GET_RETENTION_RISKS,
+    4: RequestCode.GET_TOPIC_GROUPS,
+    5: RequestCode.GET_GROUP_FILTER,
+}
 
 
 class TopicRetention:
@@ -178,7 +182,7 @@ class TopicRetention:
 
     async def _knows(self, broker_name: str, code: RequestCode, topic: str) -> bool:
         try:
-            await self._session.call_leader(broker_name, code, {"topic": topic})
+            await self._session.call_leader(broker_name, code, {"topic": topic, "group": "probe"})
         except BrokerResponseError as error:
             if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 return False

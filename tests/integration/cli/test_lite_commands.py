@@ -94,6 +94,7 @@ def test_options_that_do_not_fit_are_refused(shell):
     consume = "consume {parent} --group g --lite-topic a"
     for line, reason in [
         ("topic create other --lite-expiration 1h", "create one with --lite"),
+        ("topic create other --wait-only-for-subscribers", "create one with --lite"),
         ("topic create other --lite --lite-expiration 90s", "whole minutes"),
         ("topic create other --lite --lite-expiration 31d", "1min to 30d"),
         ("topic create other --lite --lite-expiration 5", "such as 90min"),

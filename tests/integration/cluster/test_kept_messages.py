@@ -39,6 +39,7 @@ from dledger.errors import (
     PartlyDoneError,
     StoreError,
 )
+from dledger.lite import WAIT_ONLY_FOR_SUBSCRIBERS
 from dledger.message.batch import encode_batch
 from dledger.model import TopicConfig
 from dledger.remoting.admin_headers import topic_header
@@ -230,29 +231,45 @@ def test_a_lite_topic_waits_for_a_group_although_another_has_read_it(scene, is_k
     for name in ("alice", "bob"):
         scene.producer.send(Message(parent, name.encode()).with_lite_topic(name))
     assert scene.read_lite("gateway", parent, "bob") == [b"bob"]
-    for name in ("alice", "bob"):
-        assert scene.read_lite("support", parent, name) == [name.encode()]
+    assert scene.read_lite("support", parent, "alice") == [b"alice"]
     scene.cluster.advance(seconds=1)
     retention.set(parent, keep_until_consumed=True)
     for _ in range(2):
         scene.cluster.advance(hours=2)
     assert scene.read_lite("gateway", parent, "alice") == [b"alice"]
+    assert scene.read_lite("support", parent, "bob") == [b"bob"]
     for _ in range(2):
         scene.cluster.advance(hours=2)
     assert scene.left(parent) == [0]
 
 
-def test_groups_with_different_lite_topics_do_not_fill_a_kept_parent(scene):
-    scene.admin.create_topic("tenants", lite=True, broker_names=["broker-a"])
+def test_a_full_parent_names_the_attribute_that_frees_it(scene, capsys):
+    parent, place = "tenants", ["--nameserver", scene.cluster.nameserver]
+    scene.admin.create_topic(parent, lite=True, broker_names=["broker-a"])
     scene.admin.retention().set(
-        "tenants", keep_until_consumed=True, retention_s=3600, backlog_messages_max=2
+        parent, keep_until_consumed=True, retention_s=3600, backlog_messages_max=2
     )
-    for name in ("left", "right") * 4:
-        scene.producer.send(Message("tenants", b"x").with_lite_topic(name))
-        assert scene.read_lite(name, "tenants", name) == [b"x"]
+    for name in ("left", "right", "left"):
+        scene.producer.send(Message(parent, b"x").with_lite_topic(name))
+        assert scene.read_lite(name, parent, name) == [b"x"]
         scene.cluster.advance(seconds=1)
-    scene.cluster.advance(hours=2)
-    assert scene.left("tenants") == [0]
+    hasty = Producer(nameserver=scene.cluster.nameserver, config=ProducerConfig(send_timeout_s=1))
+    with hasty, pytest.raises(DLedgerError, match=WAIT_ONLY_FOR_SUBSCRIBERS):
+        hasty.send(Message(parent, b"x").with_lite_topic("left"))
+    run(["doctor", *place])
+    assert WAIT_ONLY_FOR_SUBSCRIBERS in capsys.readouterr().out
+    run(["topic", "update", parent, "--wait-only-for-subscribers", *place])
+    assert "wait only for subscribers on" in capsys.readouterr().out
+    for _ in range(2):
+        scene.cluster.advance(hours=2)
+    assert scene.left(parent) == [0]
+
+    # The offline reader is still waited for, although retention has emptied its lite topic.
+    scene.producer.send(Message(parent, b"new").with_lite_topic("left"))
+    assert scene.read_lite("support", parent, "left") == [b"new"]
+    for _ in range(2):
+        scene.cluster.advance(hours=2)
+    assert scene.read_lite("left", parent, "left") == [b"new"]
 
 
 @pytest.mark.parametrize("limit", [{"backlog_messages_max": 3}, {"backlog_bytes_max": 35_000}])

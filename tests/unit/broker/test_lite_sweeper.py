@@ -7,8 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from broker.lite import findings, sweeper
-from broker.replicated import commands, lite_commands, pop_table
-from broker.replicated.feature_levels import NEWEST, Level
+from broker.replicated import commands, pop_table
 from broker.replicated.lite_commands import ChangeSubscriptions, PopLite, SweepLite
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
@@ -20,7 +19,7 @@ from broker.replicated.topic_groups import ReleaseTopic
 from broker.task_health import TaskHealth
 from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.errors import DiskFullError
-from dledger.lite import EXPIRATION
+from dledger.lite import EXPIRATION, WAIT_ONLY_FOR_SUBSCRIBERS
 from dledger.message import Property
 from dledger.message.records import encode_stored
 from dledger.model import TopicConfig
@@ -47,8 +46,8 @@ def stored(lite_topic):
 class Leader:
     """A sweeper and a state machine with the topics `parent` and `other`."""
 
-    def __init__(self, path, level=NEWEST):
-        self.machine = Machine(path, level)
+    def __init__(self, path):
+        self.machine = Machine(path)
         self.store = self.machine.store
         self.now_ms, self.visited, self.proposed, self.is_disk_full = 1, [], [], False
         self.context = SimpleNamespace(
@@ -426,51 +425,40 @@ def test_the_lag_is_exact_despite_traffic_during_a_pass(leader, monkeypatch, err
     assert leader.offset_and_lag("g") == (0, 5)
 
 
-def offset_in_kept_parent(leader, group):
-    """Return a group's offset in a kept parent that has one message, for the lite topic `a`."""
-    leader.configure({KEEP_UNTIL_CONSUMED: "true"})
-    leader.send("a")
-    for _ in range(3):
-        run_virtual(leader.sweep())
-    return leader.offset_and_lag(group)[0]
+FOR_SUBSCRIBERS = {KEEP_UNTIL_CONSUMED: "true", WAIT_ONLY_FOR_SUBSCRIBERS: "true"}
 
 
 @pytest.mark.parametrize(
     ("other", "own", "is_awaited"),
-    [("a", "b", False), ("a", "a", True), ("a", "*", True), ("*", "b", True), ("c", "b", True)],
+    [("a", "b", False), ("*", "b", False), ("a", "a", True), ("a", "*", True), ("c", "b", True)],
 )
-def test_a_kept_lite_topic_waits_for_its_former_subscribers_or_else_for_all(
-    leader, other, own, is_awaited
-):
+def test_a_lite_topic_waits_for_its_subscribers_or_else_for_all(leader, other, own, is_awaited):
+    leader.configure(FOR_SUBSCRIBERS)
     leader.subscribe("other", added=[other])
     leader.subscribe("g", added=[own])
-    leader.subscribe("g", removed=[own])
-    assert offset_in_kept_parent(leader, "g") == (0 if is_awaited else 1)
-    assert leader.offset_and_lag("other")[0] == 0
-    leader.subscribe("g", added=["a"])
-    assert leader.offset_and_lag("g")[0] == 0
+    leader.send("a")
+    run_virtual(leader.sweep())
+    assert leader.offset_and_lag("g") == ((0, 1) if is_awaited else (1, 0))
+    assert leader.offset_and_lag("other") == (0, 1)
 
 
-def test_a_kept_lite_topic_waits_for_a_group_that_shares_another_name_with_its_reader(leader):
-    leader.subscribe("gateway", added=["b"])
-    leader.subscribe("support", added=["a", "b"])
-    leader.subscribe("billing", added=["c"])
-    assert offset_in_kept_parent(leader, "gateway") == 0
-    assert leader.offset_and_lag("billing") == (1, 0)
+def test_an_expiry_waits_only_for_subscribers(leader):
+    leader.configure({**FOR_SUBSCRIBERS, EXPIRATION: "1"})
+    leader.subscribe("other", added=["b"])
+    settle(leader, "a", "b")
+    leader.pop("g", "a", "b")
+    leader.ack("g")
+    leader.now_ms += HOUR_MS
+    run_virtual(leader.sweep())
+    assert [leader.table.offsets(name, 0, 9) for name in "ab"] == [[], [1]]
 
 
-def test_a_kept_lite_topic_waits_for_a_group_whose_subscriptions_did_not_fit(leader, monkeypatch):
-    monkeypatch.setattr(lite_commands, "HISTORY_MAX", 1)
-    leader.subscribe("other", added=["a"])
-    leader.subscribe("g", added=["a"])
-    leader.subscribe("g", removed=["a"])
-    assert offset_in_kept_parent(leader, "g") == 0
-
-
-def test_a_kept_lite_topic_waits_for_a_group_that_is_older_than_the_history(tmp_path):
-    leader = Leader(tmp_path, Level.DATA_IN_LOG)
-    leader.subscribe("g", added=["b"])
-    leader.apply(commands.encode_raise_level(NEWEST))
-    leader.subscribe("other", added=["a"])
-    assert offset_in_kept_parent(leader, "g") == 0
-    leader.store.close(clean=False)
+def test_offsets_are_not_trusted_until_a_pass_has_seen_that_all_groups_count_again(leader):
+    leader.configure(FOR_SUBSCRIBERS)
+    leader.subscribe("other", added=["b"])
+    settle(leader, "a")
+    assert leader.sweeper._known_coverage(leader.topic_id)
+    leader.configure({KEEP_UNTIL_CONSUMED: "true"})
+    assert leader.sweeper._known_coverage(leader.topic_id) is None
+    run_virtual(leader.sweep())
+    assert leader.offset_and_lag("other") == (0, 1)
