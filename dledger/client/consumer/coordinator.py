@@ -189,6 +189,8 @@ class ConsumerCoordinator:
         )
         self._register_request_handlers(data)
         await self._session.heartbeat_now()
+        if is_shared:
+            await check_consistent_filters(self._session, self.group, self._subscriptions.values())
         topics = [topic for topic in self._subscriptions if topic != self._retry_topic]
         await self._initial_offsets.record_all(self._queues.offsets, topics)
         if self._tracer is not None:

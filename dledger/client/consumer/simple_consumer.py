@@ -221,6 +221,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
                 await self._validate(subscription)
             self._member = self._session.join(self._data(), list(self._subscriptions), lambda: None)
             await self._session.heartbeat_now()
+            await check_consistent_filters(self._session, self.group, self._subscriptions.values())
             await self._initial_offsets.record_all(self._offsets, self._subscriptions)
         except BaseException:
             await self.close()

@@ -82,8 +82,9 @@ async def check_consistent_filters(
 ) -> None:
     """Check that no filter would narrow the consumer group's, and that access is allowed.
 
-    Call this before the heartbeat, which adds the filters to the group's. The check passes if the
-    broker is unreachable. It only fails early: no message is skipped without it either.
+    Call this before the first heartbeat, which adds the filters to the group's, and again after it,
+    because members that start together all pass the first check. The check passes if the broker is
+    unreachable.
 
     Raises:
         BrokerResponseError: A filter is refused; the remark names the group's and the remedy.
