@@ -338,6 +338,7 @@ class Refusal(StrEnum):
 # EXT_WITHHELD: in a response without messages, why the next one waits for another consumer.
 EXT_WITHHELD = "dlWithheld"
 EXT_NARROWER = "dlNarrower"  # with a member list: those left out because of their filters
+EXT_MAY_WIDEN = "dlMayWiden"  # in a heartbeat: a wider filter is meant to widen the group's
 EXT_NO_FORWARD = "dlNoForward"
 EXT_FORWARDED = "dlForwarded"
 EXT_BORN_HOST = "dlBornHost"

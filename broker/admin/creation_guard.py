@@ -59,11 +59,14 @@ class CreationGuard:
     async def check(self, name: str, is_lite: bool = False, force: bool = False) -> Clearance:
         """Return what a topic needs from other broker groups, if it may be created here.
 
+        The filters that its consumer groups have there are stored here on return.
+
         Raises:
             TopicElsewhereError: Only unavailable broker groups may have it, unless `force` is set.
                 A parent of lite topics must be unique, so it needs an answer from all of them,
                 and none may be creating it.
             InvalidParameterError: It would be a parent of lite topics in two broker groups.
+            DLedgerError: As for `RaftNode.submit`.
         """
         if not self._needs_check(name, is_lite):
             return Clearance()
@@ -84,6 +87,8 @@ class CreationGuard:
                 "is unavailable: start it, or run `dledger broker-group forget` if it is gone "
                 "for good"
             )
+        for topic in found.values():  # first, because consumers may read as soon as it exists
+            await self._context.filters.adopt(name, topic.filters)
         groups = {group for topic in found.values() for group in topic.groups}
         groups.update(*(report.waiting_groups for report in reports.values()))
         groups.update(self._owners.former_groups(name, ignored=reports))

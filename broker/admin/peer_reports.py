@@ -11,7 +11,7 @@ from broker.admin.own_creations import OwnCreations
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of, protections
 from broker.other_groups import OlderVersionError, OtherGroups
-from broker.replicated import bindings, topic_groups
+from broker.replicated import bindings, filter_table, topic_groups
 from broker.replicated.topic_generations import former_groups, generation_of
 from broker.topics.consumption import Consumption, groups_for_copy, implicit_groups
 from dledger.codes import RETRY_PREFIX, RequestCode
@@ -47,7 +47,10 @@ async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreati
             is_contended = own.conflicts_with(name, query.is_lite)
         else:
             is_kept = policy_of(topic).keep_until_consumed
-            answer[name] = TopicGroups(is_kept, sorted(groups), is_lite=topic.is_lite)
+            filters = dict(filter_table.of_topic(store.rows, name))
+            answer[name] = TopicGroups(
+                is_kept, sorted(groups), is_lite=topic.is_lite, filters=filters
+            )
     if query.is_narrow:
         return TopicReport(answer, frozenset(), former, is_contended)
     deleted = {

@@ -30,7 +30,7 @@ from broker.service import Service
 from broker.topics.catalog import Catalog
 from broker.topics.subscribers import Subscribers
 from dledger.attributes import GUARD, REFUSE, value_of
-from dledger.codes import EXT_NARROWER, LANGUAGE, RequestCode, ResponseCode
+from dledger.codes import EXT_MAY_WIDEN, EXT_NARROWER, LANGUAGE, RequestCode, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     FlowControlError,
@@ -134,6 +134,7 @@ class ClientHandlers(Service):
             address=f"{connection.peer_host}:{connection.peer_port}",
             language=str(command.language),
             version=command.version,
+            may_widen=command.language != LANGUAGE or EXT_MAY_WIDEN in command.ext,
         )
         if self._context.authorizer is not None:
             self._context.authorizer.joined(connection, command)

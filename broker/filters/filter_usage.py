@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -24,11 +25,13 @@ class FilterUsage:
 
     Attributes:
         pending: Filters that are in use but not recorded, because their users may yet be refused.
+        held_s: When a pull last stopped at a message that only the group's filter accepts.
     """
 
     def __init__(self) -> None:
         self._uses: dict[Filter, _Use] = {}
         self.pending: list[Filter] = []
+        self.held_s = -math.inf
 
     def __contains__(self, filter_: Filter) -> bool:
         return filter_ in self._uses

@@ -587,6 +587,7 @@ class PullHandlers(Service):
             selection.add(expiry.next_units(units) if expiry else units, codes, test, withholds)
         self._pacer.charge(budget.used_bytes)
         if holdback is not None and selection.is_withheld and selection.next_offset == start:
+            self._context.filters.held(pull.group, pull.topic.name)
             raise SubscriptionDiffersError(holdback.reason)
         if selection.count:
             code, status = ResponseCode.SUCCESS, "FOUND"

@@ -33,17 +33,25 @@ _decode = msgspec.msgpack.Decoder(Filters).decode
 
 
 class PutFilters(msgspec.Struct, frozen=True, array_like=True):
-    """Command that stores a group's filter for a topic, if either of them exists. Result: None."""
+    """Command that stores a group's filter for a topic, if either of them exists. Result: None.
+
+    Attributes:
+        is_for_new_topic: The topic is about to be created, so neither needs to exist.
+    """
 
     group: _Name
     topic: _Name
     filters: Filters
+    is_for_new_topic: bool = False
 
 
 def apply(batch: WriteBatch, command: PutFilters, effects: AppliedEffects) -> None:
-    """Store a filter. The deletion of the group or of the topic removes it again."""
+    """Store a filter. An empty one, or the deletion of the group or the topic, removes it again."""
     group, topic = command.group, command.topic
-    if batch.group(group) is not None or batch.topic(topic) is not None:
+    if not command.filters:
+        drop(batch.rows, group, topic)
+        effects.filters = True
+    elif command.is_for_new_topic or batch.group(group) or batch.topic(topic):
         batch.rows.put(POP, _key(group, topic), _encode(command.filters))
         batch.rows.put(POP, _index_key(group, topic), b"")
         effects.filters = True

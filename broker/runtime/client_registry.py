@@ -69,6 +69,7 @@ class ClientIdentity:
         address: The peer's `ip:port`.
         language: The language that the client reports.
         version: The ordinal of the client's protocol version.
+        may_widen: False for dledger before 0.4, which expects a refusal if its filter differs.
     """
 
     connection_id: int
@@ -76,6 +77,7 @@ class ClientIdentity:
     address: str
     language: str
     version: int
+    may_widen: bool = True
 
 
 @dataclass(slots=True)

@@ -17,13 +17,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
+from itertools import starmap
 from typing import Final
 
 from broker import system_topics
-from broker.filters.filter_usage import FilterUsage
+from broker.filters.filter_usage import IN_USE_S, FilterUsage
 from broker.filters.group_filter import (
     EVERYTHING,
     FILTERS_MAX,
@@ -47,7 +48,7 @@ from broker.task_health import FATAL_ERRORS
 from dledger.attributes import GUARD, REFUSE, WARN, value_of
 from dledger.clock import Clock
 from dledger.codes import LANGUAGE
-from dledger.errors import DLedgerError, FlowControlError, NotLeaderError, RequestError
+from dledger.errors import DLedgerError, RequestError
 from dledger.message import decode_properties, stored_properties
 from dledger.message.dead_letter_ids import input_topics
 from store.state.state_store import StateStore
@@ -215,8 +216,15 @@ class GroupFilters(Service):
     def _start_refusal(self, client_id: str, group: str, topic: str, own: Filter) -> str:
         """Admit a filter that covers the group's, is listed beside a wider one, or replaces it."""
         stored = self.stored(group, topic)
-        omitted = [each for each in stored or self.online(group, topic) if not own.covers(each)]
-        if not omitted or self._guard(group) == WARN:
+        filters = stored or self.online(group, topic)
+        is_earliest = not stored and filters[:1] == [own]  # of members that start together
+        if is_earliest or self._guard(group) == WARN:
+            return ""
+        if own not in stored and (
+            refusal := self._old_client_refusal(client_id, group, topic, own)
+        ):
+            return refusal
+        if not (omitted := [each for each in filters if not own.covers(each)]):
             return ""
         if stored:
             used = self._omitted_in_use(client_id, group, topic, own)
@@ -228,6 +236,19 @@ class GroupFilters(Service):
             f"filter {describe([own])} would narrow {describe(widest(omitted))}, with which "
             f"consumer group {group} reads {topic}: another filter needs another group, or "
             f"stop the other members and run {_narrowing(group, topic, own)}"
+        )
+
+    def _old_client_refusal(self, client_id: str, group: str, topic: str, own: Filter) -> str:
+        """Refuse a new filter of a client that relies on it, as `dledger consume` of 0.3 does."""
+        identities = (member.identity for member, _ in self._members(group, topic))
+        if all(each.may_widen or each.client_id != client_id for each in identities):
+            return ""
+        if not (others := [each for each in self.online(group, topic) if each != own]):
+            return ""
+        return (
+            f"members of consumer group {group} read {topic} with the filter {describe(others)}, "
+            f"not {describe([own])}: another filter needs another group, and a wider one needs a "
+            "client of dledger 0.4 or newer"
         )
 
     def check_guard(
@@ -278,14 +299,10 @@ class GroupFilters(Service):
                 room = (self.room(group) if room is None else room) - 1
                 if room < 0 or not is_storable(topic):
                     continue
-            try:
+            with _repeated_later(group):
                 if not self.guard_refusal(client_id, group, topic, own, is_pull=False):
                     may_be_refused = member.identity.language == LANGUAGE
                     self.record(client_id, group, topic, own, may_be_refused=may_be_refused)
-            except FATAL_ERRORS:
-                raise
-            except DLedgerError as error:
-                logger.debug("cannot record a filter: group=%s reason=%s", group, error)
 
     def record(
         self, client_id: str, group: str, topic: str, own: Filter, *, may_be_refused: bool = False
@@ -297,8 +314,8 @@ class GroupFilters(Service):
             group: Its consumer group.
             topic: The topic.
             own: Its filter.
-            may_be_refused: The client may still call `check_start`, as dledger 0.3 does after its
-                first heartbeat. A filter that would be refused is only pending until it reads.
+            may_be_refused: The client may still call `check_start`, as dledger does after its first
+                heartbeat. A filter that would be refused is only pending until it reads.
 
         Raises:
             DLedgerError: The filter is invalid, the group has too many, or nothing was proposed.
@@ -338,6 +355,11 @@ class GroupFilters(Service):
         if own in usage.pending:
             self.record(client_id, group, topic, own)
 
+    def held(self, group: str, topic: str) -> None:
+        """Note that a pull has stopped. That is a use of its filter, which may not be recorded."""
+        if self._can_record(group):
+            self._usage_of(group, topic).held_s = self._clock.monotonic()
+
     def seen(self, client_id: str, group: str) -> None:
         """Note a heartbeat that names no filters: the client still uses its latest ones."""
         for usage in self._usage.get(group, {}).values() if client_id else ():
@@ -354,25 +376,39 @@ class GroupFilters(Service):
         now_s = self._clock.monotonic()
         for group, topics in [*self._usage.items()]:
             for topic, usage in [*topics.items()]:
-                if not (recent := usage.expire(now_s)):
+                is_held = now_s - usage.held_s < IN_USE_S
+                if not ((recent := usage.expire(now_s)) or is_held):
                     del topics[topic]
                 elif self._store.topic(topic) is not None and not self._is_kept(topic):
                     stored = self.stored(group, topic)
                     needed = [f for f in stored if any(each.covers(f) for each in recent)]
-                    if needed != stored and set(needed).intersection(usage.in_use(now_s)):
-                        with suppress(NotLeaderError, FlowControlError):  # the next call repeats it
+                    if is_held or set(needed).intersection(usage.in_use(now_s)):
+                        with _repeated_later(group):
                             self._change(group, topic, needed)
             if not topics:
                 del self._usage[group]
 
-    async def replace(self, group: str, topic: str, filters: list[Filter]) -> None:
+    async def adopt(self, topic: str, theirs: Mapping[str, filter_table.Filters]) -> None:
+        """Add another broker group's filters for a topic that is about to be created here.
+
+        Raises:
+            DLedgerError: As for `RaftNode.submit`.
+        """
+        for group, filters in theirs.items() if self._store.level >= Level.GROUP_FILTERS else ():
+            both = [*dict.fromkeys([*self.stored(group, topic), *starmap(Filter, filters)])]
+            both = both if len(both) <= FILTERS_MAX else [EVERYTHING]
+            await self.replace(group, topic, both, is_for_new_topic=True)
+
+    async def replace(
+        self, group: str, topic: str, filters: list[Filter], *, is_for_new_topic: bool = False
+    ) -> None:
         """Commit a group's filter. Its widest parts count as just used.
 
         Raises:
             DLedgerError: As for `RaftNode.submit`.
         """
         errors: asyncio.Queue[DLedgerError | None] = asyncio.Queue()
-        self._propose(group, topic, filters, errors.put_nowait)
+        self._propose(group, topic, filters, errors.put_nowait, is_for_new_topic=is_for_new_topic)
         for each in widest(filters):
             self._usage_of(group, topic).use(each, "", self._clock.monotonic())
         if error := await errors.get():
@@ -388,6 +424,8 @@ class GroupFilters(Service):
         topic: str,
         filters: list[Filter],
         decided: Callable[[DLedgerError | None], None],
+        *,
+        is_for_new_topic: bool = False,
     ) -> None:
         """Propose a filter, which applies to this leader's reads at once.
 
@@ -400,13 +438,14 @@ class GroupFilters(Service):
                 del self._proposed[key]
             decided(error)
 
-        self._raft.propose(encode_entry(filter_table.PutFilters(group, topic, [*filters])), done)
+        command = filter_table.PutFilters(group, topic, [*filters], is_for_new_topic)
+        self._raft.propose(encode_entry(command), done)
         usage = self._usage_of(group, topic)
         usage.pending = [each for each in usage.pending if each not in filters]
         self._proposed[key] = filters
         if former and former != (new := widest(filters)):
             text = "filter of a consumer group changed: group=%s topic=%s from=%s to=%s"
-            logger.info(text, group, topic, describe(former), describe(new))
+            logger.info(text, group, topic, describe(former), describe(new) or "none")
 
     def on_serving(self, term: int) -> None:
         """Record the filters that members announced while there was no leader."""
@@ -468,6 +507,17 @@ class GroupFilters(Service):
         for member in entry.members.values() if entry else ():
             if not member.is_broadcasting and (own := member.filter_for(topic)) is not None:
                 yield member, own
+
+
+@contextmanager
+def _repeated_later(group: str) -> Iterator[None]:
+    """Suppress the failure of a change, such as a full disk, unless it is fatal."""
+    try:
+        yield
+    except FATAL_ERRORS:
+        raise
+    except DLedgerError as error:
+        logger.debug("cannot change a filter: group=%s reason=%s", group, error)
 
 
 def _is_binding(member: Member, own: Filter) -> bool:

@@ -6,7 +6,7 @@ import contextlib
 from broker.config import BrokerConfig
 from broker.replicated.feature_levels import NEWEST
 from broker.server import Broker
-from dledger.codes import RequestCode
+from dledger.codes import EXT_MAY_WIDEN, RequestCode
 from dledger.config import build_config
 from dledger.errors import ReplicationError
 from dledger.message import encode_properties
@@ -241,6 +241,6 @@ class TestClient:
                 consumers=[ConsumerData(group=group, subscriptions=subscriptions, **kind)],
             )
         )
-        answer = await self.call(RequestCode.HEART_BEAT, None, body)
+        answer = await self.call(RequestCode.HEART_BEAT, {EXT_MAY_WIDEN: "1"}, body)
         assert answer.code == 0, answer.remark
         return answer

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 from dledger.client.cluster.denials import DenialLog
 from dledger.client.cluster.routes import RouteCache
-from dledger.codes import RETRY_PREFIX, RequestCode, ResponseCode
+from dledger.codes import EXT_MAY_WIDEN, RETRY_PREFIX, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
 from dledger.remoting.bodies.clients import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger.remoting.client import RemotingClient
@@ -197,8 +197,9 @@ class Heartbeats:
             await asyncio.wait(needed)
 
     async def _send_one(self, address: str, body: bytes) -> None:
+        ext = {EXT_MAY_WIDEN: "1"}
         try:
-            response = await self._remoting.request(address, RequestCode.HEART_BEAT, None, body)
+            response = await self._remoting.request(address, RequestCode.HEART_BEAT, ext, body)
         except DLedgerError as error:
             self._registered.discard(address)
             logger.debug("heartbeat failed: address=%s error=%s", address, error)

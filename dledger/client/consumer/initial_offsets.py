@@ -238,7 +238,7 @@ class InitialOffsets:
         first = await offsets.subscription_time(self._group, queue)
         if first is None:
             return end
-        if self._is_default and first.is_kept:
+        if self._is_default and first.is_kept and first.has_earlier_group is not None:
             oldest = await offsets.minimum(queue)
             if not first.has_earlier_group:
                 return oldest

@@ -45,14 +45,14 @@ class SubscriptionTime(Struct, kw_only=True):
         end_offset: Where the queue ended when this broker group recorded the subscription.
         is_kept: Whether the topic keeps its messages until the group has consumed them.
         has_earlier_group: Whether a kept topic has a consumer group that subscribed before this one
-            and has a committed offset.
+            and has a committed offset. None from a broker before 0.4.
     """
 
     subscribed_ms: int
     now_ms: int
     end_offset: int | None = None
     is_kept: bool = False
-    has_earlier_group: bool = False
+    has_earlier_group: bool | None = None
 
 
 class TopicGroups(Struct, frozen=True):
@@ -64,6 +64,7 @@ class TopicGroups(Struct, frozen=True):
         protections: The topic's own attributes there with which a higher value keeps more.
         bindings: For an exchange, the rules of each task queue there, or None if they are unknown.
         is_lite: Whether the topic is a parent of lite topics there.
+        filters: Each consumer group's filter there, if the source is creating the topic.
     """
 
     is_kept: bool
@@ -71,6 +72,7 @@ class TopicGroups(Struct, frozen=True):
     protections: dict[str, int] = {}
     bindings: dict[str, list[BindingRule] | None] = {}
     is_lite: bool = False
+    filters: dict[str, Filters] = {}
 
 
 class Binding(Struct, frozen=True):

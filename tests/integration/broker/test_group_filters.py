@@ -12,8 +12,15 @@ from broker.filters.group_filter import FILTERS_MAX
 from broker.replicated import filter_table
 from dledger.codes import EXT_LANGUAGE, EXT_WITHHELD, ResponseCode
 from dledger.codes import RequestCode as Code
+from dledger.errors import DiskFullError
 from dledger.grpc import definitions_pb2 as pb
 from dledger.message import iter_stored
+from dledger.remoting.bodies.clients import (
+    ConsumerData,
+    HeartbeatData,
+    SubscriptionData,
+    encode_heartbeat,
+)
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.topic_groups import Filters
 from dledger.remoting.headers import DeleteGroupHeader
@@ -170,16 +177,76 @@ async def test_an_unused_filter_is_dropped_unless_the_topic_is_kept(
             assert await popped(old, "mail") == ([] if attributes else ["mail"])
 
 
+@pytest.mark.parametrize(("attributes", "expected"), [("", []), (KEPT, ["*"])])
+async def test_an_unused_filter_that_stops_a_pull_consumer_is_dropped_unless_the_topic_is_kept(
+    tmp_path, monkeypatch, attributes, expected
+):
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=1, attributes=attributes)
+        await send(client, "sms", "mail")
+        async with member(broker, "*", unregisters=True):
+            pass
+        for is_held, filters in ((True, ["*"]), (False, ["*"]), (True, expected)):
+            if is_held:
+                refused = await client.pull("t", 0, expression="mail")
+                assert refused.code == ResponseCode.ILLEGAL_OPERATION
+            broker._services.clients.expire()
+            await send(client, "fax")  # follows any change in the log
+            assert await group_filter(client) == filters
+            pass_time(broker, monkeypatch, 2 * IN_USE_S)
+        if not attributes:
+            assert (await pulled(client, "mail"))[0] == ["mail"]
+            assert not filter_table.topics_of(broker.store.rows, "g")
+
+
+async def test_a_full_disk_only_puts_off_the_drop_of_a_filter(tmp_path, monkeypatch):
+    def no_space(*_):
+        raise DiskFullError("no space for state")
+
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("t", queues=1)
+        async with member(broker, "mail") as old:
+            async with member(broker, "*", unregisters=True):
+                pass
+            pass_time(broker, monkeypatch, 2 * IN_USE_S)
+            await pulled(old, "mail")
+            with monkeypatch.context() as full:
+                full.setattr(type(broker._services.context.raft), "propose", no_space)
+                broker._services.clients.expire()
+            assert await group_filter(client) == ["*"]
+            broker._services.clients.expire()
+            assert await group_filter(client) == ["mail"]
+
+
+async def start_refusal(client, expression):
+    subscription = {"topic": "t", "subString": expression}
+    check = {"clientId": f"t-{expression}", "group": "g", "subscriptionData": subscription}
+    return (await client.call(Code.CHECK_CLIENT_CONFIG, None, json.dumps(check).encode())).remark
+
+
+async def test_a_client_before_0_4_cannot_widen_the_filter_of_online_members(tmp_path):
+    everything = ConsumerData(
+        group="g", subscriptions=[SubscriptionData(topic="t", expression="*")]
+    )
+    heartbeat = encode_heartbeat(HeartbeatData(client_id="t-*", consumers=[everything]))
+    async with single_broker(tmp_path) as (broker, old):
+        await old.create_topic("t", queues=1, attributes=KEPT)
+        async with member(broker, "paid"):
+            await old.call(Code.HEART_BEAT, None, heartbeat)
+            assert "dledger 0.4" in await start_refusal(old, "*")
+            await old.call(Code.UNREGISTER_CLIENT, {"clientID": "t-*", "consumerGroup": "g"})
+            assert await group_filter(old) == ["paid"]
+        await old.call(Code.HEART_BEAT, None, heartbeat)
+        assert not await start_refusal(old, "*")
+        assert await group_filter(old) == ["*"]
+
+
 async def test_the_filter_of_a_member_that_is_refused_after_its_heartbeat_is_not_recorded(tmp_path):
-    """That is the order in dledger 0.3."""
-    subscription = {"topic": "t", "subString": "refund"}
-    check = json.dumps({"clientId": "t-refund", "group": "g", "subscriptionData": subscription})
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t", queues=1, attributes=KEPT)
         async with member(broker, "paid") as service:
             async with member(broker, "refund", unregisters=True) as stray:
-                refused = await stray.call(Code.CHECK_CLIENT_CONFIG, None, check.encode())
-                assert "would narrow" in refused.remark
+                assert "would narrow" in await start_refusal(stray, "refund")
             await send(client, "refund", "paid", "fax")
             async with member(broker, "fax", unregisters=True) as unchecked:
                 assert await pulled(service, "paid") == (["paid"], 2)
@@ -301,4 +368,7 @@ async def test_the_online_members_count_at_a_lower_level(tmp_path, older_release
             assert await pulled(old, "mail") == (["mail"], 1)
             assert await popped(old, "mail") == ["mail"]
             assert await popped(client, "mail || sms") == ["sms"]
+        async with member(broker, "mail") as first, member(broker, "sms") as second:
+            assert not await start_refusal(first, "mail")
+            assert "would narrow" in await start_refusal(second, "sms")
         assert "requires feature level 5" in (await set_filter(client, "mail")).remark

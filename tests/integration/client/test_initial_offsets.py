@@ -23,11 +23,14 @@ from dledger import (
     MessageQueue,
     PushConsumerConfig,
 )
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.clock import SystemClock
 from dledger.codes import EXT_ONLY, ONLY_FIRST, ONLY_HIGHER, RequestCode, ResponseCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import ClientType
-from dledger.remoting.headers import CreateTopicHeader
+from dledger.remoting.bodies.topic_groups import SubscriptionTime
+from dledger.remoting.commands import Command
+from dledger.remoting.headers import CreateTopicHeader, to_ext
 from dledger.testing import AsyncLocalCluster
 from tests.support.brokers import TestClient, single_broker
 from tests.support.grpc_clients import address_of, connected, followers, grpc_group
@@ -562,7 +565,7 @@ async def test_a_clock_that_steps_back_after_the_subscription_skips_nothing(tmp_
         assert [each.body for each, _ in await Popper(client, "t").pop(init_mode=1)] == [b"new"]
 
 
-async def test_the_first_group_of_a_kept_topic_starts_at_the_oldest_message(caplog):
+async def test_the_first_group_of_a_kept_topic_starts_at_the_oldest_message(caplog, monkeypatch):
     async with (
         AsyncLocalCluster(1, 2, settings={"young_queue_bytes": 0}) as cluster,
         AsyncAdmin(nameserver=cluster.nameserver) as admin,
@@ -600,6 +603,16 @@ async def test_the_first_group_of_a_kept_topic_starts_at_the_oldest_message(capl
         await wait_a_moment()
         assert await starts("second", "shared") == {1}
         assert caplog.text.count("skips the stored messages: group=second topic=shared") == 1
+
+        ask = Offsets.subscription_time
+
+        async def ask_version_0_3(*arguments):
+            ext = to_ext(await ask(*arguments))
+            del ext["has_earlier_group"]
+            return Command(code=0, opaque=0, ext_cache=ext).header(SubscriptionTime)
+
+        monkeypatch.setattr(Offsets, "subscription_time", ask_version_0_3)
+        assert await starts("third", "shared") == {1}
 
 
 async def test_rocketmq_s_first_group_of_a_kept_topic_starts_at_the_oldest_message(tmp_path):

@@ -77,6 +77,17 @@ async def test_a_member_with_a_conflicting_filter_is_rejected() -> None:
             pass
 
 
+async def test_one_of_two_conflicting_members_that_start_together_is_rejected() -> None:
+    async with AsyncLocalCluster(replicas=1) as cluster:
+        for topic, create in (("pulled", member), ("popped", worker)):
+            await cluster.create_topic(topic, queue_count=1)
+            both = [create(cluster, **{topic: tag}) for tag in ("mail", "sms")]
+            errors = await asyncio.gather(*(each.start() for each in both), return_exceptions=True)
+            await asyncio.gather(*(each.close() for each in both))
+            [error] = filter(None, errors)
+            assert "would narrow" in str(error)
+
+
 async def test_a_redelivered_message_is_not_handled_by_a_non_subscriber() -> None:
     async with AsyncLocalCluster(replicas=1) as cluster:
         for topic in ("orders", "payments"):
@@ -175,6 +186,19 @@ async def test_a_narrower_filter_replaces_one_that_is_not_in_use_unless_the_topi
             pass
         async with worker(cluster, jobs=narrow) as rolled_back:
             await check(rolled_back)
+
+
+async def test_a_topic_takes_its_groups_filters_to_another_broker_group() -> None:
+    async with (
+        AsyncLocalCluster(1, 2) as cluster,
+        AsyncAdmin(nameserver=cluster.nameserver) as admin,
+    ):
+        await admin.create_topic("jobs", keep_until_consumed=True, broker_names=["broker-a"])
+        async with worker(cluster, jobs="mail"), worker(cluster, jobs="mail || sms"):
+            pass
+        await admin.create_topic("jobs", keep_until_consumed=True)
+        there = await admin.migration().metadata("broker-b")
+        assert ("TAG", "mail || sms") in there.filters["jobs"]["billing"]
 
 
 async def test_only_members_that_cover_the_groups_filter_get_queues() -> None:
