@@ -71,7 +71,7 @@ from broker.service import Service
 from broker.system_topics import reads_whole, retry_topic
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
-from broker.topics.history_recorder import HistoryRecorder, filtering
+from broker.topics.history_recorder import HistoryRecorder
 from dledger.codes import EXT_FORWARDED, EXT_POP_ID, EXT_WITHHELD, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
@@ -632,7 +632,7 @@ class PopHandlers(Service):
     def _record_periods(self, request: PopRequest, parts: Iterable[Part]) -> None:
         """Record in the offset histories where the group starts and which filter it uses."""
         group, topic = request.group, request.topic
-        manner = filtering(topic, *request.filter)
+        manner = self._history.manner_of_read(group, topic, *request.filter)
         for part in parts:
             first = part.begin if max(part.seen_offset, part.seen_cursor) < 0 else None
             if first is not None:

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from broker import system_topics
 from broker.context import BrokerContext
+from broker.filters.group_filter import EVERYTHING, normal_filter, widest
 from broker.filters.tags import is_sql
 from broker.messages.retention_policy import policy_of
 from broker.replicated.commands import encode_entry
@@ -92,7 +93,15 @@ class HistoryRecorder:
             }
             if len(filters) > 1:
                 return MIXED
-        return filtering(topic, wanted.expression_type, wanted.expression)
+        return self.manner_of_read(group, topic, wanted.expression_type, wanted.expression)
+
+    def manner_of_read(self, group: str, topic: TopicConfig, type_: str, text: str) -> Manner:
+        """Return what a member's progress proves. The group's filter decides what it skips."""
+        if (own := normal_filter(type_, text)) != EVERYTHING:
+            filters = widest([*{*self._context.filters.stored(group, topic.name), own}])
+            if filters != [own]:
+                return filtering(topic, *filters[0]) if len(filters) == 1 else MIXED
+        return filtering(topic, type_, text)
 
     def starts(self, group: str, topic: TopicConfig, queue_id: int, offset: int) -> None:
         """Record a consumer group's first offset in a queue.

@@ -193,6 +193,20 @@ def test_consume_does_not_widen_the_groups_filter(cluster) -> None:
         assert admin.group_filter("service", "looked") == ["paid"]
 
 
+def test_an_expired_message_that_a_narrower_member_passes_is_not_called_filtered(cluster) -> None:
+    at = {"nameserver": cluster.nameserver}
+    with Admin(**at) as admin, Producer(**at) as producer:
+        admin.create_topic("passed", queue_count=1)
+        with SimpleConsumer("narrow", subscriptions={"passed": "mail"}, **at) as old:
+            admin.set_group_filter("narrow", "passed", "mail || sms")
+            sent = producer.send(Message("passed", b"first", tags="sms").with_ttl(0.001))
+            producer.send(Message("passed", b"second", tags="mail"))
+            old.ack(wait_until(lambda: old.receive(wait_s=0))[0])
+        place = ("--topic", "passed", "--nameserver", cluster.nameserver)
+        [group] = run("message", "explain", sent.message_id, *place)["groups"]
+    assert "time to live ended" in str(group)
+
+
 def test_a_message_that_the_groups_filter_keeps_is_not_called_filtered(cluster) -> None:
     at = {"nameserver": cluster.nameserver}
     with Admin(**at) as admin, Producer(**at) as producer:
