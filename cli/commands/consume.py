@@ -28,6 +28,7 @@ from dledger.errors import (
     InvalidParameterError,
     NotFoundError,
     OffsetOutOfRangeError,
+    PermissionDeniedError,
     RouteNotFoundError,
 )
 from dledger.lite import WILDCARD, check_subscribed_name
@@ -277,7 +278,7 @@ async def _group_filter(job: ConsumeJob) -> str | Sql | None:
     try:
         async with AsyncAdmin(nameserver=job.nameserver) as admin:
             filters = await admin.group_filter(job.group, job.topic)
-    except RouteNotFoundError:
+    except (RouteNotFoundError, PermissionDeniedError):  # the consumer reports both
         return None
     except BrokerResponseError as error:
         if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:

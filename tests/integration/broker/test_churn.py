@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import sys
 import time
 from collections import Counter, deque
 
@@ -55,7 +56,7 @@ def grown_since(before: Counter[str]) -> dict[str, int]:
     return {name: n for name, n in growth.items() if n >= CYCLES // 2 and name not in BOUNDED}
 
 
-async def test_no_table_grows_with_the_cycles() -> None:
+async def test_no_table_grows_with_the_cycles(monkeypatch) -> None:
     settings = {"store": {"tail_cache_bytes": 0}}
     async with (
         AsyncLocalCluster(settings=settings) as cluster,
@@ -64,6 +65,8 @@ async def test_no_table_grows_with_the_cycles() -> None:
         await churn.run(range(2))
         before = census()
         await churn.run(range(2, 2 + CYCLES))
+        usage = sys.modules["dledger.testing.server_loader.broker.filters.filter_usage"]
+        monkeypatch.setattr(usage, "IN_USE_S", 0.0)  # as if that time had passed
         deadline = time.monotonic() + 20
         while (grown := grown_since(before)) and time.monotonic() < deadline:
             await asyncio.sleep(0.5)

@@ -565,6 +565,7 @@ def test_a_mailbox_follows_its_topic_out_of_a_retired_broker_group(monkeypatch, 
     ):
         Queue("earlier", exchange, exclusive=True)(connection).declare()
         connection.Producer().publish("before the binding", exchange=exchange)
+        cluster.advance(seconds=1)  # a binding's time is only accurate to one round trip
         queue = Queue("mine", exchange, exclusive=True)(connection)
         queue.declare()
         if has_consumer:
