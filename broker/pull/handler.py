@@ -42,8 +42,9 @@ from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.long_polls import LongPolls
 from broker.pull.read_pacer import ReadPacer
 from broker.replicated.applied_effects import AppliedEffects
-from broker.replicated.offset_resets import PendingResets, is_fenced
+from broker.replicated.offset_resets import PendingResets, is_fenced, is_unknown_epoch
 from broker.runtime.group_filters import Holdback
+from broker.runtime.rewinds import UnknownEpochError
 from broker.runtime.waiting_requests import WaitingRequest
 from broker.service import Service
 from broker.task_health import FATAL_ERRORS
@@ -367,6 +368,7 @@ class PullHandlers(Service):
         return skips and not self._context.raft.is_serving
 
     def _start(self, pull: Pull) -> None:
+        self._check_epoch(pull)
         outcome, raft = self._evaluate(pull, pull.offset), self._context.raft
         if self._needs_leader(outcome):
             raise NotLeaderError(raft.leader_id, raft.term)
@@ -397,6 +399,14 @@ class PullHandlers(Service):
         is_at_target = target == pull.offset and not pull.has_unfinished
         if is_at_target or is_behind_rewind(self._context, pull.queue_key, target, pull.offset):
             self._resets.record_reached(pull.queue_key, target)
+
+    def _check_epoch(self, pull: Pull) -> None:
+        """Keep a former voter from serving lost messages to a consumer of the next generation."""
+        raft = self._context.raft
+        if pull.offset_epoch and is_unknown_epoch(self._context.store.rows, pull.offset_epoch):
+            if not raft.is_serving:
+                raise NotLeaderError(raft.leader_id, raft.term)
+            raise UnknownEpochError(pull.group)
 
     def _is_fenced(self, pull: Pull) -> bool:
         return is_fenced(self._context.store.rows, pull.queue_key, pull.offset_epoch)

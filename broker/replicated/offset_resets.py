@@ -188,6 +188,11 @@ def is_fenced(rows: RowReader, key: Key, epoch: int | None) -> bool:
     return epoch is not None and epoch < offset_epoch(rows, key)
 
 
+def is_unknown_epoch(rows: RowReader, epoch: int) -> bool:
+    """Return whether an epoch is from a reset or forced switch that this state does not have."""
+    return epoch > read_epoch_row(rows, _NEWEST)
+
+
 def without_stale_commits(
     batch: WriteBatch, offsets: Sequence[ConsumerOffset]
 ) -> Sequence[ConsumerOffset]:

@@ -56,6 +56,20 @@ class RocketMqHeartbeatNeededError(HeartbeatNeededError):
     response_code = ResponseCode.SUBSCRIPTION_NOT_EXIST
 
 
+class UnknownEpochError(RequestError):
+    """A consumer has seen a reset or a forced switch that this leader has not."""
+
+    retryable = True
+    response_code = ResponseCode.SYSTEM_BUSY
+
+    def __init__(self, group: str) -> None:
+        super().__init__(
+            f"a member of consumer group {group} has its offset from a later state than this "
+            "replica's: a forced switch has replaced the replica, or it was restored from a "
+            "backup, in which case restart the consumer"
+        )
+
+
 class Rewinds(Service):
     """The connections whose positions are known to be from the current generation."""
 
