@@ -98,7 +98,8 @@ test-other:
 	$(MAKE) build/venv-$(OTHER)/.installed VENV=build/venv-$(OTHER) \
 		PYTHON=build/python-$(OTHER)/bin/python
 	@# The time zone path of that Python is not absolute.
-	PYTHONTZPATH= build/venv-$(OTHER)/bin/python $(PYTEST) tests/unit
+	PYTHONTZPATH=$(abspath build/python-$(OTHER)/share/zoneinfo) \
+		build/venv-$(OTHER)/bin/python $(PYTEST) tests/unit
 
 test-lowest: $(STAMP)
 	$(PYTHON) -m venv --clear build/venv-lowest
