@@ -78,6 +78,8 @@ REFUSALS = {
         ("pull: NotLeaderError", REPEATED),  # forwarded; only the leader can check the offset
         ("_start: NotLeaderError", REPEATED),
         ("_start: check", Kind.COPIES),
+        ("_check_epoch: NotLeaderError", REPEATED),
+        ("_check_epoch: UnknownEpochError", REPEATED),  # until the route names the new leader
         ("_complete_reset: NotLeaderError", REPEATED),
         ("_filter: SubscriptionNotFoundError", Kind.NO_CONSUMER),
         ("_select: SubscriptionDiffersError", Kind.SUBSCRIPTIONS),
