@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from cli.cluster.layout import DEFAULT_PORT_BASE, HOST, PLAN_NAME, PLAN_PATHS, LocalLayout
 from cli.cluster.local_files import load_layout
 from cli.errors import UsageError
+from cli.path_options import directory_option
 from dledger.client.config import nameserver_addresses
-from dledger.config import expand_path
 from dledger.errors import ConfigError
 from dledger.units import parse_time_ms
 
@@ -23,16 +23,6 @@ if TYPE_CHECKING:
 DEFAULT_DATA = Path("dledger-data")
 NAMESERVER_VARIABLE = "DLEDGER_NAMESERVER"
 TLS_VARIABLE, CREDENTIALS_VARIABLE = "DLEDGER_TLS", "DLEDGER_CREDENTIALS"
-
-
-def file_option(flag: str, text: str) -> Any:
-    """Declare an option whose value is a file, with `text` as its help. `~` is expanded."""
-    return typer.Option(flag, metavar="FILE", parser=expand_path, help=text)
-
-
-def directory_option(flag: str, text: str) -> Any:
-    """Declare an option whose value is a directory, with `text` as its help. `~` is expanded."""
-    return typer.Option(flag, metavar="DIR", parser=expand_path, help=text)
 
 
 NameserverOption = Annotated[

@@ -7,14 +7,12 @@ partial result or applies its change there. It then fails and names the unreacha
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
-from cli.errors import ExitCode
 from cli.options import nameservers
-from cli.output import print_notice
+from cli.unreachable import record_unreachable
 from dledger.codes import RETRY_PREFIX
 from dledger.errors import DLedgerError, InvalidParameterError, PermissionDeniedError
 
@@ -26,22 +24,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _ORDERED_REPLAY_LEVEL = 4
-
-
-@dataclass
-class _Unreachable:
-    """The broker groups that the current command could not reach.
-
-    Attributes:
-        missing: The reason for each unreachable broker group.
-        changes: Whether the command changed the other broker groups.
-    """
-
-    missing: dict[str, str] = field(default_factory=dict)
-    changes: bool = False
-
-
-_unreachable = _Unreachable()
 
 
 def run_admin(
@@ -85,38 +67,6 @@ def check_broker_groups(nameserver: str | None) -> None:
         pass
 
     run_admin(nameserver, nothing)
-
-
-def record_unreachable(groups: Mapping[str, str], *, changes: bool = False) -> None:
-    """Record required broker groups that the command could not reach.
-
-    Args:
-        groups: The reason for each unreachable broker group.
-        changes: Whether the command changed the other broker groups.
-    """
-    _unreachable.missing.update(groups)
-    _unreachable.changes = _unreachable.changes or changes
-
-
-def finish(code: int) -> int:
-    """Report the unreachable broker groups at the end of a command.
-
-    Returns:
-        The exit code: `code`, except that success becomes failure if a required broker group
-        was unreachable.
-    """
-    global _unreachable
-    missing, changes, _unreachable = _unreachable.missing, _unreachable.changes, _Unreachable()
-    if not missing:
-        return code
-    text = ", ".join(
-        f"broker group {name} was not reached ({why})" for name, why in missing.items()
-    )
-    if code == ExitCode.DONE:
-        code = ExitCode.UNKNOWN if changes else ExitCode.FAILED
-        text += ": only the others have the change" if changes else ": its part is missing above"
-    print_notice(f"error: {text}")
-    return code
 
 
 async def require_group(admin: AsyncAdmin, name: str) -> GroupConfig:

@@ -19,8 +19,8 @@ import dledger.outbox
 import dledger.testing
 from broker.config import INTERNAL_SETTINGS, BrokerConfig
 from cli.__main__ import app
+from cli.command_groups import ALIASES
 from cli.diagnosis import checks as diagnosis
-from cli.main import ALIASES
 from dledger.client import config as client_config
 from dledger.findings import CATALOG, Kind
 from docs import generators

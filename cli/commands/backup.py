@@ -22,14 +22,13 @@ from cli.errors import CommandError, UsageError
 from cli.options import (
     DEFAULT_DATA,
     JsonOption,
-    directory_option,
-    file_option,
     parse_moment_ms,
     read_plan,
     use_plan_credentials,
     use_replica_credentials,
 )
 from cli.output import print_json, print_line, print_notice
+from cli.path_options import directory_option, file_option
 from cli.shell_quoting import command_line
 from dledger.config import expand_path
 from dledger.errors import NotPermittedError

@@ -28,12 +28,12 @@ from cli.options import (
     JsonOption,
     NameserverOption,
     check_data,
-    file_option,
     nameserver_list,
     nameservers,
     selected_layout,
 )
 from cli.output import confirm, print_json, print_line, print_notice, print_table
+from cli.path_options import file_option
 from cli.runner import run_admin
 from cli.shell_quoting import command_line
 from dledger.errors import DLedgerError

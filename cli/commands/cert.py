@@ -10,8 +10,9 @@ import typer
 
 from cli.cluster.security_files import CA_FILE, DAYS, issue_certificates
 from cli.errors import CommandError
-from cli.options import JsonOption, directory_option
+from cli.options import JsonOption
 from cli.output import print_json, print_line, print_notice, print_table
+from cli.path_options import directory_option
 from dledger.config import expand_path
 
 if TYPE_CHECKING:

@@ -31,14 +31,13 @@ from cli.errors import CommandError, UsageError
 from cli.options import (
     JsonOption,
     NameserverOption,
-    directory_option,
-    file_option,
     find_plan,
     nameserver_list,
     read_plan,
     use_plan_credentials,
 )
 from cli.output import print_json, print_line, print_notice, print_table
+from cli.path_options import directory_option, file_option
 from dledger.config import build_config, read_config_text, read_toml
 from dledger.runtime.private_files import PUBLIC, write_file
 

@@ -14,8 +14,9 @@ from cli.cluster import probe
 from cli.commands.cluster import PlanOption, load
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.operations.retention_change import losses_by_default
-from cli.options import ExplicitYesOption, JsonOption, NameserverOption, file_option
+from cli.options import ExplicitYesOption, JsonOption, NameserverOption
 from cli.output import confirm_losses, print_json, print_line, print_table
+from cli.path_options import file_option
 from cli.runner import run_admin
 from dledger.codes import RequestCode, ResponseCode
 from dledger.units import parse_quantity

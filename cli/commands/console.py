@@ -13,12 +13,12 @@ from cli.options import (
     DataOption,
     JsonOption,
     NameserverOption,
-    file_option,
     local_replica_groups,
     nameserver_list,
     site_plan,
 )
 from cli.output import print_json, print_line
+from cli.path_options import file_option
 from dledger.net.addresses import is_loopback, join_address, split_address
 
 DEFAULT_LISTEN: Final = "127.0.0.1:9870"

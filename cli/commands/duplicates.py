@@ -10,7 +10,8 @@ import typer
 from cli.diagnosis.causes import moment
 from cli.options import JsonOption, NameserverOption
 from cli.output import print_json, print_line, print_table
-from cli.runner import record_unreachable, run_admin
+from cli.runner import run_admin
+from cli.unreachable import record_unreachable
 from dledger.errors import NotFoundError
 
 if TYPE_CHECKING:

@@ -25,11 +25,11 @@ from cli.options import (
     JsonOption,
     NameserverOption,
     check_data,
-    file_option,
     nameservers,
     use_replica_credentials,
 )
 from cli.output import print_json, print_line, print_notice
+from cli.path_options import file_option
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig

@@ -14,7 +14,8 @@ import typer
 
 from cli.cluster.processes import server_environment
 from cli.errors import CommandError, UsageError
-from cli.options import directory_option, file_option, read_plan
+from cli.options import read_plan
+from cli.path_options import directory_option, file_option
 from dledger.runtime.logs import FORMAT_VARIABLE, LOG_FILE_VARIABLE
 from dledger.runtime.private_files import make_folder, open_private
 

@@ -18,8 +18,9 @@ from cli.cluster.systemd import UNIT_FOLDER, is_running, run_tool, systemctl, un
 from cli.cluster.systemd_units import UnitSettings, has_state_directory, instance, unit_files
 from cli.commands.cluster import HostOption, HostsOption, PlanOption, load
 from cli.errors import CommandError, UsageError
-from cli.options import JsonOption, directory_option
+from cli.options import JsonOption
 from cli.output import print_json, print_line, print_notice
+from cli.path_options import directory_option
 from dledger.config import read_config_text
 from dledger.runtime.private_files import PUBLIC, make_folder, write_atomic
 

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from cli.errors import CommandError, UsageError
-from cli.options import JsonOption, NameserverOption, file_option
+from cli.options import JsonOption, NameserverOption
 from cli.output import print_json, print_line, print_notice, print_table
+from cli.path_options import file_option
 from cli.runner import run_admin
 from dledger.access.credentials import (
     Credentials,

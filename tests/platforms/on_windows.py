@@ -9,7 +9,7 @@ import urllib.request
 import pytest
 
 from cli.__main__ import run
-from cli.main import SERVER_COMMANDS
+from cli.command_groups import SERVER_COMMANDS
 from dledger import Message, Producer
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.testing import LocalCluster

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cli import runner
+from cli import unreachable
 from cli.commands import config
 from cli.main import run
 from dledger.codes import ResponseCode
@@ -38,7 +38,7 @@ def test_rejection_by_a_later_broker_group_reports_a_partial_change(refusing, ca
 
 def test_an_unreachable_broker_group_reports_a_partial_change(refusing, monkeypatch):
     def leaders(*_args, changes, **_options):
-        runner.record_unreachable({"broker-b": "it is down"}, changes=changes)
+        unreachable.record_unreachable({"broker-b": "it is down"}, changes=changes)
         return ["a:1"]
 
     monkeypatch.setattr(config, "_leaders", leaders)

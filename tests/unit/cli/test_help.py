@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
+from cli import command_table
 from cli.__main__ import app, run
 
 ROOT = get_command(app)
@@ -91,8 +92,23 @@ def test_every_help_text_says_which_kind_of_group_it_means() -> None:
                 assert re.search(r"(broker|consumer|producer) group", prose), (words, text)
 
 
-def test_the_commands_import_neither_the_harness_nor_tomlkit() -> None:
-    script = "import sys, cli.main; print(*{'jepsen_tests', 'tomlkit'} & set(sys.modules))"
+@pytest.mark.parametrize("name", command_table.COMMANDS)
+def test_the_table_has_the_summary_of_each_command(name: str) -> None:
+    first_paragraph = " ".join(COMMANDS[name,].help.split("\n\n")[0].split())
+    assert command_table.COMMANDS[name].summary == first_paragraph
+
+
+@pytest.mark.parametrize(
+    ("words", "unused"),
+    [
+        ("--help", {"cli.commands", "cli.cluster", "asyncio"}),
+        ("topic list --help", {"cli.commands.topic_disk", "jepsen_tests", "tomlkit"}),
+    ],
+)
+def test_a_command_imports_only_its_own_modules(words: str, unused: set[str]) -> None:
+    script = "import sys; from cli.main import run; run(sys.argv[1:]); print(*sys.modules)"
     root = Path(__file__).resolve().parents[3]
-    printed = subprocess.check_output([sys.executable, "-c", script], cwd=root, timeout=60)
-    assert printed.split() == []
+    command = [sys.executable, "-c", script, *words.split()]
+    printed = subprocess.check_output(command, cwd=root, timeout=60, text=True)
+    assert "Usage: dledger" in printed
+    assert unused.isdisjoint(printed.split())
