@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from jepsen_tests.hosts.capabilities import Backend, probe_capabilities
 from jepsen_tests.hosts.cleanup import CleanUp
 from jepsen_tests.hosts.cluster import new_run_id
 from jepsen_tests.hosts.network import NamespaceNetwork
+from tests.support.preconditions import capabilities, require
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -26,10 +26,9 @@ def network_of(hosts: Iterable[str], *, with_files: bool = False) -> Iterator[Na
 
     `with_files` also requires bind mounts, so that each host can have private directories.
     """
-    able = probe_capabilities()
-    bind = able.bind if with_files else ""
-    if able.backend is Backend.PROXY or able.nested or bind:
-        pytest.skip(f"no hosts can be made right here: {able.netns or able.nft or bind}")
+    require("netns", "nft", *(["bind"] if with_files else []))
+    if capabilities().nested:
+        pytest.skip("cannot create hosts in a user namespace")
     with CleanUp() as clean_up:
         yield NamespaceNetwork(new_run_id(), list(hosts), clean_up)
 

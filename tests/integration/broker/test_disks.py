@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import shutil
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +15,7 @@ from broker.server import Broker
 from dledger.errors import DiskFailureError
 from store.filesystem import OsFileSystem
 from tests.support.brokers import InspectableBroker, TestClient, config_for, replica_entries
+from tests.support.preconditions import small_file_system
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("steady_time")
@@ -71,16 +70,8 @@ async def test_the_state_is_rebuilt_after_a_disk_failure(
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """Mount a 24 MiB tmpfs and yield its path."""
-    path = tmp_path / "disk"
-    path.mkdir()
-    mount = shutil.which("mount")
-    if os.getuid() or mount is None:
-        pytest.skip("needs root")
-    command = [mount, "-t", "tmpfs", "-o", "size=24m", "tmpfs", str(path)]
-    if subprocess.run(command, capture_output=True, check=False).returncode:
-        pytest.skip("cannot mount here")
-    yield path
-    subprocess.run(["umount", "-l", str(path)], check=True)
+    with small_file_system(tmp_path / "disk", 24 << 20) as path:
+        yield path
 
 
 @pytest.mark.parametrize("end", ["stopped", "killed", "power cut"])

@@ -30,6 +30,7 @@ from dledger.message import Message
 from dledger.model import MessageQueue
 from store.log.record import RecordScanner, ScanStop, encode_record
 from tests.support.ports import free_port_base
+from tests.support.preconditions import small_file_system
 from tests.support.process_cluster import address_of, followers, raft_address_of, wait_leader, whole
 from tests.support.process_load import Load, MemoryWatch, read_numbers
 from tests.support.waiting import wait_until
@@ -294,24 +295,12 @@ INCOMPRESSIBLE = random.Random(1).randbytes(100_000)
 
 
 @contextlib.contextmanager
-def small_disk(directory: Path, size_bytes: int) -> Iterator[None]:
-    directory.mkdir(parents=True)
-    mount = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(directory)]
-    if subprocess.run(mount, capture_output=True, check=False).returncode:
-        pytest.skip("mounting needs root")
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", "-l", str(directory)], check=True)
-
-
-@contextlib.contextmanager
 def cluster_on_small_disks(
     tmp_path: Path, names: list[str], raft: dict[str, int] | None = None, **store: int
 ) -> Iterator[LocalCluster]:
     with contextlib.ExitStack() as stack:
         for name in names:
-            stack.enter_context(small_disk(tmp_path / "data" / name, 64 * MIB))
+            stack.enter_context(small_file_system(tmp_path / "data" / name, 64 * MIB))
         store |= {"segment_bytes": 4 * MIB, "disk_free_min_bytes": 2 * MIB, "map_bytes": 16 * MIB}
         timing = {"disk_check_s": 0.1, "retention_check_s": 0.5}
         more = {"raft": raft} if raft else {}
@@ -543,7 +532,7 @@ def test_each_startup_error_is_one_line_and_leaves_the_group_intact(cluster: Loc
 
 
 def test_a_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:
-    with small_disk(tmp_path / "data" / "broker-a-0", MIB):
+    with small_file_system(tmp_path / "data" / "broker-a-0", MIB):
         cluster = LocalCluster(
             tmp_path / "data", ClusterSpec(replicas=1, port_base=free_port_base())
         )

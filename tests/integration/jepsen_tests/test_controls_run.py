@@ -18,7 +18,6 @@ from jepsen_tests.controls import (
     chosen,
     exit_code,
 )
-from jepsen_tests.hosts.capabilities import Backend, probe_capabilities
 from jepsen_tests.planted_faults.brokers import PLANTS
 from jepsen_tests.planted_faults.clients import (
     CallsUnknownFailed,
@@ -30,6 +29,7 @@ from jepsen_tests.planted_faults.stock_library import run_stock
 from jepsen_tests.run_result import RunResult
 from jepsen_tests.workloads.group_member import Member
 from jepsen_tests.workloads.recorder import Recorder
+from tests.support.preconditions import require_namespaces
 
 FAST = [control for control in CONTROLS if control.fast]
 ELSEWHERE = {"K3", "K19", "K20", "K23", "K24"}  # in the library, nemesis, limits or workload
@@ -37,9 +37,7 @@ ELSEWHERE = {"K3", "K19", "K20", "K23", "K24"}  # in the library, nemesis, limit
 
 @pytest.mark.parametrize("control", FAST, ids=[control.name for control in FAST])
 def test_a_planted_fault_is_detected(control: Control, tmp_path: Path) -> None:
-    able = probe_capabilities()
-    if able.backend is Backend.PROXY:
-        pytest.skip(f"no network namespaces here: {able.netns or able.nft}")
+    require_namespaces()
     command = [sys.executable, "-P", "-m", "cli", "jepsen", "controls", "--only", control.name]
     done = subprocess.run(
         [*command, "--out", str(tmp_path)], capture_output=True, text=True, timeout=250, check=False

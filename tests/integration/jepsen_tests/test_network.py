@@ -14,6 +14,7 @@ from jepsen_tests.hosts.link_shape import LinkShape
 from jepsen_tests.hosts.namespace_thread import NamespaceThread
 from jepsen_tests.hosts.network import CONTROL, NamespaceNetwork
 from tests.support.hosts import network_of
+from tests.support.preconditions import require
 
 PORT = 7000
 
@@ -81,6 +82,7 @@ def echo(network: NamespaceNetwork) -> Iterator[Echo]:
 def test_a_faulty_link_delays_reorders_and_drops_until_healed(
     network: NamespaceNetwork, echo: Echo
 ) -> None:
+    require("packet")
     assert [number for number, _ in echo.send(50, lambda: 50)] == list(range(50))
 
     network.set_links({(CONTROL, "a"): LinkShape(delay_ms=100)}, "seed")
@@ -116,6 +118,7 @@ def test_a_faulty_link_delays_reorders_and_drops_until_healed(
 def test_a_partition_also_applies_to_hosts_behind_the_switch(
     network: NamespaceNetwork, echo: Echo
 ) -> None:
+    require("packet")
     network.set_links({("a", CONTROL): LinkShape(delay_ms=1)}, "seed")
     assert len(echo.send(20, lambda: 20)) == 20
     network.cut([(CONTROL, "a")])

@@ -24,15 +24,14 @@ from jepsen_tests.hosts.capabilities import (
 from jepsen_tests.hosts.cluster import ClusterUnderTest
 from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.runner import RunOptions, run
+from tests.support.preconditions import require_namespaces
 
 ABILITIES = [field.name for field in fields(Capabilities) if field.type == "str"]
 
 
 @pytest.fixture(scope="module")
 def hosts() -> None:
-    able = probe_capabilities()
-    if able.backend is Backend.PROXY:
-        pytest.skip(f"no network namespaces here: {able.netns or able.nft}")
+    require_namespaces()
 
 
 def command(out: Path, *more: str) -> list[str]:

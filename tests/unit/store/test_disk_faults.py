@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -19,6 +18,7 @@ from store.filesystem import OsFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import KIB, StoreConfig
 from store.log.record import encode_record
+from tests.support.preconditions import small_file_system
 from tests.support.waiting import DEADLINE_S
 from tests.support.workers import ManualSyncWorker
 
@@ -319,15 +319,8 @@ def test_a_failed_write_stops_the_log(tmp_path: Path, action: str) -> None:
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """Mount a real file system of 3 MiB."""
-    mount, path = shutil.which("mount"), tmp_path / "disk"
-    path.mkdir()
-    if os.getuid() or mount is None:
-        pytest.skip("needs root")
-    command = [mount, "-t", "tmpfs", "-o", "size=3m", "tmpfs", str(path)]
-    if subprocess.run(command, capture_output=True, check=False).returncode:
-        pytest.skip("cannot mount here")
-    yield path
-    subprocess.run(["umount", "-l", str(path)], check=True)
+    with small_file_system(tmp_path / "disk", 3 << 20) as path:
+        yield path
 
 
 def test_a_really_full_disk(small_disk: Path) -> None:

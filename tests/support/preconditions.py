@@ -1,0 +1,40 @@
+"""What some tests need from the machine. A test whose precondition is not met is skipped."""
+
+import functools
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from jepsen_tests.hosts.capabilities import Backend, probe_capabilities
+
+capabilities = functools.cache(probe_capabilities)
+
+
+def require(*features: str) -> None:
+    """Skip the test unless the machine has these features, which are fields of `Capabilities`."""
+    for feature in features:
+        if reason := getattr(capabilities(), feature):
+            pytest.skip(f"this machine lacks the capability {feature}: {reason}")
+
+
+def require_namespaces() -> None:
+    """Skip the test unless the harness can create hosts, as root or in a user namespace."""
+    if capabilities().backend is Backend.PROXY:
+        require("netns", "nft")
+
+
+@contextmanager
+def small_file_system(directory: Path, size_bytes: int) -> Iterator[Path]:
+    """Create a directory and mount a tmpfs on it, or skip the test if that is not allowed."""
+    directory.mkdir(parents=True)
+    mount = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(directory)]
+    if not shutil.which("mount") or subprocess.run(mount, capture_output=True).returncode:
+        pytest.skip("mounting a file system needs root")
+    try:
+        yield directory
+    finally:
+        subprocess.run(["umount", "-l", str(directory)], check=True)
