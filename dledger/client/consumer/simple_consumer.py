@@ -6,6 +6,7 @@ import asyncio
 import functools
 import logging
 from collections.abc import Awaitable, Mapping, Sequence
+from random import Random
 from typing import Final
 
 from dledger.client.cluster.heartbeats import Member
@@ -40,6 +41,7 @@ from dledger.tls.config import TlsConfig
 logger = logging.getLogger(__name__)
 
 _OTHER_RETRY_MS: Final = 10_000  # until a retry for another member is delivered again
+_HEAD_START_S: Final = (0.05, 0.3)  # the range of the other members' head start for a retry
 
 
 class _FilteringReceiver(Receiver):
@@ -60,6 +62,14 @@ class _FilteringReceiver(Receiver):
         self._from_newest = consume_from is ConsumeFrom.LATEST
         self._skips = TaskSet()
         self._other_topics: set[str] = set()  # about whose retries it has warned
+        self._random = Random(popper.session.client_id)
+
+    async def wait(self, source: PopSource, wait_s: float) -> bool:
+        is_available = await super().wait(source, wait_s)
+        if is_available and wait_s > 0 and self._other_topics and source.topic == self.retry_topic:
+            # Otherwise the quickest member could take another member's retry again and again.
+            await asyncio.sleep(self._random.uniform(*_HEAD_START_S))
+        return is_available
 
     async def lease(
         self,

@@ -11,6 +11,7 @@ from functools import partial, singledispatchmethod
 from random import Random
 from typing import Any, Final, TypeVar
 
+from broker.admin import peer_groups
 from broker.backup.point_in_time import OutOfReachError
 from cli.errors import CommandError
 from cli.operations.extend import join
@@ -227,10 +228,20 @@ class Operator:
 
     async def _record_waiting(self, operation: Operation, topics: Iterable[str]) -> None:
         for topic in sorted(topics):
-            with contextlib.suppress(DLedgerError):
-                groups = await self.admin.retention().waiting_for(topic)
-                if any(operation.group in each for each in groups.values()):
-                    operation.waiting.append(topic)
+            is_waiting = await self._is_waiting(topic, operation.group)
+            if is_waiting and len(self._cluster.running) > 1:
+                # One broker group may have copied the consumer group from another that got the
+                # command later. Their next exchange of reports removes it.
+                await asyncio.sleep(peer_groups.INTERVAL_S + 2 * peer_groups.POLL_S)
+                is_waiting = await self._is_waiting(topic, operation.group)
+            if is_waiting:
+                operation.waiting.append(topic)
+
+    async def _is_waiting(self, topic: str, group: str) -> bool:
+        with contextlib.suppress(DLedgerError):
+            groups = await self.admin.retention().waiting_for(topic)
+            return any(group in each for each in groups.values())
+        return False
 
     @_run.register
     async def _replay(self, step: steps.ReplayDeadLetters) -> None:
