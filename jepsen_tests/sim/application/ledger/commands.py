@@ -33,6 +33,9 @@ def topic_deletions(journal: Journal) -> Iterator[str]:
             for copy in journal.originals(sent) if sent.topic == deletion.topic else ():
                 removed_s = math.inf if copy.removal is None else copy.removal.at_s
                 is_timer = sent.delay_s and sent.kind == "single" and sent.status == "acknowledged"
+                replays = journal.find("replay-topic", during=(deletion.end_s, copy.seen_s))
+                is_first = copy is journal.originals(sent)[0]
+                is_timer = is_timer and (is_first or not replays)  # else a dead letter has returned
                 stored_s = min(copy.seen_s, sent.end_s) if is_timer else copy.seen_s
                 if stored_s < deletion.begin_s and removed_s > deletion.end_s:
                     yield f"{sent.id} at {copy.position} outlived the deletion of its topic"
