@@ -40,8 +40,9 @@ from dledger.tls.config import TlsConfig
 
 logger = logging.getLogger(__name__)
 
-_OTHER_RETRY_MS: Final = 10_000  # until a retry for another member is delivered again
-_HEAD_START_S: Final = (0.05, 0.3)  # the range of the other members' head start for a retry
+# Both ranges keep one member from taking the retry of another member's topic again and again.
+_OTHER_RETRY_MS: Final = (5_000, 10_000)  # until it is delivered again; varies to break a rhythm
+_HEAD_START_S: Final = (0.05, 0.3)  # of the other members, when all of them are waiting
 
 
 class _FilteringReceiver(Receiver):
@@ -67,7 +68,6 @@ class _FilteringReceiver(Receiver):
     async def wait(self, source: PopSource, wait_s: float) -> bool:
         is_available = await super().wait(source, wait_s)
         if is_available and wait_s > 0 and self._other_topics and source.topic == self.retry_topic:
-            # Otherwise the quickest member could take another member's retry again and again.
             await asyncio.sleep(self._random.uniform(*_HEAD_START_S))
         return is_available
 
@@ -113,7 +113,8 @@ class _FilteringReceiver(Receiver):
                 self._other_topics.add(others[0].topic)
                 text = "a retry waits for a member that subscribes to its topic: group=%s topic=%s"
                 logger.warning(text, self.popper.group, others[0].topic)
-            self._skips.spawn(self.popper.release_unused(others, _OTHER_RETRY_MS), "return retries")
+            delay_ms = self._random.randint(*_OTHER_RETRY_MS)
+            self._skips.spawn(self.popper.release_unused(others, delay_ms), "return retries")
         return [message for message in messages if message.topic in topics]
 
     def _is_wanted(self, message: ReceivedMessage, subscription: Subscription) -> bool:
