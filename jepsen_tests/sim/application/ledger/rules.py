@@ -197,6 +197,8 @@ def not_expired(journal: Journal) -> Iterator[str]:
             start_s = min(journal.starts[name, sent.topic], default=0.0) - 1.0
         during = sent.begin_s, deliveries[0].begin_s
         ttl_s = sent.ttl_s or max(journal.values(sent.topic, "ttl_s", *during))
+        if journal.scenario.cluster.retention_s < ttl_s and is_kept(journal, sent, start_s):
+            continue  # compaction may have moved it, after which its age is known less exactly
         if journal.elapsed_min(copies[0].seen_s, start_s) > ttl_s * _TTL_LATENESS:
             yield f"{name} got {message_id} after its time to live of {ttl_s:g} s"
 
