@@ -75,7 +75,8 @@ def size_limit(journal: Journal) -> Iterator[str]:
         if min(sizes) > max(limits) and journal.originals(sent):
             yield f"{sent.topic} has a limit of {max(limits):g}, but stored {min(sizes)} bytes"
         # Sends that pile up during an outage share a request, which a retry must not split.
-        is_bound = sent.status == "unknown" and journal.find("force-switch", during=ALWAYS)
+        has_outage = journal.scenario.faults or journal.scenario.cluster.standbys
+        is_bound = sent.status == "unknown" and has_outage
         if SIZE_REFUSAL in sent.error and max(sizes) <= min(limits) and not is_bound:
             yield f"{sent.id} has {max(sizes)} bytes, but: {sent.error}"
 
