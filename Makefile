@@ -6,6 +6,8 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 # The servers' packages have generic names (store, broker): never import them from a stray folder.
 export PYTHONSAFEPATH := 1
+# Modules are compiled on first use, and must not be compiled again in every process.
+export PYTHONDONTWRITEBYTECODE :=
 
 MESSAGES ?= 20000
 
@@ -22,7 +24,7 @@ PYTEST   += $(if $(NO_SKIPS),-p tests.support.no_skips)
 # tests/setup.sh puts programs here.
 export PATH := $(PATH):$(CURDIR)/build/tools
 
-.PHONY: help demo test test-fast test-quick jepsen-smoke jepsen-full check-checkers check-controls bench \
+.PHONY: help demo test test-all test-fast test-quick jepsen-smoke jepsen-full check-checkers check-controls bench \
 	bench-all bench-growth bench-peers lint fmt docs site definitions wheel clean
 .PHONY: mutants test-other test-properties interop interop-java interop-go interop-node interop-apache \
 	interop-kombu interop-rabbitmq interop-standstill interop-traces test-late-sockets test-lowest test-realistic
@@ -30,7 +32,8 @@ export PATH := $(PATH):$(CURDIR)/build/tools
 
 help:
 	@echo "make demo   a three-replica cluster that survives kill -9 of its leader"
-	@echo "make test   the whole test suite, or a part: TESTS=tests/unit/store"
+	@echo "make test   the tests that are not marked slow, or all of a part: TESTS=tests/unit/store"
+	@echo "make test-all   also those of browsers, database servers, released versions and the test tools"
 	@echo "make test-fast   the quickest tests, in under two minutes"
 	@echo "make test-properties   properties with many more examples, for a night; TIMES=50"
 	@echo "make test-late-sockets   the tests while sockets are ready late by chance; SEED=1"
@@ -59,27 +62,26 @@ help:
 	@echo "make bench-peers  the same loads against other replicated brokers; about an hour"
 	@echo "make wheel  build the wheel into dist/"
 
-# The stamp makes the second time quick: it is rebuilt only when the dependencies change.
-$(STAMP): pyproject.toml
+# A stamp makes the second time quick: it is rebuilt only when the dependencies change.
+$(STAMP): EXTRAS := [dev,docs]
+$(STAMP) $(STAMP)-product: pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 		|| { echo "Python 3.11 or newer is needed; set PYTHON=..." >&2; exit 1; }
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@echo "installing into $(VENV) ..."
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -e ".[dev,docs]"
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile -e ".$(EXTRAS)"
 	@rm -rf dledger_mq.egg-info  # pytest would take it for a plugin's, and compile all modules anew
-	@# Where Python may not write bytecode, every process of every test would compile the source.
-	@$(BIN)/python -m compileall -q broker cli dledger jepsen_tests nameserver store
-	@touch $@
+	@touch $(STAMP)-product $@
 
-demo: $(STAMP)
+demo: $(STAMP)-product
 	@$(BIN)/dledger demo --messages $(MESSAGES)
 
-# Released versions and helper programs would be compiled in each of their processes.
-test: export PYTHONDONTWRITEBYTECODE :=
-test: $(STAMP)
+test: SELECTED := $(or $(TESTS),-m "not slow")
+test-all: SELECTED := $(TESTS)
+test test-all: $(STAMP)
 	@# Compile the tests once, instead of once in each process.
 	@$(BIN)/python -m pytest --collect-only $(TESTS) >/dev/null || true
-	$(BIN)/python $(PYTEST) $(TESTS)
+	$(BIN)/python $(PYTEST) $(SELECTED)
 
 # The loop for contributors. It must stay under two minutes on two cores.
 FAST_TESTS := $(addprefix tests/unit/,access broker celery client grpc message nameserver raft \
@@ -133,7 +135,8 @@ test-deploy: $(STAMP)
 
 # Finds races, in the product and in its tests.
 test-late-sockets: $(STAMP)
-	SEED=$(SEED) $(BIN)/python $(PYTEST) -p tests.support.late_sockets tests/integration tests/unit
+	SEED=$(SEED) $(BIN)/python $(PYTEST) -p tests.support.late_sockets --real-sockets \
+		tests/integration tests/unit
 
 jepsen-smoke: $(STAMP)
 	@jepsen_tests/setup.sh

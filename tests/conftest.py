@@ -1,6 +1,8 @@
 """Shared fixtures, and a hook that runs each coroutine test in its own event loop."""
 
 import asyncio
+import contextlib
+import functools
 import gc
 import importlib
 import inspect
@@ -8,11 +10,19 @@ import logging
 import signal
 import sys
 import threading
+from unittest import mock
 
 import pytest
 
 from tests.support.same_examples import use_same_examples
 from tests.support.steady_loop import steady_loops
+
+pytest_plugins = [
+    "tests.support.failure_reports",
+    "tests.support.slow_tests",
+    "tests.support.temporary_files",
+]
+CLOCKS = ("virtual_time", "steady_time", "real_time")
 
 use_same_examples()
 gc.set_threshold(20_000, 20, 20)  # as in a broker's process; the collected items are many
@@ -49,10 +59,45 @@ def no_celery_clients_left():
         ].CLUSTER_CLIENTS.close()  # includes clients that wait for results
 
 
-@pytest.fixture
-def steady_time():
-    """Make event loops ignore machine stalls; see `steady_loop`."""
-    with steady_loops():
+def pytest_addoption(parser):
+    parser.addoption("--seed", type=int, default=0, help="seed of the tests on virtual time")
+    parser.addoption(
+        "--real-sockets", action="store_true", help="run the tests of virtual time on steady time"
+    )
+
+
+def pytest_collection_finish():
+    """Exclude the imported modules and the collected tests from later garbage collections."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def _clock(request):
+    """Apply the test's closest mark among `CLOCKS`."""
+    marks = (mark.name for mark in request.node.iter_markers() if mark.name in CLOCKS)
+    clock = next(marks, "real_time")
+    if clock == "virtual_time" and not request.config.getoption("real_sockets"):
+        from tests.support.virtual_time import run_simulated  # imports the servers
+
+        seed = request.config.getoption("seed")
+        request.node.add_report_section("setup", "seed", f"virtual time with --seed {seed}")
+        with mock.patch.object(asyncio, "run", functools.partial(run_simulated, seed=seed)):
+            yield
+    else:
+        with contextlib.nullcontext() if clock == "real_time" else steady_loops():
+            yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _forked_servers():
+    """Fork the server processes that tests start directly; see `fork_server`."""
+    if sys.platform == "linux":
+        from tests.support.fork_server import fork_or_spawn
+
+        with mock.patch("cli.cluster.processes.spawn", fork_or_spawn):
+            yield
+    else:
         yield
 
 

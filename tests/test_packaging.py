@@ -18,6 +18,8 @@ import pytest
 
 from tests.support.ports import free_port_base
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent
 PROGRAMS = ["broker", "cli", "jepsen_tests", "nameserver", "store"]
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]

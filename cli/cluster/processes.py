@@ -18,9 +18,10 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import IO
 
 from cli.errors import CommandError
 from dledger.clock import Clock
@@ -202,6 +203,21 @@ def stray_plan(found: ServerProcess) -> ProcessPlan:
     )
 
 
+def spawn(
+    command: Sequence[str], log: IO[bytes], directory: Path, environment: Mapping[str, str]
+) -> subprocess.Popen[bytes]:
+    """Start a process in a new session, with `log` as both of its outputs."""
+    return subprocess.Popen(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=log,
+        stderr=log,
+        cwd=directory,
+        env=environment,
+        start_new_session=True,
+    )
+
+
 class Supervisor:
     """A launcher and monitor of server processes. Not thread-safe."""
 
@@ -234,15 +250,7 @@ class Supervisor:
             with contextlib.suppress(FileNotFoundError):
                 rotate_if_full(plan.log_path)
             with open_private(plan.log_path, "ab") as log:
-                child = subprocess.Popen(
-                    command,
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    cwd=plan.directory,
-                    env=environment,
-                    start_new_session=True,
-                )
+                child = spawn(command, log, plan.directory, environment)
             self._wait_command_line(plan, child)
             write_pid(plan, child.pid)
         except BaseException as error:

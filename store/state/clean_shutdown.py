@@ -30,6 +30,7 @@ _HEAD = "dledger-state 1"
 _CHECKSUMS = "checksums 1"
 _BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
 _SYSFS = Path("/sys")
+_MOUNTS_PATH = Path("/proc/self/mountinfo")
 _FILE_SYSTEMS = ("ext4", "xfs")
 _KERNEL_MIN = (4, 14)  # older kernels reuse sysfs inode numbers at once
 _MARK_BYTES_MAX = 4096
@@ -60,6 +61,7 @@ def page_cache_id(directory: Path) -> str:
     ext4 and XFS create /sys/fs/TYPE/DEVICE when they load a superblock and remove it when they
     drop the superblock with its page cache. The inode number of that entry therefore identifies
     the cache. A mount id does not: it also changes with every new container or systemd service.
+    A tmpfs is its own page cache, so its files cannot outlive that.
 
     Returns:
         The id, or "" if it is unknown: another file system, no sysfs, or an old kernel.
@@ -69,7 +71,10 @@ def page_cache_id(directory: Path) -> str:
     try:
         boot_id = _BOOT_ID_PATH.read_text(encoding="ascii").strip()
         device = directory.stat().st_dev
-        name = (_SYSFS / f"dev/block/{os.major(device)}:{os.minor(device)}").readlink().name
+        number = f"{os.major(device)}:{os.minor(device)}"
+        if boot_id and not os.major(device) and _is_tmpfs(number):
+            return f"{boot_id}/{number}"
+        name = (_SYSFS / "dev/block" / number).readlink().name
         for file_system in _FILE_SYSTEMS:
             entry = _SYSFS / "fs" / file_system / name
             if boot_id and entry.exists():
@@ -77,6 +82,11 @@ def page_cache_id(directory: Path) -> str:
     except OSError:
         return ""
     return ""
+
+
+def _is_tmpfs(device_number: str) -> bool:
+    line = rb"^\d+ \d+ %s .* - tmpfs " % device_number.encode()
+    return re.search(line, _MOUNTS_PATH.read_bytes(), re.MULTILINE) is not None
 
 
 def encode_mark(mark: CleanMark) -> bytes:

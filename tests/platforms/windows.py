@@ -33,6 +33,7 @@ LEFT_OUT = {line for line in _LINES if line and not line.startswith("#")}
 def pytest_configure(config):
     if config.args_source != pytest.Config.ArgsSource.ARGS:
         config.args[:] = TESTS
+    config.option.real_sockets = True  # virtual time needs the servers
     for module in (dledger.testing, dledger.testing.cluster, dledger.testing.async_cluster):
         module.LocalCluster = RemoteCluster
     pytest.MonkeyPatch.setattr = _setattr_unless_server

@@ -3,6 +3,7 @@
 import functools
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from jepsen_tests.hosts.capabilities import Backend, probe_capabilities
+from store.state.clean_shutdown import page_cache_id
 
 capabilities = functools.cache(probe_capabilities)
 
@@ -25,6 +27,12 @@ def require_namespaces() -> None:
     """Skip the test unless the harness can create hosts, as root or in a user namespace."""
     if capabilities().backend is Backend.PROXY:
         require("netns", "nft")
+
+
+def require_kept_state() -> None:
+    """Skip the test unless a replica keeps its state after a crash, which overlayfs prevents."""
+    if not page_cache_id(Path(tempfile.gettempdir())):
+        pytest.skip("a killed replica would rebuild its state: set TMPDIR to ext4, XFS or tmpfs")
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from tests.support.clocks import FreezableClock
 from tests.support.remoting_peers import raw_peer
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 SECRET = "a secret of ann"
 

@@ -10,7 +10,7 @@ from tests.support.handler_permissions import every_answer
 from tests.support.isolation import done, two_teams, walk_requests
 from tests.support.metrics import scrape
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def subscribe(client, topic, group, *names):

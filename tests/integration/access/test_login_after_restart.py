@@ -4,11 +4,15 @@ import json
 import shutil
 from unittest import mock
 
+import pytest
+
 from dledger.access.credentials import make_credentials, write_credentials
 from dledger.codes import RequestCode, ResponseCode
 from tests.integration.access.test_access import SECRET, SigningClient, log_in
 from tests.support.brokers import InspectableBroker, TestClient, broker_group, ready_leader
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_a_login_is_to_be_retried_until_the_log_is_applied(tmp_path):

@@ -11,7 +11,7 @@ from tests.support.handler_permissions import every_answer, every_call
 from tests.support.isolation import SECRETS, two_teams, walk_calls, walk_requests
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_no_request_reaches_another_team(tmp_path):
@@ -53,6 +53,7 @@ async def test_the_walk_detects_a_missing_permission_check(tmp_path, monkeypatch
         assert {name for name, _, _ in faults} == {code.name}
 
 
+@pytest.mark.steady_time
 def test_the_walk_calls_every_method_that_is_served():
     served = {name.removesuffix("Request") for name in dir(pb) if name.endswith("Request")}
     assert {*every_call()} == served

@@ -82,6 +82,7 @@ def test_single_sends_use_several_connections(cluster):
     assert asyncio.run(send())["messages_per_s"] > 0
 
 
+@pytest.mark.slow
 def test_the_table_script_reports_the_selected_rows(tmp_path):
     out = tmp_path / "bench.json"
     done = script("table.py", "--quick", "--rows", "read-128,batch,latency", "--out", str(out))
@@ -106,6 +107,7 @@ def test_an_unknown_row_is_rejected():
     assert "send-128" in done.stderr
 
 
+@pytest.mark.slow
 def test_growth_experiments_write_results_and_plots(tmp_path):
     out = tmp_path / "build" / "growth.json"
     where = ["--out", str(out), "--directory", str(tmp_path)]

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from benchmarks.bit_flips import BODY, run
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_short_campaign_passes(tmp_path: Path) -> None:

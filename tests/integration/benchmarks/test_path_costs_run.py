@@ -8,6 +8,8 @@ import pytest
 from benchmarks.path_cost_support.client import ROWS
 from benchmarks.path_costs import table
 
+pytestmark = pytest.mark.slow
+
 
 def run(*options):
     command = [sys.executable, "benchmarks/path_costs.py", "--rounds", "1", "--turn-s", "0"]

@@ -19,6 +19,8 @@ from benchmarks.peers.peer import Handle, MessageCounter, Peer, Send, Throughput
 from benchmarks.peers.servers import Servers, StartError, memory_mb
 from tests.support.ports import free_port_base
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 SLEEP = [sys.executable, "-c", "import time; print('up', flush=True); time.sleep(600)"]
 

@@ -3,7 +3,11 @@
 import subprocess
 import sys
 
+import pytest
+
 from benchmarks.shutdown import Row, report
+
+pytestmark = pytest.mark.slow
 
 
 def test_programs_lose_no_messages_on_shutdown():

@@ -30,7 +30,7 @@ from tests.support.foreign_client import call_as
 from tests.support.waiting import until
 from tests.support.wire import decode_topic_stats
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def commit(client, group, topic, queue_id, offset):

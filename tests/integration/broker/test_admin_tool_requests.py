@@ -21,7 +21,7 @@ from tests.support.clocks import FreezableClock
 from tests.support.waiting import until
 from tests.support.wire import decode_broker_statistics, decode_topic_stats
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def filled(client, topic="t", count=5, group="g"):

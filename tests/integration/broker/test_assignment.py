@@ -10,7 +10,7 @@ from tests.support.brokers import TestClient, single_broker
 from tests.support.waiting import until
 from tests.support.wire import decode_assignments
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_members_are_assigned_queues_and_a_request_mode(tmp_path):

@@ -14,6 +14,8 @@ from dledger.codes import RequestCode
 from tests.support.brokers import single_broker
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def test_a_survey_counts_the_messages_that_arrive_between_its_steps(tmp_path, monkeypatch):
     monkeypatch.setattr(unacknowledged, "POSITIONS_PER_STEP", 20)

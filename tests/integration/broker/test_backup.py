@@ -28,7 +28,7 @@ from tests.support.brokers import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 SMALL = {"store": {"segment_bytes": 64 * 1024, "disk_free_min_bytes": 1, "retention_hours": 1e-6}}
 

@@ -19,7 +19,7 @@ from tests.support.brokers import (
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def bodies(answer):

@@ -23,7 +23,7 @@ from tests.support.brokers import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 HOUR = 3_600_000
 DAY = 24 * HOUR

@@ -28,7 +28,7 @@ from tests.support.brokers import (
 from tests.support.ports import free_port_base
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 BATCH = RequestCode.SEND_BATCH_MESSAGE
 
@@ -187,6 +187,7 @@ def cluster(tmp_path: Path):
         yield made
 
 
+@pytest.mark.steady_time
 def test_killing_leaders_during_sends_causes_no_duplicates(cluster: LocalCluster):
     """Send pinned and unpinned messages, and SIGKILL the leader with batches in flight."""
     queues, kills = 4, 4

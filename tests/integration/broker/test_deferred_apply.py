@@ -19,7 +19,7 @@ from tests.support.metrics import scrape
 from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 DEFERRED_APPLY = {**FAST_RAFT, "apply_delay_ms": 3_600_000}
 NUMBERED = {"producer_id": "00000000000000aa", "sequence": 0}

@@ -24,7 +24,7 @@ from tests.support.brokers import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 DAY_S = 86_400
 SEGMENT = 64 * 1024

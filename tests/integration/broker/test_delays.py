@@ -26,7 +26,7 @@ from tests.support.brokers import (
 from tests.support.clocks import FreezableClock
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 PARKING = "rmq_sys_wheel_timer"
 

@@ -44,7 +44,7 @@ from tests.support.brokers import TestClient, single_broker
 from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 SCENARIOS = []
 
 
@@ -318,6 +318,7 @@ def test_groups_that_were_not_checked_in_time_are_unknown(tmp_path, monkeypatch)
     assert b"too many consumer groups to check" in asyncio.run(run())
 
 
+@pytest.mark.steady_time
 def test_every_kind_of_hold_has_a_scenario():
     named = re.findall(r"\bKind\.(\w+)", Path(delivery_holds.__file__).read_text())
     # These need two broker groups: see test_output_obstacles.py and test_team_quotas.py.

@@ -14,7 +14,7 @@ from tests.support.brokers import TestClient, broker_group, serving_leader
 from tests.support.foreign_client import call_as
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 @contextlib.asynccontextmanager

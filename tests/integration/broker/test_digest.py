@@ -8,7 +8,7 @@ from dledger.model import TopicConfig
 from tests.support.brokers import TestClient, broker_group, serving_leader
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_a_follower_whose_state_differs_fences_itself(tmp_path):

@@ -18,7 +18,7 @@ from tests.support.brokers import InspectableBroker, TestClient, config_for, rep
 from tests.support.preconditions import small_file_system
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = [pytest.mark.steady_time, pytest.mark.real_disk]
 
 MIB = 1 << 20
 STORE = {"segment_bytes": MIB, "disk_free_min_bytes": 64 * 1024, "map_bytes": MIB}

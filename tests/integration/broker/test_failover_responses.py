@@ -35,6 +35,8 @@ from tests.support.handler_permissions import every_answer, every_call
 from tests.support.isolation import body_of, call_of, fields_of
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 ROOT = Path(__file__).parents[3]
 ROWS = runpy.run_path(str(ROOT / "docs" / "between_leaders.py"))["ROWS"]
 NAMES = {"topic": "t", "group": "g", "user": "ann"}

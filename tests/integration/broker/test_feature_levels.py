@@ -21,7 +21,7 @@ from tests.integration.access.test_lite_isolation import create_parent, subscrib
 from tests.support.brokers import broker_group, serving_leader, single_broker
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_a_fully_upgraded_group_reaches_the_newest_feature_level(tmp_path):
@@ -66,6 +66,7 @@ def test_one_older_replica_holds_the_feature_level_back(tmp_path, monkeypatch):
     asyncio.run(main())
 
 
+@pytest.mark.steady_time
 def test_an_unsupported_feature_level_raises_an_error():
     feature_levels.check_level(feature_levels.NEWEST)
     with pytest.raises(StoreError, match="a newer program has written here"):

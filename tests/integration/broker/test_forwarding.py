@@ -16,7 +16,7 @@ from tests.support.brokers import TestClient
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 LONG_TIMEOUT_S = 60.0  # longer than any response takes
 

@@ -29,6 +29,8 @@ from tests.support.grpc_consumer import grpc_consumer
 from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 NAMES = {"group": "g", "topic": "t"}
 KEPT = "+keep.until.consumed=true"
 

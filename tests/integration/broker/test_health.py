@@ -14,7 +14,7 @@ from tests.support.brokers import TestClient as Client
 from tests.support.brokers import broker_group, serving_leader
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 class HealthProbe:

@@ -33,7 +33,7 @@ from tests.integration.broker.test_delays import crash
 from tests.support.brokers import InspectableBroker, make_leader
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 @pytest.fixture(autouse=True)
@@ -213,6 +213,7 @@ async def test_a_large_batch_of_duplicates_is_looked_up_in_steps(tmp_path, monke
         assert max(counts) <= len(ids) // 2
 
 
+@pytest.mark.steady_time
 def test_many_lookups_in_one_entry_use_a_table_with_the_same_results():
     a, b, c = digests_of("t", [b"a", b"b", b"c"])
     early, late = (

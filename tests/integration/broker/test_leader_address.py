@@ -19,7 +19,7 @@ from tests.support.foreign_client import JAVA_5_3_3, call_as
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 def free_address():

@@ -11,7 +11,7 @@ from tests.support.brokers import InspectableBroker, TestClient, broker_group, s
 from tests.support.loop_time import loop_time
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def other(brokers, leader):

@@ -8,7 +8,7 @@ from dledger.codes import RequestCode
 from tests.support.brokers import TestClient, single_broker
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 POP = {
     "consumerGroup": "g",

@@ -13,7 +13,7 @@ from tests.integration.access.test_access import SECRET, Cluster
 from tests.support.brokers import TestClient, broker_group, make_leader, ready_leader, single_broker
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 LONG_MS = 20_000
 

@@ -19,7 +19,7 @@ from tests.support.clocks import FreezableClock
 from tests.support.metrics import http, scrape
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 def test_metrics_reflect_sends_pulls_and_lag(tmp_path):

@@ -14,7 +14,7 @@ from tests.support.brokers import TestClient, broker_group, make_leader, ready_l
 from tests.support.cluster import cluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 QUEUES = [MessageQueue("t", "broker-a", number) for number in range(2)]
 RESET = RequestCode.INVOKE_BROKER_TO_RESET_OFFSET
@@ -263,6 +263,7 @@ async def test_a_consumer_follows_a_reset_pushed_by_the_broker(tmp_path):
         await consumer.close()
 
 
+@pytest.mark.steady_time
 async def test_offsets_of_offline_groups_are_reset_and_cloned(tmp_path):
     async with cluster(tmp_path, count=1) as group:
         await fill(group)

@@ -15,7 +15,7 @@ from tests.support.brokers import TestClient, single_broker
 from tests.support.cluster import cluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 FAST = {"lock_renew_s": 0.3, "lock_valid_s": 30.0}
 

@@ -17,7 +17,7 @@ from tests.integration.broker.test_backup import back_up, restored_group
 from tests.integration.broker.test_compaction import DAY, HOUR, bodies, running, stored
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def moment(group):
@@ -140,6 +140,7 @@ async def test_a_time_after_an_archived_generation_is_refused(tmp_path):
         await restored_group(tmp_path / "new", backup, 1, until_ms=until_ms).__aenter__()
 
 
+@pytest.mark.steady_time
 async def test_a_log_that_begins_inside_a_held_segment_starts_a_new_generation(
     tmp_path, monkeypatch
 ):

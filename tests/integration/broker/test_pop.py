@@ -26,7 +26,7 @@ from tests.support.clocks import FreezableClock
 from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def bodies(found):

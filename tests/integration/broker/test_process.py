@@ -23,6 +23,8 @@ from tests.support.brokers import TestClient, config_for, replica_entries
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.real_disk
+
 ROOT = Path(__file__).resolve().parents[3]
 
 

@@ -15,6 +15,8 @@ from tests.support.brokers import single_broker
 from tests.support.grpc_consumer import grpc_consumer
 from tests.support.pop_client import Popper
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.mark.parametrize("way", ["pull", "pop", "grpc"])
 async def test_a_refused_client_that_goes_on_reading_skips_nothing(tmp_path, way):
@@ -67,6 +69,7 @@ async def test_a_member_that_changes_its_filter_skips_nothing(tmp_path):
             await other.close()
 
 
+@pytest.mark.real_time
 def test_pull_consumers_admit_each_other_but_no_pop_with_a_filter():
     async def pop_code(address):
         client = Client(address)

@@ -12,7 +12,7 @@ from tests.support.brokers import TestClient, single_broker
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 RATE = 20_000
 

@@ -7,7 +7,7 @@ from dledger.remoting.bodies.admin import RunningInfo, decode_running_info, enco
 from dledger.remoting.bodies.clients import decode_connection_list
 from tests.support.brokers import TestClient, broker_group, serving_leader
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 class RespondingClient(TestClient):

@@ -9,9 +9,10 @@ from dledger.codes import RequestCode, ResponseCode
 from store.state.feature_tables import OFFSET_RESETS
 from tests.integration.broker.test_catch_up import SMALL, check_equal, fill, start
 from tests.support.brokers import TestClient, broker_group, make_leader, serving_leader
+from tests.support.preconditions import require_kept_state
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 PLACE = {"consumerGroup": "g", "topic": "u", "queueId": 0}
 
@@ -68,6 +69,7 @@ async def test_a_new_leader_uses_the_pending_resets_of_its_snapshot(
 ):
     """A follower sees one reset, misses another, installs a snapshot and becomes leader."""
 
+    require_kept_state()
     async with broker_group(tmp_path, **SMALL) as brokers:
         leader = await serving_leader(brokers)
         client = TestClient(leader.address)

@@ -33,7 +33,7 @@ from tests.support.brokers import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def bounds(store):
@@ -263,6 +263,7 @@ async def test_a_replica_without_a_recent_leader_serves_no_pulls(
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.steady_time
 async def test_a_running_survivors_former_directory_is_refused(tmp_path, monkeypatch, is_restored):
     async with backed_up(tmp_path) as hosts:
         stale = dataclasses.replace(hosts.configs[0], data_directory=tmp_path / "stale")

@@ -20,7 +20,7 @@ from tests.support.brokers import (
 from tests.support.metrics import scrape
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 SMALL = {
     "store": {

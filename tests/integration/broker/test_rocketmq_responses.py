@@ -12,7 +12,7 @@ from dledger.remoting.headers import QueryMessageHeader, SendMessageHeaderV2
 from tests.support.brokers import single_broker
 from tests.support.foreign_client import call_as
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def test_a_query_by_key_returns_at_most_64_messages_to_java_clients(tmp_path):

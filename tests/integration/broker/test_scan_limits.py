@@ -66,6 +66,7 @@ def test_a_pop_rejects_each_message_once_in_short_steps(tmp_path, monkeypatch, q
     ],
     ids=["deleted", "paused"],
 )
+@pytest.mark.virtual_time
 async def test_a_pop_is_checked_again_between_its_scans(tmp_path, monkeypatch, command, code):
     def change_first(view, *arguments, **limits):
         monkeypatch.undo()
@@ -118,6 +119,7 @@ def test_lite_topics_continue_as_soon_as_their_dead_letters_have_capacity(monkey
                 assert [consumer.receive(1)[0].body for _ in "abc"] == [b"next"] * 3
 
 
+@pytest.mark.virtual_time
 async def test_a_pop_ends_if_the_access_rules_change_between_its_scans(tmp_path, monkeypatch):
     def change_first(view, *arguments, **limits):
         monkeypatch.undo()
@@ -135,6 +137,7 @@ async def test_a_pop_ends_if_the_access_rules_change_between_its_scans(tmp_path,
         assert [len(found) for found in pops] == [0, 1]
 
 
+@pytest.mark.virtual_time
 async def test_a_first_pop_ends_if_the_access_rules_change_during_its_lookup(tmp_path, monkeypatch):
     async def change(*_):
         broker._services.pops.polls.on_access_changed()
@@ -146,6 +149,7 @@ async def test_a_first_pop_ends_if_the_access_rules_change_during_its_lookup(tmp
         assert await Popper(client, "t").pop(poll_ms=20_000, init_mode=1) == []
 
 
+@pytest.mark.virtual_time
 async def test_pulls_share_the_read_limit_of_a_loop_iteration(tmp_path, monkeypatch):
     def recorded(*arguments):
         events.append("read")

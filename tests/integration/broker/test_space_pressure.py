@@ -43,7 +43,7 @@ from tests.support.brokers import TestClient, broker_group, ready_leader
 from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 KIB, MIB = 1 << 10, 1 << 20
 SEGMENT, BODY, WANTED = 64 * KIB, 10_000, 4 * MIB

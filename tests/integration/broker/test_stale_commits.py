@@ -1,7 +1,11 @@
 """Tests that the broker discards an offset commit that a reset has made stale."""
 
+import pytest
+
 from dledger.codes import EXT_ONLY, ONLY_HIGHER, RequestCode
 from tests.support.brokers import single_broker
+
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_following_a_reset_does_not_revive_a_stale_commit(tmp_path, monkeypatch):

@@ -16,6 +16,8 @@ from tests.integration.broker.test_disks import config, serving, until
 from tests.support.workers import InlineMaintenance
 from tests.unit.store.test_page_checksums import flip_at
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.mark.parametrize("kind", ["index", "index folder", "snapshot", "state"])
 async def test_the_scrub_finds_damage_and_it_is_repaired(tmp_path: Path, monkeypatch, kind) -> None:

@@ -30,6 +30,8 @@ from dledger.testing import AsyncLocalCluster
 from tests.support.brokers import single_broker
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.fixture(autouse=True)
 def no_periodic_checks(monkeypatch):
@@ -93,6 +95,7 @@ async def test_offsets_in_a_recreated_topic_move_to_its_first_message(tmp_path):
         assert await position(client, "g") == sent[3]
 
 
+@pytest.mark.real_time
 async def test_existing_groups_read_an_added_broker_group_from_the_start():
     async with (
         AsyncLocalCluster(replicas=1, groups=2) as cluster,
@@ -107,6 +110,7 @@ async def test_existing_groups_read_an_added_broker_group_from_the_start():
 
 
 @pytest.mark.parametrize("queues_before", [0, 2], ids=["new", "grown"])
+@pytest.mark.real_time
 async def test_create_topic_waits_for_the_queues_of_all_broker_groups(monkeypatch, queues_before):
     """With a partial route, a producer would map a key to a different queue than later."""
     registrar_class = import_module(
@@ -252,6 +256,7 @@ async def test_the_check_of_queues_does_not_undo_a_change_in_flight(tmp_path, mo
         assert (topic.attributes, topic.read_queue_count) == (kept.attributes, 2 - goal)
 
 
+@pytest.mark.real_time
 def test_removed_queues_with_unconsumed_messages_become_readable_again(tmp_path, monkeypatch):
     monkeypatch.setattr(queue_changes, "QUIET_S", 0)
 
@@ -274,6 +279,7 @@ def test_removed_queues_with_unconsumed_messages_become_readable_again(tmp_path,
     asyncio.run(main())
 
 
+@pytest.mark.real_time
 async def test_deleting_an_order_topic_deletes_its_order_config():
     async with (
         AsyncLocalCluster(replicas=1) as cluster,
@@ -285,6 +291,7 @@ async def test_deleting_an_order_topic_deletes_its_order_config():
         assert await admin.topology().order("t") == {}
 
 
+@pytest.mark.real_time
 async def test_creating_a_consumer_group_again_keeps_its_quotas():
     async with (
         AsyncLocalCluster(replicas=1) as cluster,
@@ -300,6 +307,7 @@ async def test_creating_a_consumer_group_again_keeps_its_quotas():
         assert found.attributes == {}
 
 
+@pytest.mark.real_time
 async def test_creating_a_topic_again_changes_only_the_given_fields():
     async with (
         AsyncLocalCluster(replicas=1, groups=2) as cluster,
@@ -318,6 +326,7 @@ async def test_creating_a_topic_again_changes_only_the_given_fields():
         assert (found.read_queue_count, found.permission, found.order) == (8, 6, True)
 
 
+@pytest.mark.real_time
 def test_a_removed_queue_becomes_readable_when_a_group_resubscribes(tmp_path, monkeypatch):
     monkeypatch.setattr(queue_changes, "QUIET_S", 0)
 

@@ -21,7 +21,7 @@ from tests.support.grpc_clients import followers, grpc_group
 from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def listed(broker, topic="t"):

@@ -25,6 +25,8 @@ from store.state.write_batch import ConsumerOffset
 from tests.support.brokers import TestClient, broker_group, ready_leader
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 
 @contextlib.asynccontextmanager
 async def running(directory, level):

@@ -24,7 +24,7 @@ from tests.support.grpc_consumer import grpc_consumer
 from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 TTL = {"DL_TTL_MS": "60000"}
 DAY_S = 86_400
 
@@ -367,6 +367,7 @@ async def test_a_follower_orders_no_reset_to_a_waiting_pull(tmp_path, monkeypatc
 # --- size limits and quotas ---------------------------------------------------------------------
 
 
+@pytest.mark.steady_time
 async def test_an_oversized_message_does_not_fail_those_that_share_its_request():
     async with AsyncLocalCluster(replicas=1) as cluster:
         async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
@@ -387,6 +388,7 @@ async def test_a_retry_of_a_stored_send_is_neither_charged_nor_refused_by_a_quot
         assert [each.code for each in responses] == [0, 0, ResponseCode.SYSTEM_BUSY]
 
 
+@pytest.mark.steady_time
 async def test_one_oversized_message_costs_its_batch_few_requests():
     async with AsyncLocalCluster(replicas=1) as cluster:
         async with AsyncAdmin(nameserver=cluster.nameserver) as admin:

@@ -25,7 +25,7 @@ from tests.support.brokers import TestClient, broker_group, ready_leader, single
 from tests.support.cluster import QUICK, cluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 EAGER = {"immunity_s": 0.2, "check_interval_s": 0.2, "check_max": 15}
 
@@ -403,6 +403,7 @@ def test_the_transaction_producer_survives_failover(tmp_path):
     asyncio.run(run())
 
 
+@pytest.mark.steady_time
 def test_the_blocking_producer_runs_the_checker_on_another_thread(tmp_path):
     async def run():
         async with cluster(tmp_path, count=1, transactions=EAGER) as group:
@@ -526,6 +527,7 @@ async def test_a_transaction_that_aged_behind_a_full_log_is_checked_again(tmp_pa
         await until(lambda: answers and answers[-1].code == 0, "the commit is stored")
 
 
+@pytest.mark.steady_time
 async def test_a_burst_of_checks_reaches_the_checker():
     asked = set()
 

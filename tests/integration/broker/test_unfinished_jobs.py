@@ -15,7 +15,7 @@ from tests.integration.broker.test_compaction import DAY, HOUR
 from tests.integration.broker.test_space_pressure import KIB
 from tests.support.pop_client import Popper
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 running = test_space_pressure.running
 
 
@@ -29,6 +29,7 @@ async def start_fourth_job(group, topic):
 
 
 @pytest.mark.parametrize("kind", ["simple", "lite"])
+@pytest.mark.steady_time
 async def test_a_job_outlives_its_retention_and_the_leader_until_it_is_acknowledged(kind):
     async with (
         AsyncLocalCluster() as cluster,

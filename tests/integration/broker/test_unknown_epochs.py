@@ -1,7 +1,11 @@
 """A replica serves no consumer whose offset is from a later state than its own."""
 
+import pytest
+
 from dledger.codes import ResponseCode
 from tests.support.brokers import TestClient, broker_group, serving_leader
+
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_a_leader_refuses_a_pull_with_an_epoch_that_it_has_not_issued(tmp_path):

@@ -14,7 +14,7 @@ from tests.integration.broker.test_ids_in_the_log import restart, send, set_wind
 from tests.support.brokers import make_leader
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 HALF = {"properties": {"TRAN_MSG": "true", "PGROUP": "p"}, "sys_flag": 4}
 

@@ -521,6 +521,7 @@ def test_a_task_that_a_coroutine_applies_knows_its_parent(make_shop):
         assert wait_until(lambda: shop.ran) == [(result.id, result.id, 2)]
 
 
+@pytest.mark.slow
 def test_django(cluster):
     program = Path(__file__).with_name("django_outbox_program.py")
     with database_server("postgresql") as server:

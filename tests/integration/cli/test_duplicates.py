@@ -91,7 +91,7 @@ def test_an_id_is_unknown_while_its_broker_group_is_down(cluster, admin, dledger
     assert admin.find_dedup_id("down", "down-id").message_id == original
 
 
-@pytest.mark.usefixtures("steady_time")
+@pytest.mark.virtual_time
 async def test_a_team_sees_only_its_own_duplicates_and_the_metric_counts_all(tmp_path):
     async with two_teams(tmp_path, metrics_port=0) as teams:
         for topic in ("orders", "bills") * 3:

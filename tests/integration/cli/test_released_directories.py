@@ -14,6 +14,8 @@ from tests.support.ports import free_port_base
 from tests.support.released import COMMIT, V0_2, Released
 from tests.support.stored import bodies_in
 
+pytestmark = pytest.mark.slow
+
 BODIES = [b"%d" % number for number in range(100)]
 
 

@@ -1,9 +1,13 @@
 """Retirement of a broker group that runs a released version."""
 
+import pytest
+
 from cli.cluster import LocalCluster
 from tests.support.commands import run_command
 from tests.support.ports import free_port_base
 from tests.support.released import CREATE, Released
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_broker_group_that_overlooks_dead_letters_is_not_retired(tmp_path):

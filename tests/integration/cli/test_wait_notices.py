@@ -71,7 +71,8 @@ def test_waiting_commands_report_a_full_disk(
 
 
 @pytest.mark.parametrize("timeout_s", [0.0, 1.0])
-@pytest.mark.usefixtures("capfd", "steady_time")
+@pytest.mark.usefixtures("capfd")
+@pytest.mark.virtual_time
 def test_an_election_is_not_mistaken_for_an_empty_topic(
     monkeypatch: pytest.MonkeyPatch, timeout_s: float
 ) -> None:

@@ -17,7 +17,7 @@ from tests.support.consuming import committed, consumer, fill, read, running, sy
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until, wait_until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 # --- loops ----------------------------------------------------------------------------------------
 
@@ -47,6 +47,7 @@ def test_an_exception_in_an_async_loop_redelivers_the_message(ordered: bool) -> 
     asyncio.run(main())
 
 
+@pytest.mark.steady_time
 def test_an_exception_in_a_blocking_loop_redelivers_the_message() -> None:
     with running(10) as cluster:
         seen: list[int] = []
@@ -166,6 +167,7 @@ def test_breaking_after_each_message_delivers_every_message_once() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.steady_time
 def test_an_inner_loop_does_not_ack_the_message_of_the_outer_loop() -> None:
     with running(6) as cluster, sync_consumer(cluster) as reader:
         for first in reader:
@@ -280,6 +282,7 @@ def test_a_message_polled_in_a_child_task_belongs_to_the_parent_task() -> None:
 # --- threads --------------------------------------------------------------------------------------
 
 
+@pytest.mark.steady_time
 def test_the_unacked_message_of_an_exited_thread_is_redelivered() -> None:
     with running(20) as cluster:
         done: list[int] = []
@@ -302,6 +305,7 @@ def test_the_unacked_message_of_an_exited_thread_is_redelivered() -> None:
         assert done == list(range(20))
 
 
+@pytest.mark.steady_time
 def test_closing_from_another_thread_unblocks_poll() -> None:
     with running(1) as cluster:
         reader = sync_consumer(cluster)
@@ -371,6 +375,7 @@ def test_cancelling_and_restarting_run_skips_no_message() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.steady_time
 def test_system_exit_in_a_worker_thread_propagates_from_run() -> None:
     with running(40) as cluster:
         done: list[int] = []
@@ -409,6 +414,7 @@ def test_a_handler_may_close_its_consumer() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.steady_time
 def test_a_handler_in_a_thread_may_close_its_consumer() -> None:
     with running(5) as cluster:
 

@@ -19,7 +19,7 @@ from tests.support.fake_broker import HOST
 from tests.support.fake_cluster import FakeCluster
 from tests.support.scripted_producer import producer_config, run_producer
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 FULL = ResponseCode.SERVICE_NOT_AVAILABLE  # no leader hint, as with a full disk
 TWO_GROUPS = ("broker-a", "broker-b")
@@ -130,6 +130,7 @@ def test_a_client_logs_nameserver_loss_and_recovery(
     assert second.startswith("a nameserver is responding again")
 
 
+@pytest.mark.steady_time
 def test_enum_arguments_accept_case_insensitive_names() -> None:
     for given in (ConsumeFrom.EARLIEST, "earliest", "Earliest", " CONSUME_FROM_FIRST_OFFSET "):
         assert one_of(ConsumeFrom, given, "consume_from") is ConsumeFrom.EARLIEST
@@ -141,6 +142,7 @@ def test_enum_arguments_accept_case_insensitive_names() -> None:
             one_of(ConsumeFrom, wrong, "consume_from")  # type: ignore[type-var]
 
 
+@pytest.mark.steady_time
 def test_a_consumer_validates_enum_arguments_on_construction() -> None:
     def make(**choices: str) -> PushConsumer:
         return PushConsumer("g", subscriptions={"t": "*"}, nameserver=f"{HOST}:1", **choices)

@@ -72,6 +72,7 @@ def test_receive_dead_letters_only_the_message_that_fails_in_a_hook():
             assert dead_letter_count() == 1
 
 
+@pytest.mark.virtual_time
 async def test_pull_returns_the_messages_before_the_one_that_fails_in_a_hook():
     async with FakeCluster() as cluster:
         cluster.create_topic("t", 1)
@@ -89,6 +90,7 @@ async def test_pull_returns_the_messages_before_the_one_that_fails_in_a_hook():
 
 
 @pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.virtual_time
 async def test_a_failed_batch_uses_no_retries_of_its_good_messages(ordered):
     async with FakeCluster() as cluster:
         cluster.create_topic("t", 1)

@@ -16,7 +16,7 @@ from tests.support.cluster import cluster
 from tests.support.waiting import until
 from tests.support.wire import decode_direct_result
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 @contextlib.asynccontextmanager

@@ -18,7 +18,7 @@ from tests.support.consuming import committed, consumer, fill
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def test_a_queued_commit_does_not_undo_a_reset(
@@ -106,6 +106,7 @@ async def test_a_pull_during_a_commit_does_not_undo_the_commit() -> None:
         assert cluster.group.lowered == []
 
 
+@pytest.mark.steady_time
 async def test_a_new_owners_pull_does_not_undo_the_former_owners_late_commit(monkeypatch) -> None:
     """The new owner has started at offset 0, which each of its pulls repeats."""
     queue, pulled = MessageQueue("t", "broker-a", 0), []
@@ -146,6 +147,7 @@ async def test_releasing_a_queue_overwrites_a_late_stale_commit() -> None:
             assert committed(cluster) == {0: 4}
 
 
+@pytest.mark.steady_time
 async def test_an_attempt_that_arrives_late_does_not_lower_the_offset(monkeypatch) -> None:
     queue, call, commits = MessageQueue("t", "broker-a", 0), ClientSession.call_leader, []
 

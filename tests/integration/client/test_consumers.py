@@ -31,7 +31,7 @@ from tests.support.consuming import LONG_TIMEOUTS, QUICK, SENDING, read
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 QUEUE = MessageQueue("t", "broker-a", 0)
 
@@ -466,6 +466,7 @@ def test_a_consumer_can_start_before_its_topic_exists() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.steady_time
 def test_invalid_subscriptions_are_rejected() -> None:
     with pytest.raises(ConfigError):
         AsyncPushConsumer("g", subscriptions={}, nameserver="h:1")

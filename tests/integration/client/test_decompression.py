@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import tracemalloc
 
+import pytest
+
 from dledger import (
     AsyncProducer,
     AsyncPullConsumer,
@@ -21,9 +23,12 @@ from tests.support.consuming import consumer, fill
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 BODY_BYTES = 1_000_000
 
 
+@pytest.mark.real_time
 async def test_a_corrupt_compressed_body_is_delivered_as_stored() -> None:
     async with AsyncLocalCluster(replicas=1) as cluster:
         await cluster.create_topic("t", queue_count=1)

@@ -211,6 +211,7 @@ def test_the_command_stores_only_the_missing_lines(cluster, topic, producer, tmp
     assert "deduplication window 7d" in capfd.readouterr().out
 
 
+@pytest.mark.virtual_time
 async def test_a_broker_group_below_the_feature_level_refuses_ids(tmp_path, monkeypatch):
     async with single_broker(tmp_path) as (broker, client):
         await client.create_topic("t")
@@ -220,6 +221,7 @@ async def test_a_broker_group_below_the_feature_level_refuses_ids(tmp_path, monk
         assert (await client.send("t", b"")).ext["queueOffset"] == "0"
 
 
+@pytest.mark.virtual_time
 async def test_a_broker_that_does_not_know_ids_gets_no_message():
     async with FakeCluster() as fake, AsyncProducer(nameserver=fake.nameserver) as producer:
         fake.create_topic("t")

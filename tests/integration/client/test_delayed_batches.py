@@ -21,7 +21,7 @@ from dledger.message import Message, decode_handle, encode_batch_element
 from tests.integration.client.test_delays import QUICK, cluster, consuming, now_s
 from tests.support import released as releases
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 HOUR_S = 3600
 TOO_LONG_S = 100 * 86_400
@@ -213,6 +213,8 @@ with LocalCluster(replicas=1) as cluster:
 """
 
 
+@pytest.mark.steady_time
+@pytest.mark.slow
 async def test_a_released_broker_gets_the_messages_one_by_one(tmp_path):
     environment = releases.Released(tmp_path, releases.V0_2)._environment
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": environment}

@@ -34,7 +34,7 @@ from nameserver.server import NameserverConfig, NameserverServer
 from tests.support.brokers import broker_group, serving_leader
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 STEP_S = 0.001
 QUICK = SessionConfig(request_timeout_s=1.0, connect_timeout_s=1.0, operation_timeout_s=10.0)
@@ -116,6 +116,7 @@ async def test_delayed_messages_arrive_on_time_and_can_be_recalled(tmp_path: Pat
         assert broker.store.timers.count() == 1
 
 
+@pytest.mark.steady_time
 def test_a_send_that_times_out_behind_a_refused_one_names_the_refusal() -> None:
     config = ProducerConfig(send_timeout_s=2.0)
     with (
@@ -192,6 +193,7 @@ async def test_delays_and_redeliveries_survive_a_failover(tmp_path: Path) -> Non
         assert not any(result.may_be_twice for result in results)
 
 
+@pytest.mark.steady_time
 def test_dead_letters_are_listed_shown_and_replayed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

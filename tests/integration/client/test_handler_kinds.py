@@ -15,7 +15,7 @@ from dledger.errors import LocalProtocolError
 from tests.support.consuming import consumer, fill, read, running, sync_consumer
 from tests.support.fake_cluster import FakeCluster
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 async def coroutine(_message):
@@ -48,6 +48,7 @@ def test_a_blocking_consumer_does_not_ack_if_the_handler_body_never_ran(handler,
 
 
 @pytest.mark.parametrize("handler", [generator, HIDDEN[1]])
+@pytest.mark.virtual_time
 def test_an_async_consumer_does_not_ack_if_the_handler_body_never_ran(handler):
     async def main():
         async with FakeCluster() as cluster:
@@ -62,6 +63,7 @@ def test_an_async_consumer_does_not_ack_if_the_handler_body_never_ran(handler):
     asyncio.run(main())
 
 
+@pytest.mark.virtual_time
 def test_an_async_consumer_accepts_a_plain_function(caplog):
     """An exception from the function is logged with its traceback."""
 

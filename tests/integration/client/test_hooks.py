@@ -26,7 +26,7 @@ from dledger.message import ReceivedMessage
 from tests.support.consuming import committed, consumer, fill, running, sync_consumer
 from tests.support.fake_cluster import FakeCluster
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 REQUEST = contextvars.ContextVar("request", default="none")
 
@@ -96,6 +96,7 @@ def test_serializer_hooks_apply_to_every_send_and_consume_method():
 @pytest.mark.parametrize(
     "hooks", [[], [lambda work: work.messages[0].properties.pop("fee") and None]]
 )
+@pytest.mark.virtual_time
 async def test_a_local_redelivery_lacks_the_changes_of_the_first_one(hooks):
     async def handle(message):
         seen.append((message.body, row_id(message, "scope", None), "id" in message.properties))
@@ -122,6 +123,7 @@ def test_an_inbox_ignores_the_properties_that_a_hook_adds():
 
 
 @pytest.mark.parametrize("where", ["local", "broker"])
+@pytest.mark.virtual_time
 def test_a_redelivered_message_is_deserialized_from_the_original_body(where):
     async def main():
         async with FakeCluster() as cluster:
@@ -175,6 +177,7 @@ def test_the_identity_of_an_input_does_not_depend_on_hooks():
     assert input_id(retry) == before
 
 
+@pytest.mark.virtual_time
 async def test_a_message_that_is_redelivered_locally_has_its_original_flag():
     async def handle(message):
         seen.append(message.body)
@@ -192,6 +195,7 @@ async def test_a_message_that_is_redelivered_locally_has_its_original_flag():
     assert seen == [7, 7]
 
 
+@pytest.mark.virtual_time
 def test_a_send_hook_stays_open_until_the_send_completes():
     async def main():
         async with FakeCluster() as cluster:
@@ -247,6 +251,7 @@ def test_blocking_clients_run_hooks_in_the_callers_context():
         assert log == [("of this thread", 1, "ValueError")]
 
 
+@pytest.mark.virtual_time
 def test_a_hook_failure_fails_the_message(caplog):
     async def main():
         async with FakeCluster() as cluster:

@@ -323,6 +323,7 @@ def test_a_queue_that_is_assigned_while_the_consumer_closes_is_not_pulled(tmp_pa
     asyncio.run(main())
 
 
+@pytest.mark.virtual_time
 async def test_a_retry_topic_is_read_from_its_oldest_message_whatever_the_policy(tmp_path):
     retries = "%RETRY%g"
     async with single_broker(tmp_path, young_queue_bytes=0) as (_, client):
@@ -367,6 +368,7 @@ async def test_a_subscriber_gets_the_first_dead_letter_of_each_broker_group(kind
                     assert await reader.read_later(body) == [body]
 
 
+@pytest.mark.virtual_time
 async def test_a_group_that_pops_starts_at_its_first_subscription_after_a_restart(tmp_path):
     async with single_broker(tmp_path, young_queue_bytes=0) as (broker, client):
         await client.create_topic("t", queues=1)
@@ -546,6 +548,7 @@ async def test_a_heartbeat_in_another_broker_group_sets_the_start_of_a_query():
         assert response.ext.get("offset") == "1"
 
 
+@pytest.mark.virtual_time
 async def test_a_clock_that_steps_back_after_the_subscription_skips_nothing(tmp_path):
     class Clock(SystemClock):
         behind_ms = 0
@@ -615,6 +618,7 @@ async def test_the_first_group_of_a_kept_topic_starts_at_the_oldest_message(capl
         assert await starts("third", "shared") == {1}
 
 
+@pytest.mark.virtual_time
 async def test_rocketmq_s_first_group_of_a_kept_topic_starts_at_the_oldest_message(tmp_path):
     async with single_broker(tmp_path, young_queue_bytes=0) as (_broker, client):
         for topic in ("pulled", "popped"):

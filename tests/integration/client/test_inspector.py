@@ -17,7 +17,7 @@ from dledger.errors import (
 from tests.support.cluster import cluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def test_explain_reports_the_log_entry_replicas_and_dead_letters(tmp_path):

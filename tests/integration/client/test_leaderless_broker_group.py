@@ -16,7 +16,7 @@ from tests.support.consuming import QUICK, consumer, fill
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 QUEUES = 4
 SOON_S = 5.0  # a request to an unresponsive broker group takes at least 3 s to time out

@@ -13,7 +13,7 @@ import pytest
 from tests.support.consuming import committed, consumer, fill, running, sync_consumer
 from tests.support.fake_cluster import FakeCluster
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 FAILURES = (ValueError, csv.Error, ExceptionGroup)
 

@@ -13,7 +13,7 @@ from tests.support.consuming import QUICK, consumer, fill
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 async def run_handler(cluster, **settings):

@@ -22,7 +22,7 @@ from tests.support.consuming import committed, consumer, fill, running, sync_con
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import until, wait_until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 def process(message):

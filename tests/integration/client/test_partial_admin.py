@@ -13,7 +13,7 @@ from dledger.testing import LocalCluster
 from tests.support.fake_cluster import FakeCluster
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def test_unavailable_broker_groups_are_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -49,6 +49,7 @@ def test_unavailable_broker_groups_are_skipped(monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("admin_type", [AsyncAdmin, partial_cluster.PartialAdmin])
+@pytest.mark.steady_time
 def test_a_query_names_the_broker_groups_that_are_entirely_down(admin_type) -> None:
     async def call(operation):
         async with admin_type(nameserver=cluster.nameserver) as admin:

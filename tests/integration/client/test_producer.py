@@ -25,7 +25,7 @@ from tests.support.fake_broker import Fault
 from tests.support.fake_cluster import FakeCluster
 from tests.support.scripted_producer import producer_config, run_producer
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def test_send_returns_the_queue_offset_and_message_id() -> None:

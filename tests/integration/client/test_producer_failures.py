@@ -19,7 +19,7 @@ from tests.support.fake_cluster import FakeCluster
 from tests.support.loop_time import loop_time
 from tests.support.scripted_producer import distinct, producer_config, run_producer
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def test_a_leader_hint_is_followed_immediately() -> None:

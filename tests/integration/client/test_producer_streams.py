@@ -9,7 +9,7 @@ from dledger.message import Message
 from tests.support.fake_broker import Fault
 from tests.support.scripted_producer import run_producer
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 SMALL = Message("t", b"x")
 

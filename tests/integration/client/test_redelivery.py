@@ -19,7 +19,7 @@ from dledger.message import Message, ReceivedMessage, Rejection
 from dledger.model import ConsumeFrom, MessageModel
 from tests.support.fake_cluster import FakeCluster
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 QUICK = SessionConfig(request_timeout_s=1.0, connect_timeout_s=1.0, operation_timeout_s=1.0)
 
@@ -216,6 +216,7 @@ def test_an_unprintable_or_unencodable_exception_still_causes_redelivery() -> No
     asyncio.run(main())
 
 
+@pytest.mark.steady_time
 def test_nack_delays_are_validated_and_mapped_to_delay_levels() -> None:
     message = ReceivedMessage(topic="t", body=b"")
     for delay in (-1, float("nan"), datetime.timedelta(days=-1)):
@@ -295,6 +296,7 @@ def test_a_damaged_offset_file_is_not_overwritten(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.steady_time
 def test_the_blocking_consumer_accepts_the_broadcasting_model(tmp_path: Path) -> None:
     config = PushConsumerConfig(offset_directory=str(tmp_path))
     consumer = PushConsumer(

@@ -27,7 +27,7 @@ from dledger.model import ConsumeFrom, MessageQueue
 from dledger.remoting.bodies.lists import encode_kv_table
 from tests.support.fake_cluster import FakeCluster
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 QUICK = SessionConfig(request_timeout_s=1.0, connect_timeout_s=1.0, operation_timeout_s=3.0)
 
@@ -141,6 +141,7 @@ async def test_rocketmq_gets_delayed_messages_one_by_one():
         assert RequestCode.SEND_BATCH_MESSAGE not in replica.requests
 
 
+@pytest.mark.steady_time
 async def test_a_consumer_is_closed_if_the_broker_rejects_its_filter():
     """The consumer must release its connections, and a second start must fail."""
 

@@ -28,8 +28,8 @@ def cluster():
 # --- overload ---------------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("steady_time")
 @pytest.mark.parametrize("kind", ["delayed", "compressed"])
+@pytest.mark.virtual_time
 async def test_time_queued_behind_other_sends_does_not_count_toward_the_timeout(kind):
     """Unbatchable messages need one request each, in total twice the send timeout."""
 
@@ -44,7 +44,7 @@ async def test_time_queued_behind_other_sends_does_not_count_toward_the_timeout(
     assert [result.queue_offset for result in results] == [*range(150)]
 
 
-@pytest.mark.usefixtures("steady_time")
+@pytest.mark.virtual_time
 def test_queued_sends_time_out_together_when_the_cluster_is_down():
     """Queued sends must not each wait for a full timeout in sequence."""
 

@@ -21,6 +21,8 @@ from dledger.errors import BrokerResponseError
 from dledger.message import ReceivedMessage
 from dledger.model import GroupConfig
 from dledger.testing import AsyncLocalCluster
+from tests.support.brokers import TestClient
+from tests.support.cluster import cluster as in_process_cluster
 from tests.support.waiting import until
 
 QUEUES = 4
@@ -288,3 +290,39 @@ async def test_a_retry_keeps_its_attempts_while_only_other_members_run(other) ->
         async with member(cluster, orders="mail || sms") as new:
             message = await new.poll(60)
             assert message is not None and (message.body, message.reconsume_times) == (b"sms", 1)
+
+
+@pytest.mark.virtual_time
+async def test_the_quicker_member_does_not_take_anothers_retry_for_good(tmp_path) -> None:
+    async def run(topic: str, delay_s: float) -> None:
+        options = {"subscriptions": {topic: "*"}, "nameserver": servers.nameserver}
+        async with AsyncSimpleConsumer("billing", **options) as consumer:
+            wait = consumer._popper.wait
+
+            async def wait_far_away(*arguments):
+                is_available = await wait(*arguments)
+                await asyncio.sleep(delay_s)
+                return is_available
+
+            consumer._popper.wait = wait_far_away
+            async for message in consumer:
+                received.append((topic, message.body))
+
+    received: list[tuple[str, bytes]] = []
+    async with in_process_cluster(tmp_path, 1) as servers:
+        for topic in ("orders", "payments", "%RETRY%billing"):
+            await servers.create_topic(topic, queues=1)
+        members = [
+            asyncio.create_task(run("orders", 0)),
+            asyncio.create_task(run("payments", 0.02)),
+        ]
+        await asyncio.sleep(1)
+        properties = {"RETRY_TOPIC": "payments"}
+        client = TestClient((await servers.leader()).address)
+        await client.send("%RETRY%billing", b"refund", properties=properties)
+        await until(lambda: received, "the retry reaches its subscriber")
+        assert received == [("payments", b"refund")]
+        for task in members:
+            task.cancel()
+        await asyncio.wait(members)
+        await client.close()

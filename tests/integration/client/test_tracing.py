@@ -14,7 +14,7 @@ from dledger.message.trace import TRACE_TOPIC, Delivering, decode_trace
 from tests.support.cluster import QUICK, cluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def trace_rows(admin, message_id):

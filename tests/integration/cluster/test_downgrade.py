@@ -20,6 +20,8 @@ from tests.support.ports import free_port_base
 from tests.support.released import CREATE, RELEASES, Released
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 NAME = "broker-a-0"
 SETTINGS = {"store": {"segment_bytes": 1 << 20}}
 

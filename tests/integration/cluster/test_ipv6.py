@@ -16,7 +16,7 @@ from tests.support.cluster import Cluster
 from tests.support.ports import free_ports
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 def has_ipv6():

@@ -23,6 +23,7 @@ from store.log.commit_log import CommitLog
 from store.log.record import HEADER_BYTES, MAGIC_BYTES
 from store.state.clean_shutdown import CleanMark, read_mark, write_mark
 from store.state.state_store import MARK_FILE
+from tests.support.preconditions import require_kept_state
 from tests.support.waiting import wait_until
 from tests.support.workers import ManualSyncWorker
 
@@ -461,6 +462,7 @@ def test_damage_that_the_peers_have_deleted_stops_no_replica(
 def test_a_start_deletes_damage_that_the_peers_have_deleted(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    require_kept_state()
     monkeypatch.setattr(startup, "GIVE_UP_AFTER_S", 0.1)
     victim = group.followers()[0]
     release_without_deleting(group, victim, monkeypatch)
@@ -482,6 +484,7 @@ def test_a_start_deletes_damage_that_the_peers_have_deleted(
 def test_damage_in_the_released_head_of_a_retained_segment_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
+    require_kept_state()
     monkeypatch.setattr(startup, "GIVE_UP_AFTER_S", 0.1)
     monkeypatch.setattr(scrubber, "PASS_PAUSE_S", 0.1)
     with LocalCluster(directory=tmp_path, settings={"store": {"tail_cache_bytes": 0}}) as cluster:

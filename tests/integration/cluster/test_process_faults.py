@@ -35,6 +35,8 @@ from tests.support.process_cluster import address_of, followers, raft_address_of
 from tests.support.process_load import Load, MemoryWatch, read_numbers
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.real_disk
+
 MIB = 1024 * 1024
 QUEUE = MessageQueue("t", "broker-a", 0)
 SETTINGS = {"store": {"segment_bytes": 4 * MIB}}

@@ -21,7 +21,7 @@ from tests.support.certificates import Certificates
 from tests.support.remoting_peers import ScriptedHandler, echo, raw_peer, run
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 OWN = "127.0.0.2"  # the load balancer's address; clients and servers use 127.0.0.1
 CLIENT = ("203.0.113.7", 4711)

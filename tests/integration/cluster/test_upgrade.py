@@ -33,6 +33,8 @@ from tests.support.process_load import Load
 from tests.support.released import VERSION, Released
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 # Compare state digests often to detect divergence between old and new replicas.
 SETTINGS = {"digest_entries": 50}
 # Keep the log so short that a briefly stopped replica needs a snapshot.

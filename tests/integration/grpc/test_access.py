@@ -14,7 +14,7 @@ from dledger.grpc.codes import ClientType, Code
 from tests.support.brokers import TestClient
 from tests.support.grpc_clients import address_of, connected, grpc_group, message
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 SECRET, DATE = "yourSecretKey", "20260102T030405Z"
 SIGNATURE = "00E9E68F105FA9C23210E16A6F1C520A2E692071"  # from the protocol reference
@@ -27,6 +27,7 @@ def signed(name, secret=SECRET):
     return {"x-mq-date-time": DATE, "authorization": f"MQv2-HMAC-SHA1 {fields}"}
 
 
+@pytest.mark.steady_time
 def test_signature_matches_the_protocol_reference():
     assert is_signed_date(SECRET, DATE, SIGNATURE)
     assert signed("ak")["authorization"].endswith(SIGNATURE.lower())

@@ -22,7 +22,7 @@ from tests.support.grpc_consumer import grpc_consumer
 from tests.support.pop_client import Popper
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def with_consumer(tmp_path, scenario, *, queues=2, **changes):
@@ -291,6 +291,7 @@ def test_long_poll_returns_on_a_message_or_before_the_deadline(tmp_path):
         pytest.param(None, math.inf, 20, id="no deadline"),
     ],
 )
+@pytest.mark.steady_time
 def test_poll_time_depends_on_the_request_and_the_deadline(asked_s, remaining_s, waits_s):
     asked = None if asked_s is None else pb.Duration(seconds=asked_s)
     assert poll_time_s(asked, remaining_s) == waits_s

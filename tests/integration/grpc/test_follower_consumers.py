@@ -14,7 +14,7 @@ from tests.support.brokers import TestClient, broker_group, serving_leader
 from tests.support.grpc_consumer import grpc_consumer
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 def signature_of(user):

@@ -18,6 +18,8 @@ from jepsen_tests.grpc_client import connect
 from tests.integration.grpc.test_access import SECRET, admin_of, create_user, signed
 from tests.support.brokers import single_broker
 
+pytestmark = pytest.mark.virtual_time
+
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
 REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
 SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING

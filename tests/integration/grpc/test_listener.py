@@ -21,7 +21,7 @@ from tests.support.grpc_peers import connect
 from tests.support.ports import free_port_base, free_ports
 from tests.support.remoting_peers import run
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 HEARTBEAT = "/apache.rocketmq.v2.MessagingService/Heartbeat"
 

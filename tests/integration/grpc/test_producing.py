@@ -22,7 +22,7 @@ from tests.support.grpc_clients import (
 )
 from tests.support.wire import decode_direct_result
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 TOPIC = pb.Resource(name="t")
 

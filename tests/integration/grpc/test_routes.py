@@ -17,11 +17,12 @@ from tests.support.grpc_clients import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 TOPIC = pb.Resource(name="t")
 
 
+@pytest.mark.steady_time
 async def test_every_replica_returns_the_same_route(tmp_path):
     async with grpc_group(tmp_path) as (brokers, leader):
         admin = TestClient(leader.address)

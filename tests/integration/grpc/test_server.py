@@ -33,7 +33,7 @@ from tests.support.ports import free_port
 from tests.support.remoting_peers import run
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 SAY, CHAT = f"/{SERVICE}/Say", f"/{SERVICE}/Chat"
 HEADERS, DATA = FrameType.HEADERS, FrameType.DATA

@@ -31,6 +31,8 @@ from jepsen_tests.workloads.group_member import Member
 from jepsen_tests.workloads.recorder import Recorder
 from tests.support.preconditions import require_namespaces
 
+pytestmark = pytest.mark.slow
+
 FAST = [control for control in CONTROLS if control.fast]
 ELSEWHERE = {"K3", "K19", "K20", "K23", "K24"}  # in the library, nemesis, limits or workload
 

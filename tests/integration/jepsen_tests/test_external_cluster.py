@@ -12,6 +12,8 @@ import pytest
 from dledger import Message, Producer
 from dledger.testing import LocalCluster
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("workload", ["W3", "W7"])
 def test_an_external_cluster_is_checked_and_left_running(workload: str, tmp_path: Path) -> None:

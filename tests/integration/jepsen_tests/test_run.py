@@ -26,6 +26,8 @@ from jepsen_tests.hosts.shell import HarnessError
 from jepsen_tests.runner import RunOptions, run
 from tests.support.preconditions import require_namespaces
 
+pytestmark = pytest.mark.slow
+
 ABILITIES = [field.name for field in fields(Capabilities) if field.type == "str"]
 
 

@@ -15,7 +15,7 @@ from tests.support.fake_cluster import FakeCluster
 from tests.support.remoting_peers import run
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 def test_a_retried_write_is_recorded_once_per_possible_effect(tmp_path, monkeypatch):

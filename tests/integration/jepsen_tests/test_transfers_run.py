@@ -17,6 +17,8 @@ from jepsen_tests.workloads.churn import DROPPED, JOINED
 from jepsen_tests.workloads.registry import WORKLOADS
 from jepsen_tests.workloads.transfers import SKIPPED
 
+pytestmark = pytest.mark.slow
+
 
 def short_run(folder: Path, **options) -> RunResult:
     machine = choose_hosts(probe_capabilities(), "proxy")

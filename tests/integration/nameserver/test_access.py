@@ -26,7 +26,7 @@ from tests.support.brokers import TestClient, broker_group, serving_leader
 from tests.support.isolation import SECRETS, SigningClient
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 QUICK = {"timing": {"register_interval_s": 0.2}}
 THEIRS = ("orders", "shop", "hidden")

@@ -39,7 +39,7 @@ from tests.support.foreign_client import call_as
 from tests.support.ports import free_port
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 class Peer:

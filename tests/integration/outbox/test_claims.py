@@ -371,6 +371,7 @@ def test_an_invalid_index_is_reported(shop, caplog):
     assert "needs a migration" in caplog.text
 
 
+@pytest.mark.slow
 def test_mariadb_with_a_binary_log_of_statements(monkeypatch):
     class Logging(MariaDB):
         def _serve_command(self):

@@ -198,6 +198,7 @@ def test_a_relay_leaves_a_connection_that_has_become_read_only(shop, database, h
 
 
 @pytest.mark.parametrize("name", ["django_pool_program.py", "django_serializable_program.py"])
+@pytest.mark.slow
 def test_the_django_store_copes_with_the_settings_of_postgresql(name):
     program = Path(__file__).with_name(name)
     with database_server("postgresql") as server:

@@ -18,11 +18,14 @@ from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
+import pytest
 import sqlalchemy as sa
 
 from tests.support.databases import database_server
 from tests.support.stored import bodies_in
 from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = pytest.mark.slow
 
 ORDERS_PER_PHASE = 60
 SCHEMA = """

@@ -18,6 +18,8 @@ from tests.support.pages import follow, steps
 from tests.support.ports import free_port_base
 from tests.support.programs import run_alone
 
+pytestmark = pytest.mark.real_disk  # macOS has no /dev/shm
+
 ROOT = Path(__file__).resolve().parents[3]
 emulated = pytest.mark.skipif(sys.platform != "linux", reason="looks into the emulation")
 

@@ -26,7 +26,7 @@ from tests.support.loop_time import loop_time
 from tests.support.remoting_peers import ScriptedHandler, echo, run, serving
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 @pytest.fixture(params=[False, True], ids=["asyncio", "uvloop"])

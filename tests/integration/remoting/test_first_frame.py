@@ -14,7 +14,7 @@ from dledger.tls.connection_limits import PendingConnectionLimits
 from tests.support.remoting_peers import ScriptedHandler, echo, raw_peer, run
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 @pytest.mark.parametrize("fast_loop", [False, True], ids=["asyncio", "uvloop"])

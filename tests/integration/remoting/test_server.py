@@ -24,7 +24,7 @@ from tests.support.remoting_peers import ScriptedHandler, echo, raw_peer, run, s
 from tests.support.waiting import until
 from tests.support.wire import encode_binary, encode_response
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 GARBAGE = [
     pytest.param(struct.pack(">I", 0x7FFFFFFF), id="2 GB length"),

@@ -11,6 +11,7 @@ from dledger import Message, Producer, ProducerConfig
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import bring_back, cut_off_west, lose_east, read
+from tests.support.preconditions import require_kept_state
 from tests.support.waiting import wait_until
 
 COUNT = 40
@@ -38,6 +39,7 @@ def damage_index(directory):
 
 @pytest.mark.parametrize("has_indexes", [True, False])
 def test_replicas_with_different_damage_export_every_message_between_them(has_indexes):
+    require_kept_state()
     settings = {"store": {"segment_bytes": 1 << 18}}
     with LocalCluster(sites=["east", "west"], settings=settings) as cluster:
         cluster.create_topic("t", queue_count=1)

@@ -38,6 +38,7 @@ from dledger.testing import LocalCluster
 from store.filesystem import OsFileSystem
 from store.log.vote_file import Vote, save_vote
 from tests.support.brokers import TestClient
+from tests.support.preconditions import require_kept_state
 from tests.support.waiting import until, wait_until
 
 
@@ -458,6 +459,7 @@ def test_force_is_not_used_while_the_site_has_a_leader(cluster):
 
 
 def test_a_survivor_continues_in_place_after_the_loss_of_a_majority():
+    require_kept_state()
     with LocalCluster() as cluster, Admin(nameserver=cluster.nameserver) as admin:
         cluster.create_topic("t", queue_count=1)
         send(cluster, [0])

@@ -12,6 +12,8 @@ from cli.cluster.layout import ClusterSpec
 from dledger import Admin
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.real_disk
+
 REPLICA = "broker-a-0"
 MEASURED = 10_000
 SMALL_VOLUME_BYTES = 40 << 20

@@ -18,6 +18,8 @@ from store.log.commit_log import CommitLog
 from store.log.config import KIB, MIB, StoreConfig
 from tests.support.workers import ManualSyncWorker
 
+pytestmark = pytest.mark.real_disk
+
 CONFIG = StoreConfig(segment_bytes=512 * KIB, disk_free_bytes_min=0, tail_cache_bytes=MIB)
 
 WRITER = """

@@ -12,6 +12,8 @@ import pytest
 
 from store.state.state_store import StateStore
 
+pytestmark = pytest.mark.real_disk
+
 EXT4_IOC_SHUTDOWN = 0x8004587D
 NO_LOG_FLUSH = struct.pack("I", 2)
 LOOP_MAJOR = 7

@@ -7,7 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from store.state.state_store import StateStore
+
+pytestmark = pytest.mark.real_disk
 
 # Entry n appends n % 50 + 1 units to queue 0 and commits n as a consumer offset.
 CHILD = """

@@ -26,7 +26,7 @@ from tests.support.remoting_peers import ScriptedHandler, echo, raw_peer, run
 from tests.support.waiting import until
 from tests.unit.raft.test_transport import HEARTBEAT, Receiver
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 @pytest.fixture(params=[False, True], ids=["asyncio", "uvloop"])

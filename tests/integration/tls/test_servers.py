@@ -17,7 +17,7 @@ from tests.support.certificates import EXPIRED_DAYS, Certificates
 from tests.support.remoting_peers import run
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00"
 # For each port: the first request, the ALPN protocol and the response prefix.

@@ -7,11 +7,15 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any
 
+import pytest
+
 from broker.append.validation import MessageEncoder
 from dledger.message import encode_batch_element
 from dledger.remoting.commands import encode_frame
 from tests.support.send_path import TOPICS, Side, make_encoder
 from tests.support.wire import encode_binary
+
+pytestmark = pytest.mark.virtual_time
 
 SEEDS = 400
 _PIECES = (

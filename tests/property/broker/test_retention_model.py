@@ -30,7 +30,7 @@ from tests.support.brokers import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 # Time passes in whole days, so no message is ever close to one of these ages.
 CLUSTER_DAYS, TTL_DAYS, BACKLOG_MAX = 2.5, 1.5, 7

@@ -46,7 +46,7 @@ from dledger.model import ConsumeFrom, MessageQueue
 from tests.support.consumer_shutdown import WAYS, End, EndError
 from tests.support.consuming import SENDING, consumer, fill, running, sync_consumer
 from tests.support.fake_cluster import FakeCluster
-from tests.support.simulated_network import run_simulated
+from tests.support.virtual_time import run_simulated
 from tests.support.waiting import DEADLINE_S, until, wait_until
 
 QUEUES = 2
@@ -366,7 +366,8 @@ def test_async_consumers_keep_the_invariants(
             acknowledging.cancel()
             assert ledger.verdict(scenario.actions) == []
 
-    run_simulated(main, seed=zlib.crc32(repr((plan, scenario, ending)).encode()))
+    seed = zlib.crc32(repr((plan, scenario, ending)).encode())
+    run_simulated(main(), seed, jitter_s=(0.0001, 0.002, 0.02, 0.2)[seed % 4])
 
 
 # --- with threads ---------------------------------------------------------------------------------

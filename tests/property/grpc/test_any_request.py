@@ -11,6 +11,8 @@ from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code
 from tests.support.grpc_clients import address_of, connected, grpc_group, message
 
+pytestmark = pytest.mark.virtual_time
+
 METHODS = sorted(
     name.removesuffix("Request")
     for name in pb.DESCRIPTOR.message_types_by_name
@@ -75,7 +77,6 @@ def value(chance, field):
     return chance.choice(NUMBERS)
 
 
-@pytest.mark.usefixtures("steady_time")
 @pytest.mark.parametrize("seed", range(3))
 def test_any_request_gets_a_status_and_no_internal_error(tmp_path, caplog, seed):
     chance = random.Random(seed)

@@ -143,6 +143,7 @@ class ConfirmsBeforeDurable(Engine):
 @pytest.mark.parametrize(
     ("broken", "found_by"), [(TruncatesOnEveryAppend, 8), (ConfirmsBeforeDurable, 26)]
 )
+@pytest.mark.slow
 def test_the_check_finds_a_planted_fault(broken: type[Engine], found_by: int) -> None:
     """Positive control. Engine changes can shift which seed finds the fault."""
     for seed in (found_by, *range(150)):

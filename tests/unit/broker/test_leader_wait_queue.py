@@ -6,7 +6,7 @@ import pytest
 
 from broker.forwarding import FIRST, WAKE_BATCH, LeaderWaitQueue
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.virtual_time
 
 
 async def waiting(queue, count):

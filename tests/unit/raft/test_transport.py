@@ -25,7 +25,7 @@ from dledger.raft.transport import TcpTransport, TransportConfig
 from tests.support.ports import free_port
 from tests.support.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 HEARTBEAT: dict[str, Any] = {
     "type": "append_entries",

@@ -17,6 +17,9 @@ from store.state.clean_shutdown import (
     read_mark,
     write_mark,
 )
+from tests.support.preconditions import small_file_system
+
+pytestmark = pytest.mark.real_disk
 
 GOLDEN = b"dledger-state 1\nboot_id abc-1\nclean 0\ncrc 0579a46d\n"
 
@@ -65,6 +68,8 @@ def sysfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (root / "dev/block").mkdir(parents=True)
     (root / f"dev/block/{os.major(device)}:{os.minor(device)}").symlink_to("../../devices/sda")
     (tmp_path / "boot_id").write_text("first\n")
+    (tmp_path / "mountinfo").write_text("25 1 0:999 / /run rw shared:5 - tmpfs tmpfs rw\n")
+    monkeypatch.setattr(clean_shutdown, "_MOUNTS_PATH", tmp_path / "mountinfo")
     monkeypatch.setattr(clean_shutdown, "_SYSFS", root)
     monkeypatch.setattr(clean_shutdown, "_BOOT_ID_PATH", tmp_path / "boot_id")
     return root
@@ -84,6 +89,16 @@ def test_page_cache_id_changes_with_mount_and_boot(
     remounted = page_cache_id(tmp_path)
     (tmp_path / "boot_id").write_text("second\n")
     assert len({"", first, remounted, page_cache_id(tmp_path)}) == 4
+
+
+def test_a_tmpfs_has_a_page_cache_id_of_its_own(tmp_path: Path) -> None:
+    with (
+        small_file_system(tmp_path / "a", 1 << 20) as first,
+        small_file_system(tmp_path / "b", 1 << 20) as second,
+    ):
+        assert page_cache_id(first) == page_cache_id(first)
+        assert len({"", page_cache_id(first), page_cache_id(second)}) == 3
+    assert page_cache_id(Path("/proc")) == ""  # has no device either
 
 
 @pytest.mark.parametrize("cause", ["other file system", "no boot id", "old kernel"])

@@ -22,6 +22,8 @@ from tests.support.preconditions import small_file_system
 from tests.support.waiting import DEADLINE_S
 from tests.support.workers import ManualSyncWorker
 
+pytestmark = pytest.mark.real_disk
+
 LOG = Path("/log")
 CONFIG = StoreConfig(segment_bytes=64 * KIB, disk_free_bytes_min=0)
 

@@ -16,6 +16,8 @@ from store.log import atomic_file
 from store.state.snapshots import NEW, Snapshots
 from store.state.state_store import StateStore
 
+pytestmark = pytest.mark.real_disk
+
 
 @pytest.fixture
 def synced(monkeypatch: pytest.MonkeyPatch) -> set[int]:

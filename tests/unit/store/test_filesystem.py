@@ -21,6 +21,8 @@ from tests.support.brokers import config_for
 from tests.support.clocks import ManualClock
 from tests.support.waiting import DEADLINE_S
 
+pytestmark = pytest.mark.real_disk
+
 
 @pytest.fixture(params=["os", "simulated"])
 def fs(request: pytest.FixtureRequest) -> FileSystem:

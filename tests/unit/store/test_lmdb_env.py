@@ -20,6 +20,8 @@ from store.state.lmdb_env import (
     store_errors,
 )
 
+pytestmark = pytest.mark.real_disk
+
 MIB = 1 << 20
 
 

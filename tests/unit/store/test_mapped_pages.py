@@ -11,6 +11,8 @@ import pytest
 import store.state.lmdb_env
 from store.state.lmdb_env import LmdbEnvironment, MappedPages, WriteTransaction, resident_file_bytes
 
+pytestmark = pytest.mark.real_disk
+
 MIB = 1 << 20
 
 

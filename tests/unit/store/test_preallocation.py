@@ -1,9 +1,13 @@
 """Zero filling ahead of small log writes: when it happens, and that records stay intact."""
 
+import pytest
+
 from store.filesystem import OsFileSystem
 from store.log.commit_log import CommitLog
 from store.log.config import StoreConfig
 from store.log.preallocation import FILL_BYTES, SMALL_BYTES, SMALL_COUNT, ZeroFill
+
+pytestmark = pytest.mark.real_disk
 
 
 def fills(sizes, fill=None, capacity=1 << 30):

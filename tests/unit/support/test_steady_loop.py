@@ -7,7 +7,7 @@ import pytest
 
 from dledger.clock import SystemClock
 
-pytestmark = pytest.mark.usefixtures("steady_time")
+pytestmark = pytest.mark.steady_time
 
 
 async def test_a_stall_does_not_trigger_timeouts():

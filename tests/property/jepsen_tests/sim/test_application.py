@@ -15,11 +15,12 @@ from jepsen_tests.sim.application.features import chosen_features, draw_scenario
 from jepsen_tests.sim.application.pairs import all_pairs
 from jepsen_tests.sim.application.scenario import ForceSwitch, SupersedeSwitch
 from jepsen_tests.sim.explorer import Job, run_seed
+from tests.support.slow_tests import first_is_quick
 
 CHUNK = 10
 
 
-@pytest.mark.parametrize("first", range(0, 40, CHUNK))
+@pytest.mark.parametrize("first", first_is_quick(range(0, 40, CHUNK)))
 def test_seeds_of_the_application_layer(first):
     results = [run_seed(Job(layer="application"), seed) for seed in range(first, first + CHUNK)]
     for result in results:
@@ -53,6 +54,7 @@ def test_seeds_with_a_forced_switch_from_a_serving_leader():
 
 
 @pytest.mark.parametrize("has_clock_faults", [False, True])
+@pytest.mark.slow
 def test_seeds_that_lose_both_sites_in_turn(has_clock_faults):
     seeds = (
         seed
@@ -67,6 +69,7 @@ def test_seeds_that_lose_both_sites_in_turn(has_clock_faults):
         assert ("overruled-switch" in result.faults) != has_clock_faults
 
 
+@pytest.mark.slow
 def test_seeds_with_damage_and_a_forced_switch():
     seeds = (seed for seed in itertools.count() if is_focused(seed, {"forced-switch", "damage"}))
     results = [run_seed(Job(layer="application"), seed) for seed in itertools.islice(seeds, 3)]
@@ -92,6 +95,7 @@ def digests(seeds, hash_seed):
     ).split()
 
 
+@pytest.mark.slow
 def test_a_seed_fully_determines_the_run():
     def first_with(*features):
         return next(seed for seed in itertools.count() if chosen_features(seed) >= {*features})
@@ -112,6 +116,7 @@ def test_the_summary_lists_the_pairs_that_were_not_exercised():
     assert summary["exercisedPairs"] > 0
 
 
+@pytest.mark.slow
 def test_a_failing_seed_shrinks_to_a_readable_scenario():
     def cost(seed):
         scenario = draw_scenario(seed)

@@ -22,6 +22,8 @@ from jepsen_tests.sim.raft_layer import RaftServer
 from jepsen_tests.sim.scenario import Layer, Settings, run_plan
 from jepsen_tests.sim.workloads import KINDS
 
+pytestmark = pytest.mark.slow
+
 # Together, the broker seeds cover every client feature and retention.
 SEEDS: list[tuple[Layer, tuple[int, ...]]] = [("raft", (3, 8, 24)), ("broker", (6, 50, 53, 430))]
 SECONDS = 6.0

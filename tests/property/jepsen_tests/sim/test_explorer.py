@@ -15,6 +15,8 @@ import pytest
 from jepsen_tests.sim.explorer import Job, explore, run_seed
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.slow
+
 SIM = [sys.executable, "-m", "cli", "jepsen", "sim", "--layer", "raft"]
 EAGER = ["--control", "ack-before-quorum", "--seeds", "12"]
 

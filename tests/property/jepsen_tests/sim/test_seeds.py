@@ -15,6 +15,7 @@ from jepsen_tests.sim.explorer import Job, run_seed
 from jepsen_tests.sim.plan import Plan, aim, make_plan
 from jepsen_tests.sim.regressions import Regression, load_regressions
 from jepsen_tests.sim.scenario import Layer, Result, Settings, run_plan
+from tests.support.slow_tests import first_is_quick
 
 CHUNK = 10
 
@@ -39,7 +40,7 @@ def test_seeds_of_the_raft_layer(first: int) -> None:
     assert sum(result.elections for result in results) > CHUNK, "no fault changed a leader"
 
 
-@pytest.mark.parametrize("first", range(0, 40, CHUNK))
+@pytest.mark.parametrize("first", first_is_quick(range(0, 40, CHUNK)))
 def test_seeds_of_the_broker_layer(first: int) -> None:
     results = run_chunk("broker", first)
     assert sum(result.acknowledged for result in results) > 200
@@ -105,6 +106,7 @@ def test_the_code_that_a_control_replaces_exists(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", quick_controls())
+@pytest.mark.slow
 def test_a_planted_fault_is_detected(name: str) -> None:
     seeds, _ = recorded_costs()[name]
     layer = CONTROLS[name].layer

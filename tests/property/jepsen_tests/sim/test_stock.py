@@ -8,6 +8,8 @@ from jepsen_tests.sim.controls import CONTROLS
 from jepsen_tests.sim.plan import Plan
 from jepsen_tests.sim.scenario import Result, Settings, run_plan
 
+pytestmark = pytest.mark.slow
+
 CUTS_AND_COMPACTION = {
     "isolate-leader": 2.0,
     "pile-up": 2.0,
