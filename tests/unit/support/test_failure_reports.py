@@ -1,0 +1,45 @@
+"""Tests that the report of a failed test has its seed and the logs of its servers."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+SAMPLE = """
+import pytest
+
+from cli.cluster import LocalCluster
+from cli.cluster.layout import ClusterSpec
+from tests.support.cluster import cluster
+from tests.support.ports import free_port_base
+
+
+@pytest.mark.virtual_time
+async def test_in_this_process(tmp_path):
+    async with cluster(tmp_path):
+        pytest.fail("planted")
+
+
+def test_in_other_processes(tmp_path):
+    with LocalCluster(tmp_path / "data", ClusterSpec(replicas=1, port_base=free_port_base())):
+        pytest.fail("planted")
+"""
+
+
+def test_a_failed_test_reports_its_seed_and_the_logs_of_its_replicas(tmp_path):
+    (tmp_path / "test_sample.py").write_text(SAMPLE)
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "tests.conftest", "--seed", "7"],
+        cwd=tmp_path,
+        env=os.environ
+        | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.stdout.count("Failed: planted") >= 2, done.stdout
+    in_process, _, processes = done.stdout.partition(" test_in_other_processes _")
+    assert "virtual time with --seed 7" in in_process
+    assert "serving as leader" in in_process.partition("Log of the servers in this process")[2]
+    assert "serving as leader" in processes.partition("End of ")[2]
