@@ -13,6 +13,8 @@ import threading
 from unittest import mock
 
 import pytest
+from hypothesis import given
+from hypothesis.strategies import none
 
 from tests.support.same_examples import use_same_examples
 from tests.support.steady_loop import steady_loops
@@ -68,6 +70,8 @@ def pytest_addoption(parser):
 
 def pytest_collection_finish():
     """Exclude the imported modules and the collected tests from later garbage collections."""
+    # Hypothesis looks for the owner of its generator on first use, and cannot find a frozen one.
+    given(none())(lambda _: None)()
     gc.collect()
     gc.freeze()
 
