@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import dataclasses
 import difflib
+import functools
 import math
 import os
 import tomllib
@@ -101,14 +102,14 @@ def change_config(config: T, changes: Mapping[str, str]) -> T:
         if rest:
             value = change_config(getattr(config, head), {rest: text})
         else:
-            value = _parse(typing.get_type_hints(type(config))[head], text, name)
+            value = _parse(_field_types(type(config))[head], text, name)
         config = dataclasses.replace(record, **{head: value})
     return config
 
 
 def config_keys(cls: type[Any], at: str = "") -> Iterator[str]:
     """Yield the dotted name of every setting in a configuration class."""
-    for name, kind in typing.get_type_hints(cls).items():
+    for name, kind in _field_types(cls).items():
         if dataclasses.is_dataclass(kind):
             yield from config_keys(typing.cast("type[Any]", kind), f"{at}{name}.")
         else:
@@ -263,7 +264,7 @@ class _UnknownError(ConfigError):
 
 def find_key(cls: type[Any], name: str, at: str = "") -> str | None:
     """Return the dotted path of the nested setting called `name`, or None if there is none."""
-    hints = typing.get_type_hints(cls)
+    hints = _field_types(cls)
     if at and name in hints:
         return _join(at, name)
     inner = [(field, kind) for field, kind in hints.items() if dataclasses.is_dataclass(kind)]
@@ -271,10 +272,15 @@ def find_key(cls: type[Any], name: str, at: str = "") -> str | None:
     return next((key_path for key_path in paths if key_path is not None), None)
 
 
+@functools.cache  # evaluating the annotations takes longer than building the object
+def _field_types(cls: type) -> Mapping[str, Any]:
+    return typing.get_type_hints(cls)
+
+
 def _build(cls: type[Any], values: object, at: str) -> object:
     if not isinstance(values, Mapping):
         raise ConfigError(at or "configuration", values, "must be a table")
-    hints = typing.get_type_hints(cls)
+    hints = _field_types(cls)
     fields = {field.name: field for field in dataclasses.fields(cls) if field.init}
     for name in values:
         if name not in fields:
