@@ -13,10 +13,10 @@ MESSAGES ?= 20000
 
 SEED     ?= 1
 
-# Test processes side by side. Integration tests wait for half of their time, so they get more
-# processes than there are cores. Beyond six, tests with short timeouts get into each other's way.
-JOBS     ?= $(shell echo $$((2 * $$(nproc) + 1)))
-PYTEST   := -m pytest -q -n $(JOBS) --maxprocesses 6 --dist worksteal
+# Test processes side by side. Integration tests mostly wait, so they get more processes than there
+# are cores.
+JOBS     ?= $(shell echo $$((4 * $$(nproc))))
+PYTEST   := -m pytest -q -n $(JOBS) --maxprocesses 8 --dist worksteal
 # Unit tests keep their cores busy.
 test-fast test-quick test-other: PYTEST += -n auto
 # NO_SKIPS=1 turns every skipped test into a failure.

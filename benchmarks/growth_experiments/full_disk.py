@@ -23,6 +23,8 @@ from benchmarks.growth_experiments.keyed_load import Filled
 from benchmarks.growth_experiments.results import Check, Outcome, Setup
 from cli.cluster import LocalCluster, free_port_base
 from dledger import Admin
+from store.state.clean_shutdown import CleanMark, write_mark
+from store.state.state_store import MARK_FILE
 
 VOLUME_BYTES = 500_000_000
 MESSAGE_BYTES = 350  # in the log
@@ -90,10 +92,12 @@ class SmallCluster:
         self.dledger("down", "--data", self._data)
 
     def kill(self) -> None:
-        """Kill all servers. On a tmpfs, a replica then starts as after a power cut."""
+        """Kill all servers. Each replica then rebuilds its state, as after a power cut."""
         cluster = LocalCluster(self._data)
         for process in cluster.plans():
             cluster.kill(process.name)
+        for _, replica in cluster.layout.replicas():
+            write_mark(self._data / replica.id / "state" / MARK_FILE, CleanMark("", clean=False))
 
     def take_all_space(self) -> None:
         """Write a file that takes every free byte of the volume."""

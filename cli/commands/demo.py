@@ -198,9 +198,12 @@ def _run(
     report(f"{before} leads; sending {messages:,} numbered messages to {QUEUES} queues ...")
     run = Run(half=messages // 2)
     asyncio.run(_produce(cluster, run, messages, before, report))
-    after = cluster.leader()
+    after = cluster.wait(lambda status: status.is_serving).groups[0].leader
     failover_ms = run.failover_ms
-    report(f"{after} leads now; writes went on {failover_ms or 0:,.0f} ms after the kill")
+    if failover_ms is None:
+        report(f"{after} leads now; no message was acknowledged after the kill")
+    else:
+        report(f"{after} leads now; writes went on {failover_ms:,.0f} ms after the kill")
     for failure in run.failures[:3]:
         print_notice(f"not acknowledged: {failure}")
     report("reading everything back ...")

@@ -73,6 +73,7 @@ def replace_code(
         ):
             codes[code.co_filename, code.co_qualname, code.co_firstlineno] = code
     before = []
+    gc.unfreeze()  # `get_objects` omits frozen objects
     for function in gc.get_objects():
         if type(function) is types.FunctionType:  # `isinstance` would evaluate lazy objects
             old = function.__code__

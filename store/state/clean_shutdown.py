@@ -56,12 +56,12 @@ class CleanMark(NamedTuple):
 
 
 def page_cache_id(directory: Path) -> str:
-    """Return an id that changes on every reboot and remount of the directory's file system.
+    """Return an id that changes whenever the directory's files may have lost their page cache.
 
     ext4 and XFS create /sys/fs/TYPE/DEVICE when they load a superblock and remove it when they
     drop the superblock with its page cache. The inode number of that entry therefore identifies
     the cache. A mount id does not: it also changes with every new container or systemd service.
-    A tmpfs is its own page cache, so its files cannot outlive that.
+    The files of a tmpfs vanish with their page cache, so its device number is enough.
 
     Returns:
         The id, or "" if it is unknown: another file system, no sysfs, or an old kernel.

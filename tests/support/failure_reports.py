@@ -3,9 +3,12 @@
 import contextlib
 import logging
 import os
+import sys
 import time
 from collections import deque
+from contextvars import ContextVar
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -13,11 +16,12 @@ LINES_MAX = 300  # of the servers in this process
 FILE_LINES_MAX, FILES_MAX = 40, 12
 _TAIL_BYTES = 32 * 1024
 _LOGGERS = ("broker", "nameserver", "store", "dledger.raft", "dledger.testing")
-_FORMAT = "%(asctime)s.%(msecs)03d %(levelname)s [%(threadName)s] %(name)s: %(message)s"
+_FORMAT = "%(asctime)s.%(msecs)03d %(levelname)s [%(server)s] %(name)s: %(message)s"
 
 # The directories in which a test's server processes may write logs.
 DIRECTORIES = pytest.StashKey[list[Path]]()
 _STARTED = pytest.StashKey[float]()
+_REPLICA = ContextVar("replica")
 
 
 class _RecentLines(logging.Handler):
@@ -27,6 +31,7 @@ class _RecentLines(logging.Handler):
         self.lines = deque(maxlen=LINES_MAX)
 
     def emit(self, record):
+        record.server = _REPLICA.get(record.threadName)
         self.lines.append(self.format(record))
 
 
@@ -36,9 +41,28 @@ _recent = _RecentLines()
 @pytest.fixture(autouse=True, scope="session")
 def _server_logs(pytestconfig, tmp_path_factory):
     pytestconfig.stash.setdefault(DIRECTORIES, []).append(tmp_path_factory.getbasetemp())
-    for name in _LOGGERS:
-        logging.getLogger(name).setLevel(logging.INFO)
-        logging.getLogger(name).addHandler(_recent)
+    is_debugging = str(pytestconfig.getoption("log_level")).upper() in ("DEBUG", "10")
+    for logger in map(logging.getLogger, _LOGGERS):
+        logger.setLevel(logging.DEBUG if is_debugging else logging.INFO)
+        logger.addHandler(_recent)
+    with _replica_names() if "broker.server" in sys.modules else contextlib.nullcontext():
+        yield
+
+
+def _replica_names():
+    """Name the replica in the context that its tasks, timers and connections inherit."""
+    broker_class = sys.modules["broker.server"].Broker
+    start = broker_class.start
+
+    async def start_named(self):
+        token = _REPLICA.set(self.config.replica_id)
+        try:
+            await start(self)
+        finally:
+            with contextlib.suppress(ValueError):  # closed in another context, by a simulated kill
+                _REPLICA.reset(token)
+
+    return mock.patch.object(broker_class, "start", start_named)
 
 
 def pytest_runtest_logstart():

@@ -2,7 +2,8 @@
 
 A broker's imports take half a second, which is more than most tests do with it. A forked server has
 its own pid, session, command line, environment and files, so that faults and commands affect it as
-usual. Servers that another process starts, such as `dledger up`, are not forked.
+usual. All have the parent's hash seed. Servers that another process starts, such as those of
+`dledger up` and of the fault tests, are not forked and have different ones.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
+from multiprocessing import forkserver
 from pathlib import Path
 from typing import BinaryIO
+from unittest import mock
 
 from cli.cluster.processes import SERVERS, server_environment, spawn
 
@@ -29,6 +32,8 @@ class ForkedServer:
     """The part of `subprocess.Popen` that `Supervisor` uses."""
 
     def __init__(self, *arguments: object) -> None:
+        with mock.patch.dict(os.environ, server_environment()):  # which selects the source tree
+            forkserver.ensure_running()
         ready, running = _CONTEXT.Pipe(duplex=False)
         with ready:
             with running:

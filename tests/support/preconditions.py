@@ -29,6 +29,13 @@ def require_namespaces() -> None:
         require("netns", "nft")
 
 
+def require_private_mounts() -> None:
+    """Skip the test unless a process may mount a tmpfs in a user namespace of its own."""
+    command = ["unshare", "--map-root-user", "--mount", "mount", "-t", "tmpfs", "tmpfs", "/tmp"]
+    if not shutil.which("unshare") or subprocess.run(command, capture_output=True).returncode:
+        pytest.skip("this machine does not allow mounts in user namespaces")
+
+
 def require_kept_state() -> None:
     """Skip the test unless a replica keeps its state after a crash, which overlayfs prevents."""
     if not page_cache_id(Path(tempfile.gettempdir())):

@@ -29,6 +29,8 @@ from dledger.errors import DLedgerError
 from dledger.message import Message
 from dledger.model import MessageQueue
 from store.log.record import RecordScanner, ScanStop, encode_record
+from store.state.clean_shutdown import CleanMark, write_mark
+from store.state.state_store import MARK_FILE
 from tests.support.ports import free_port_base
 from tests.support.preconditions import small_file_system
 from tests.support.process_cluster import address_of, followers, raft_address_of, wait_leader, whole
@@ -350,7 +352,10 @@ def test_full_disks_reject_sends_definitely_serve_reads_and_recover(tmp_path: Pa
             leader = wait_leader(cluster)
             cluster.kill(leader)
             assert wait_leader(cluster) != leader
+            # As after a power cut, the replica must rebuild its state.
+            write_mark(cluster.directory / leader / "state" / MARK_FILE, CleanMark("", clean=False))
             restart(cluster, leader)
+            assert "state discarded" in (cluster.directory / leader / "broker.log").read_text()
             with PullConsumer("g2", nameserver=cluster.nameserver) as consumer:
                 assert consumer.pull(QUEUE, timeout_s=60)
             for ballast in ballasts:

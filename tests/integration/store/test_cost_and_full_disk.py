@@ -10,6 +10,7 @@ from benchmarks.machine import disk_bytes
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from dledger import Admin
+from tests.support.preconditions import require_private_mounts
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real_disk
@@ -69,5 +70,6 @@ def test_the_bytes_written_per_message_do_not_depend_on_the_retained_messages(tm
 
 @pytest.mark.parametrize("scenario", ["overfilled", "stopped", "shortened", "exhausted"])
 def test_a_full_volume_accepts_writes_again(scenario):
+    require_private_mounts()
     pause_s = full_disk.run_scenario(scenario, SMALL_VOLUME_BYTES, 1, 500, SMALL_LIMITS)
     assert pause_s <= full_disk.PAUSE_S_MAX

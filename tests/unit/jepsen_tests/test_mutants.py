@@ -1,6 +1,7 @@
 """Tests for mutation testing: mutant generation, test selection and process isolation."""
 
 import ast
+import gc
 import importlib.util
 import os
 import signal
@@ -77,6 +78,7 @@ def test_a_mutant_affects_only_its_child_process(module):
     [mutant] = mutants_of(path, Path(path).read_text())
 
     def grade(tell):
+        gc.freeze()  # as after the collection of the tests
         apply_mutant(mutant)
         tell(lot.grade(3))
 

@@ -1,6 +1,7 @@
 """Tests that the report of a failed test has its seed and the logs of its servers."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -41,5 +42,6 @@ def test_a_failed_test_reports_its_seed_and_the_logs_of_its_replicas(tmp_path):
     assert done.stdout.count("Failed: planted") >= 2, done.stdout
     in_process, _, processes = done.stdout.partition(" test_in_other_processes _")
     assert "virtual time with --seed 7" in in_process
-    assert "serving as leader" in in_process.partition("Log of the servers in this process")[2]
+    log = in_process.partition("Log of the servers in this process")[2]
+    assert re.search(r"\[broker-a-\d\] .* serving as leader", log), log
     assert "serving as leader" in processes.partition("End of ")[2]

@@ -33,7 +33,7 @@ def run_chunk(layer: Layer, first: int) -> list[Result]:
     return results
 
 
-@pytest.mark.parametrize("first", range(0, 100, CHUNK))
+@pytest.mark.parametrize("first", first_is_quick(range(0, 100, CHUNK)))
 def test_seeds_of_the_raft_layer(first: int) -> None:
     results = run_chunk("raft", first)
     assert sum(result.acknowledged for result in results) > 200
