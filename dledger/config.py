@@ -20,7 +20,7 @@ import os
 import tomllib
 import types
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from pathlib import Path
 from typing import Any, TypeVar
@@ -272,9 +272,8 @@ def find_key(cls: type[Any], name: str, at: str = "") -> str | None:
     return next((key_path for key_path in paths if key_path is not None), None)
 
 
-@functools.cache  # evaluating the annotations takes longer than building the object
-def _field_types(cls: type) -> Mapping[str, Any]:
-    return typing.get_type_hints(cls)
+# Evaluating the annotations takes longer than building the object.
+_field_types: Callable[[type], Mapping[str, Any]] = functools.cache(typing.get_type_hints)
 
 
 def _build(cls: type[Any], values: object, at: str) -> object:
