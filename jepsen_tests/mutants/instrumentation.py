@@ -6,7 +6,6 @@ Tracing slows the program down fivefold; a probe at the start of each block is c
 from __future__ import annotations
 
 import ast
-import builtins
 import gc
 import types
 from collections.abc import Iterator, Mapping, Sequence
@@ -45,8 +44,9 @@ def instrumented(paths: Sequence[str]) -> Iterator[Probes]:
         trees[path] = ast.parse(Path(path).read_text())
         blocks[path] = _insert_probes(path, trees[path])
     marks = Probes(blocks)
-    setattr(builtins, _PROBES, marks.seen)
     before = replace_code(trees)
+    for function, _ in before:  # not in `builtins`: the servers of `LocalCluster` have their own
+        function.__globals__[_PROBES] = marks.seen
     try:
         yield marks
     finally:

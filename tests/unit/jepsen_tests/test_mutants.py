@@ -69,6 +69,7 @@ def module(tmp_path):
     )
     spec = importlib.util.spec_from_file_location("lot", path)
     made = importlib.util.module_from_spec(spec)
+    made.__builtins__ = {}  # the servers of `LocalCluster` have their own
     spec.loader.exec_module(made)
     return made, str(path)
 
