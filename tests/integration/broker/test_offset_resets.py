@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from dledger import AsyncAdmin, ConsumeFrom, Message
-from dledger.codes import RequestCode, ResponseCode
+from dledger.codes import EXT_OFFSET_EPOCH, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import MessageQueue
 from dledger.remoting.bodies.queue_stats import decode_offset_table
@@ -26,6 +26,19 @@ async def fill(group, count=20):
         for number in range(count):
             for queue in range(2):
                 await producer.send(Message("t", b"%d" % number), queue=queue)
+
+
+async def test_an_offset_query_returns_the_epoch_of_the_last_reset(tmp_path):
+    async with single_broker(tmp_path) as (_, client):
+        await client.create_topic("t", queues=1)
+        await client.send("t", b"0")
+        queue = {"consumerGroup": "g", "topic": "t", "queueId": 0}
+        await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, {**queue, "commitOffset": 1})
+        before = (await client.call(RequestCode.QUERY_CONSUMER_OFFSET, queue)).ext
+        await client.call(RESET, {"group": "g", "topic": "t", "timestamp": 0, "isForce": "true"})
+        after = (await client.call(RequestCode.QUERY_CONSUMER_OFFSET, queue)).ext
+        assert (before["offset"], after["offset"]) == ("1", "0")
+        assert int(after[EXT_OFFSET_EPOCH]) > int(before[EXT_OFFSET_EPOCH])
 
 
 async def test_a_reset_ignores_stale_commits_until_a_member_follows_it(tmp_path):
