@@ -32,7 +32,10 @@ class ForkedServer:
     """The part of `subprocess.Popen` that `Supervisor` uses."""
 
     def __init__(self, *arguments: object) -> None:
-        with mock.patch.dict(os.environ, server_environment()):  # which selects the source tree
+        with (
+            mock.patch.dict(os.environ, server_environment()),  # selects the source tree
+            mock.patch("tempfile.tempdir", "/tmp"),  # the path of its Unix socket must be short
+        ):
             forkserver.ensure_running()
         ready, running = _CONTEXT.Pipe(duplex=False)
         with ready:

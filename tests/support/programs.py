@@ -11,7 +11,7 @@ from dledger import Admin
 from dledger.testing import LocalCluster
 
 PREFACE = """
-import asyncio, json, os, signal, socket, sys, threading, time, traceback
+import asyncio, json, os, signal, socket, sys, threading, time, traceback, warnings
 from dledger import *
 from dledger.testing import LocalCluster
 
@@ -23,6 +23,9 @@ everything = {"subscriptions": {topic: "*"}, "nameserver": nameserver}
 
 def tell(*facts):
     os.write(1, json.dumps(facts).encode() + b"\\n")
+
+# Python 3.12 warns of a fork in a process that has threads, which these programs test.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 
 def fork(work, *args):
     pid = os.fork()

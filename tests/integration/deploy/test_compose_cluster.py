@@ -98,7 +98,9 @@ class Container:
 @pytest.fixture
 def containers(tmp_path):
     etc, program = tmp_path / "etc", tmp_path / "bin" / "dledger"
-    shutil.copytree("/etc/ssl", etc / "ssl", symlinks=True)
+    shutil.copytree(
+        "/etc/ssl", etc / "ssl", symlinks=True, ignore=shutil.ignore_patterns("private")
+    )
     for name in ("passwd", "group", "nsswitch.conf"):
         shutil.copy(f"/etc/{name}", etc)
     (etc / "dledger").mkdir()

@@ -29,6 +29,8 @@ def test_in_other_processes(tmp_path):
 
 
 def test_a_failed_test_reports_its_seed_and_the_logs_of_its_replicas(tmp_path):
+    tmp_path /= "too-long-for-the-path-of-a-unix-socket-" * 3
+    tmp_path.mkdir()
     (tmp_path / "test_sample.py").write_text(SAMPLE)
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "tests.conftest", "--seed", "7"],
@@ -39,8 +41,9 @@ def test_a_failed_test_reports_its_seed_and_the_logs_of_its_replicas(tmp_path):
         text=True,
         check=False,
     )
-    assert done.stdout.count("Failed: planted") >= 2, done.stdout
     in_process, _, processes = done.stdout.partition(" test_in_other_processes _")
+    for report in (in_process, processes):
+        assert re.search(r"^E +Failed: planted", report, re.MULTILINE), done.stdout
     assert "virtual time with --seed 7" in in_process
     log = in_process.partition("Log of the servers in this process")[2]
     assert re.search(r"\[broker-a-\d\] .* serving as leader", log), log

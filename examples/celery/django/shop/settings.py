@@ -2,6 +2,8 @@
 
 import os
 
+import django
+
 CELERY_BROKER_URL = os.environ["SHOP_BROKER"]
 CELERY_TASK_ACKS_LATE = True
 CELERY_TASK_IGNORE_RESULT = True
@@ -10,5 +12,9 @@ SECRET_KEY = "for this example only"  # noqa: S105
 DEBUG = True
 ROOT_URLCONF = "shop.urls"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
-EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 USE_TZ = True
+
+if django.VERSION >= (6, 1):
+    MAILERS = {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}
+else:
+    EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
