@@ -52,13 +52,17 @@ def processes_of(marker: str) -> list[str]:
 
 
 def namespaces_of(pids: list[str]) -> set[Path]:
-    """Return the named network namespaces of these processes, ignoring other runs."""
+    """Return the named network namespaces of these processes, ignoring other runs.
+
+    Without root, the names exist only in the run's own mount namespace.
+    """
     inodes = set()
     for pid in pids:
         with suppress(OSError):
             inodes.add(os.stat(f"/proc/{pid}/ns/net").st_ino)
     found = set()
-    for path in Path("/run/netns").glob("dl*"):
+    root = "/" if os.geteuid() == 0 else f"/proc/{pids[-1]}/root"
+    for path in Path(root, "run/netns").glob("dl*"):
         with suppress(OSError):
             if path.stat().st_ino in inodes:
                 found.add(path)
