@@ -44,7 +44,10 @@ def require_kept_state() -> None:
 
 @contextmanager
 def small_file_system(directory: Path, size_bytes: int) -> Iterator[Path]:
-    """Create a directory and mount a tmpfs on it, or skip the test if that is not allowed."""
+    """Create a directory and mount a tmpfs on it, or skip the test if that is not allowed.
+
+    Its log files outlive it, for the report of a failed test.
+    """
     directory.mkdir(parents=True)
     mount = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "tmpfs", str(directory)]
     if not shutil.which("mount") or subprocess.run(mount, capture_output=True).returncode:
@@ -52,4 +55,7 @@ def small_file_system(directory: Path, size_bytes: int) -> Iterator[Path]:
     try:
         yield directory
     finally:
+        logs = {path: path.read_bytes() for path in directory.glob("*.log")}
         subprocess.run(["umount", "-l", str(directory)], check=True)
+        for path, text in logs.items():
+            path.write_bytes(text)

@@ -389,9 +389,9 @@ def log_sizes(cluster: LocalCluster) -> list[int]:
 def test_a_group_recovers_from_disks_that_fill_completely_under_load(tmp_path: Path) -> None:
     """The disks fill between checks, so committed entries wait for space to be applied."""
     names = [f"broker-a-{number}" for number in range(3)]
-    with cluster_on_small_disks(tmp_path, names) as cluster:
+    with cluster_on_small_disks(tmp_path, names, retention_free_bytes=0) as cluster:
         with Load(cluster.nameserver, send_timeout_s=2.0) as load:
-            load.wait_acknowledged(2000)
+            load.wait_acknowledged(10_000)  # more than a segment, which must not be deleted
             ballasts = [take_space(cluster.directory / name, 0) for name in names]
             wait_until(lambda: len(load.refused) > 100)
             log_bytes = log_sizes(cluster)
