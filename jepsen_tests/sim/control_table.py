@@ -4,7 +4,7 @@
 
 Each control runs on seeds 0, 1, 2, ... with the regular fault mix until a seed reports a violation.
 That seed must be valid without the planted fault. The exit code is 1 if a control is not detected
-within `SEEDS_MAX` seeds.
+within `RUNS_MAX` runs. Skipped seeds do not count, because each new feature makes more of them.
 """
 
 from __future__ import annotations
@@ -19,25 +19,24 @@ from pathlib import Path
 from jepsen_tests.sim.controls import CONTROLS
 from jepsen_tests.sim.explorer import Job, run_seed
 
-SEEDS_MAX = {"raft": 400, "broker": 60, "application": 20_000}
+RUNS_MAX = {"raft": 400, "broker": 60, "application": 400}
+_SEEDS_MAX = 1_000_000  # for a control that needs a combination of features that no seed has
 TABLE = Path(__file__).with_name("controls.md")
 HEAD = "| control | planted | found by | seeds | CPU s |\n| --- | --- | --- | --- | --- |\n"
 
 
 @dataclass(frozen=True)
 class Finding:
-    """The seed, violated rules and CPU time with which a control was detected."""
+    """The last seed, violated rules and CPU time of the search for a control."""
 
     name: str
-    seed: int | None  # None if not detected
-    rules: tuple[str, ...]
+    seed: int
+    rules: tuple[str, ...]  # empty if not detected
     cpu_s: float
 
     def row(self) -> str:
         """Return the control's table row."""
-        found = ", ".join(self.rules) if self.seed is not None else "**not found**"
-        limit = SEEDS_MAX[CONTROLS[self.name].layer]
-        seeds = limit if self.seed is None else self.seed + 1
+        found, seeds = ", ".join(self.rules) or "**not found**", self.seed + 1
         return (
             f"| {self.name} | {CONTROLS[self.name].text} | {found} | {seeds} | {self.cpu_s:.1f} |"
         )
@@ -45,9 +44,9 @@ class Finding:
 
 def find(name: str) -> Finding:
     """Run successive seeds until the planted fault is detected."""
-    cpu_s = 0.0
+    cpu_s, runs = 0.0, 0
     layer = CONTROLS[name].layer
-    for seed in range(SEEDS_MAX[layer]):
+    for seed in range(_SEEDS_MAX):
         result = run_seed(Job(layer=layer, control=name), seed)
         cpu_s += result.real_s
         if not result.is_valid:
@@ -56,7 +55,10 @@ def find(name: str) -> Finding:
                 raise RuntimeError(f"seed {seed} also fails without the planted fault {name}")
             rules = dict.fromkeys(found.rule for found in result.violations)
             return Finding(name, seed, tuple(rules), cpu_s)
-    return Finding(name, None, (), cpu_s)
+        runs += not result.is_skipped
+        if runs == RUNS_MAX[layer]:
+            break
+    return Finding(name, seed, (), cpu_s)
 
 
 def _rows() -> dict[str, list[str]]:
@@ -95,7 +97,7 @@ def main() -> int:
             if arguments.write:  # at once, so that an interrupted run keeps its results
                 before = TABLE.read_text(encoding="utf-8").partition(HEAD)[0]
                 TABLE.write_text(before + table([finding]), encoding="utf-8")
-    return int(any(finding.seed is None for finding in findings))
+    return int(not all(finding.rules for finding in findings))
 
 
 if __name__ == "__main__":

@@ -82,11 +82,11 @@ async def _describe_without_groups(*arguments: Any) -> dict[str, Any]:
 
 
 def _visit_for_followers(self: Any, *arguments: Any) -> Any:
-    is_kept, self.is_kept = self.is_kept, False
+    keeps_for_all, self._keeps_for_all = self._keeps_for_all, False
     try:
         return _visit(self, *arguments)
     finally:
-        self.is_kept = is_kept
+        self._keeps_for_all = keeps_for_all
 
 
 def _own_shortage(self: GroupSpace) -> int:
