@@ -39,6 +39,12 @@ def browser():
         yield driver.chromium
 
 
+def navigate(control):
+    """Click a link or a button, and wait for the whole page: `click` returns at its first byte."""
+    control.click()
+    control.page.wait_for_load_state()
+
+
 @contextlib.contextmanager
 def open_page(chromium, address, *, expected=(), **options):
     """Yield a page in a new headless browser; fail the test on browser errors or warnings.
@@ -68,5 +74,8 @@ def open_page(chromium, address, *, expected=(), **options):
         except Exception as error:
             if not process.is_connected():
                 error.add_note("Chromium exited; set DEBUG=pw:browser to see its output")
+            else:
+                with contextlib.suppress(Exception):  # the test's own error matters more
+                    error.add_note(f"{page.url} shows:\n{page.inner_text('body', timeout=5000)}")
             raise
     assert [text for text in complaints if not any(word in text for word in expected)] == []

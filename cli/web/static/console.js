@@ -27,6 +27,7 @@ function follow(old, fresh) {
     return;
   }
   if (old.nodeName === "FORM") return; // keep what the reader has typed
+  if (old.id === "result") return; // the server sends an action's result only once
   if (old.nodeType !== Node.ELEMENT_NODE) {
     if (old.data !== fresh.data) old.data = fresh.data;
     return;

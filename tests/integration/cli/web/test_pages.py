@@ -9,7 +9,7 @@ import pytest
 from cli.main import run
 from dledger.testing import LocalCluster
 from tests.support.accessibility import AXE, complaints
-from tests.support.browser import browser, open_page, served
+from tests.support.browser import browser, navigate, open_page, served
 from tests.support.console_clicks import CLICKS_MAX, by_key, by_links
 from tests.support.console_crawler import filled, resource_names, walk
 from tests.support.stuck_messages import CAUSES, Stuck
@@ -123,7 +123,7 @@ def check_lists(page):
     assert "Producer" in page.get_by_role("row", name="checkout").inner_text()
     page.goto("/topic?name=orders")
     page.get_by_label("SQL filter").fill("amount > 100 AND TAGS = 'eu'")
-    page.get_by_role("button", name="Apply").click()
+    navigate(page.get_by_role("button", name="Apply"))
     page.get_by_text("Examined 2 messages; none remain").wait_for()
     shown = page.get_by_role("region", name="Messages").get_by_role("rowheader")
     assert shown.all_inner_texts() == ["order-eu"]
@@ -147,7 +147,7 @@ def check_actions(page, monkeypatch, cluster):
     def do(link, button, said):
         page.get_by_role("link", name=link).first.click()
         page.get_by_role("heading", name="What it will do").wait_for()
-        page.get_by_role("button", name=button, exact=True).click()
+        navigate(page.get_by_role("button", name=button, exact=True))
         page.get_by_role("status").filter(has_text=said).wait_for()
 
     page.goto("/group?name=mailer")
@@ -158,7 +158,7 @@ def check_actions(page, monkeypatch, cluster):
     page.get_by_text("given up by hand").wait_for()
 
     page.goto("/waiting")
-    page.get_by_role("link", name="reminder-1").click()
+    navigate(page.get_by_role("link", name="reminder-1"))
     assert "Ada Lovelace" in page.inner_text("main")
     do("Cancel …", "Cancel the message", "was cancelled")
     assert "reminder-1" not in page.inner_text("main")
@@ -169,7 +169,7 @@ def check_actions(page, monkeypatch, cluster):
     page.get_by_role("button", name="Show what it will do").click()
     page.get_by_role("button", name="Create", exact=True).click()
     page.get_by_role("heading", level=1, name="made-here").wait_for()
-    page.get_by_role("link", name="Delete …").click()
+    navigate(page.get_by_role("link", name="Delete …"))
     # The command that is shown does the same.
     words = shlex.split(page.locator("pre").inner_text())
     monkeypatch.setenv("DLEDGER_NAMESERVER", cluster.nameserver)

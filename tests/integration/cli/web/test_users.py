@@ -10,7 +10,7 @@ from dledger.client.admin.users import UserRule
 from dledger.errors import NotPermittedError
 from dledger.testing import LocalCluster
 from tests.support.accessibility import complaints
-from tests.support.browser import browser, open_page, served
+from tests.support.browser import browser, navigate, open_page, served
 from tests.support.console_crawler import (
     HOSTILE_GROUP,
     HOSTILE_TEXT,
@@ -76,7 +76,7 @@ def send(cluster, text):
 def log_in(page, name, secret):
     page.get_by_label("User").fill(name)
     page.get_by_label("Secret").fill(secret)
-    page.get_by_role("button", name="Log in").click()
+    navigate(page.get_by_role("button", name="Log in"))
 
 
 def test_users_log_in_and_see_what_they_may(chromium, cluster):
@@ -91,7 +91,7 @@ def test_users_log_in_and_see_what_they_may(chromium, cluster):
         log_in(page, "ann", SECRETS["ann"])
         page.get_by_role("heading", level=1, name="shop").wait_for()
 
-        page.get_by_role("link", name="Next message").click()
+        navigate(page.get_by_role("link", name="Next message"))
         page.get_by_role("heading", name="Properties").wait_for()
         assert page.title() != "taken"
         assert HOSTILE in page.inner_text("main")
@@ -99,7 +99,7 @@ def test_users_log_in_and_see_what_they_may(chromium, cluster):
         page.goto("/")
         assert "Get on Cluster:*" in page.inner_text("main")
         assert page.get_by_role("link", name="shop").count() == 1
-        page.get_by_role("button", name="Log out").click()
+        navigate(page.get_by_role("button", name="Log out"))
         log_in(page, "ben", SECRETS["ben"])
         page.get_by_role("heading", level=1).wait_for()
         assert page.get_by_role("link", name="shop").count() == 0
@@ -122,14 +122,14 @@ def test_users_groups_and_quotas_are_managed(chromium, cluster):
     with served(cluster.nameserver) as address, open_page(chromium, address) as page:
 
         def do(link, button, said):
-            page.get_by_role("link", name=link, exact=True).click()
+            navigate(page.get_by_role("link", name=link, exact=True))
             if page.get_by_role("button", name="Show what it will do").count():
                 fill()
-                page.get_by_role("button", name="Show what it will do").click()
+                navigate(page.get_by_role("button", name="Show what it will do"))
             effects.append(page.get_by_role("region", name="What it will do").inner_text())
             if page.get_by_label("to confirm").count():
                 page.get_by_label("to confirm").fill("shop")
-            page.get_by_role("button", name=button, exact=True).click()
+            navigate(page.get_by_role("button", name=button, exact=True))
             page.get_by_role("status").filter(has_text=said).wait_for()
 
         def fill():
@@ -175,9 +175,12 @@ def test_users_groups_and_quotas_are_managed(chromium, cluster):
         page.get_by_role("link", name="Quota …").click()
         assert page.get_by_label("Messages a second").input_value() == "1000"
         page.goto("/topic?name=orders")
-        fields = {"Time to live": "90s"}
+        fields = {"Time to live": "2h"}  # longer than the age of the unconsumed messages
         do("Retention …", "Set the retention", "The retention of orders was changed")
-        page.get_by_text("time to live 90s").first.wait_for()
+        page.get_by_text("time to live 2h").first.wait_for()
+        page.evaluate("document.querySelector('h1').textContent = 'before a refresh'")
+        page.get_by_role("heading", level=1, name="orders").wait_for()
+        assert page.get_by_role("status").filter(has_text="was changed").is_visible()
         page.goto("/group?name=shop")
         do("Delete …", "Delete for good", "shop was deleted")
         assert "dledger consumer delete --group shop" in effects.pop()
