@@ -254,9 +254,13 @@ class ReplicaHost:
 
     async def _stop(self, *, orderly: bool) -> None:
         self._is_ending, broker = True, self._broker
-        assert broker is not None
+        assert broker is not None and self._watch is not None
         if self._starting is not None and self._starting.cancel():
             await asyncio.wait({self._starting})
+        # Two stops must not overlap: the second would return while connections are still open.
+        if broker.failure is None:
+            self._watch.cancel()
+        await asyncio.wait({self._watch})
         await (broker.stop() if orderly else broker.crash())
 
     def _end(self, *, orderly: bool) -> None:

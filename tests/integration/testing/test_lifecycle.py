@@ -2,11 +2,13 @@
 
 import asyncio
 import os
+import socket
 import threading
 
 import pytest
 
-from dledger.errors import LocalProtocolError
+from dledger.errors import DiskFailureError, LocalProtocolError
+from dledger.remoting.commands import encode_frame
 from dledger.testing import AsyncLocalCluster, LocalCluster
 from dledger.testing.server_threads import NameserverHost, ReplicaHost
 from tests.support.programs import run_alone
@@ -66,3 +68,22 @@ def test_a_failed_start_cleans_up_and_raises_the_cause(tmp_path, monkeypatch, pa
         LocalCluster(directory=tmp_path).start()
     assert ours() == []
     assert os.listdir(tmp_path) == []
+
+
+def test_crashing_a_replica_that_is_stopping_after_a_failure_closes_its_connections():
+    with LocalCluster(replicas=1) as cluster:
+        host = cluster._host(cluster.leader())
+        broker = host._broker
+
+        async def fail_and_crash():
+            broker._on_fatal(DiskFailureError("planted"))
+            while not broker._server._stopping:
+                await asyncio.sleep(0)
+            await host._stop(orderly=False)
+            return broker._server.connections
+
+        # This peer ignores the end of the stream, so the server waits for it.
+        with socket.create_connection(("127.0.0.1", host.config.port)) as peer:
+            peer.sendall(encode_frame(b'{"code": 28, "opaque": 1}'))
+            assert peer.recv(1)
+            assert not host._loop.run(fail_and_crash())
