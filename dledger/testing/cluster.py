@@ -39,7 +39,7 @@ from dledger.raft.member_configuration import MEMBERS_MAX
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import Lifetime
 from dledger.runtime.platforms import RUNS_SERVERS, no_servers_text
-from dledger.testing.partitions import Links
+from dledger.testing.partitions import Links, transport_with
 from dledger.testing.resources import (
     HOST,
     Ports,
@@ -161,6 +161,7 @@ class LocalCluster(Lifetime):
         self._settings = _merged(_SETTINGS, settings or {})
         self._ports = Ports()
         self._links = Links()
+        self._transport_class = transport_with(self._links, self._serving_term)
         self._clock = SkippingClock()
         self._home: TemporaryDataDirectory | None = None
         self._nameserver: NameserverHost | None = None
@@ -614,9 +615,13 @@ class LocalCluster(Lifetime):
                 "grpc_port": self._ports.take(),
             }
             config = build_config(BrokerConfig, values)
-            self._hosts[entry["id"]] = ReplicaHost(config, self._links, self._clock)
+            self._hosts[entry["id"]] = ReplicaHost(config, self._transport_class, self._clock)
         self._groups[name] = [entry["id"] for entry in entries]
         return name
+
+    def _serving_term(self, replica_id: str) -> int | None:
+        host = self._hosts.get(replica_id)
+        return None if host is None else host.serving_term
 
     def _running(self) -> tuple[NameserverHost, AsyncAdmin]:
         if self._nameserver is None or self._admin is None:

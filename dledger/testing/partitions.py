@@ -3,11 +3,14 @@
 A cut link drops messages in both directions without resetting the connection, so replicas notice
 only through timeouts. Raft retransmits the dropped messages later. Dropping them inside the
 transport requires no privileges and no proxy.
+
+The transport also drops the pre-votes against a leader that is known to be running and reachable.
+Its silence only means that its thread is slow, and a test should see only the faults it injects.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from dledger.errors import InvalidParameterError
@@ -68,17 +71,28 @@ def links_between(
     )
 
 
-def transport_with(links: Links) -> type[TcpTransport]:
-    """Return a Raft transport class that drops messages on the cut links."""
+def transport_with(links: Links, serving_term: Callable[[str], int | None]) -> type[TcpTransport]:
+    """Return a Raft transport class that drops messages on the cut links, and needless pre-votes.
+
+    `serving_term` returns the term in which a running replica leads, or None.
+    """
 
     class CuttableTransport(TcpTransport):
         """Transport that drops messages on cut links, both when sending and when receiving."""
 
         def send(self, peer_id: str, message: dict[str, Any]) -> bool:
-            """Send a message, or drop it silently if the link is cut."""
+            """Send a message, or drop it silently."""
             if links.is_cut(self.replica_id, peer_id):
                 return True
+            if message.get("type") == "pre_vote" and self._reaches_leader(message["term"] - 1):
+                return True
             return super().send(peer_id, message)
+
+        def _reaches_leader(self, term: int) -> bool:
+            return any(
+                serving_term(peer_id) == term and not links.is_cut(self.replica_id, peer_id)
+                for peer_id in self._incoming
+            )
 
         def deliver(self, peer_id: str, message: dict[str, Any]) -> None:
             """Deliver a message, unless the link was cut while the message was in flight."""

@@ -14,7 +14,7 @@ from dledger.client.sync.background_loop import BackgroundLoop
 from dledger.clock import Clock
 from dledger.errors import DLedgerError, ReplicaSupersededError
 from dledger.raft.member_configuration import Configuration
-from dledger.testing.partitions import Links, transport_with
+from dledger.raft.transport import TcpTransport
 from dledger.testing.server_loader import Broker, BrokerConfig, NameserverConfig, NameserverServer
 
 logger = logging.getLogger(__name__)
@@ -79,10 +79,12 @@ class NameserverHost:
 class ReplicaHost:
     """Runner of one replica in a thread. It can be stopped and restarted. Not thread-safe."""
 
-    def __init__(self, config: BrokerConfig, links: Links, clock: Clock) -> None:
+    def __init__(
+        self, config: BrokerConfig, transport_class: type[TcpTransport], clock: Clock
+    ) -> None:
         self.config = config
         self._clock = clock
-        self._transport_class = transport_with(links)
+        self._transport_class = transport_class
         self._loop: BackgroundLoop | None = None
         self._broker: Broker | None = None
         self._watch: asyncio.Task[None] | None = None

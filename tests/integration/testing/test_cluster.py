@@ -260,3 +260,18 @@ with LocalCluster(replicas=3) as cluster:
         [sys.executable, "-c", program], capture_output=True, check=False, timeout=280
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
+
+
+def test_a_slow_leader_is_kept_and_a_paused_one_is_replaced():
+    with LocalCluster(replicas=3) as cluster:
+        leader = cluster.leader()
+        host = cluster._host(leader)
+        term = host.serving_term
+
+        async def stall():
+            threading.Event().wait(1.5)  # several election timeouts
+
+        host._loop.run(stall())
+        assert {cluster._host(name)._broker.raft.term for name in cluster.replicas()} == {term}
+        cluster.pause(leader)
+        assert cluster.leader() != leader

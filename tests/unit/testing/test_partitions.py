@@ -59,7 +59,7 @@ def test_a_cut_link_drops_outgoing_and_incoming_messages():
         listen_host="127.0.0.1",
         listen_port=0,
     )
-    transport = transport_with(links)(config, random.Random(1))
+    transport = transport_with(links, lambda _: None)(config, random.Random(1))
     transport._receiver = receiver = Receiver()
     assert not transport.send("b", {"n": 1})  # not connected, so the send fails
     transport.deliver("b", {"n": 2})
