@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -58,9 +59,11 @@ def lost(_change: Configuration) -> Configuration:
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "SETTLE_S", 0.05)
-    monkeypatch.setattr(module, "_POLL_S", 0.001)
+def virtual_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the module's time pass only while it sleeps."""
+    slept: list[float] = []
+    fake = mock.Mock(wraps=time, sleep=slept.append, monotonic=lambda: sum(slept))
+    monkeypatch.setattr(module, "time", fake)
 
 
 def members(outcome: Any, questions: float = 3) -> GroupMembers:
