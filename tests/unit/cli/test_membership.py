@@ -18,6 +18,7 @@ from cli.errors import CommandError, ExitCode
 from dledger.errors import BrokerResponseError
 from dledger.raft.member_configuration import Configuration
 from dledger.remoting.bodies.membership import GroupConfiguration
+from tests.support.clocks import ManualClock
 from tests.support.one_replica import group_of
 
 THREE = group_of("a", "b", "c")
@@ -61,8 +62,8 @@ def lost(_change: Configuration) -> Configuration:
 @pytest.fixture(autouse=True)
 def virtual_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the module's time pass only while it sleeps."""
-    slept: list[float] = []
-    fake = mock.Mock(wraps=time, sleep=slept.append, monotonic=lambda: sum(slept))
+    clock = ManualClock()
+    fake = mock.Mock(wraps=time, sleep=clock.advance, monotonic=clock.monotonic)
     monkeypatch.setattr(module, "time", fake)
 
 
