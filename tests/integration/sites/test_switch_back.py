@@ -168,9 +168,13 @@ def test_followers_that_elect_a_leader_while_theirs_supersedes_lose_nothing(monk
     def stall(*arguments, **options):
         begin_generation(*arguments, **options)
         is_stalled.set()
-        may_go_on.wait(30)
+        may_go_on.wait()
+
+    def serving_term(cluster, name):  # a LocalCluster would keep the stalled leader
+        return None if is_stalled.is_set() else cluster._host(name).serving_term
 
     monkeypatch.setattr(Membership, "begin_generation", stall)
+    monkeypatch.setattr(LocalCluster, "_serving_term", serving_term)
     with LocalCluster(replicas=3, sites=["east", "west"]) as cluster, ThreadPoolExecutor() as pool:
         cluster.create_topic("t", queue_count=1)
         cluster.wait_until_replicated()
