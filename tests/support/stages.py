@@ -2,6 +2,9 @@
 
 import dataclasses
 import itertools
+import math
+from contextlib import contextmanager
+from unittest import mock
 
 from dledger import (
     Admin,
@@ -13,6 +16,10 @@ from dledger import (
     SessionConfig,
     SimpleConsumer,
 )
+from dledger.client.cluster.session import ClientSession
+from dledger.client.consumer import ack_and_send
+from dledger.client.consumer.busy_topics import BusyTopics
+from dledger.codes import RequestCode
 from tests.support.stored import bodies_in
 
 NUMBERS = itertools.count()
@@ -75,3 +82,23 @@ class Stage:
 def configured(**session):
     """Return the configuration of a stage's push consumers, with other session settings."""
     return dataclasses.replace(NEVER_COMMITS, session=SessionConfig(**session))
+
+
+@contextmanager
+def brief_waits(wait_s=0.3):
+    """Make an ack-and-send give up on a refusal after `wait_s`.
+
+    A short operation timeout would also end requests that a busy machine delays.
+    """
+    call_leader = ClientSession.call_leader
+
+    def call(session, name, code, *arguments, patience_s=math.inf, **options):
+        if code in (RequestCode.ACK_AND_SEND, RequestCode.ACK_AND_FORWARD):
+            patience_s = min(patience_s, wait_s)
+        return call_leader(session, name, code, *arguments, patience_s=patience_s, **options)
+
+    with (
+        mock.patch.object(ClientSession, "call_leader", call),
+        mock.patch.object(ack_and_send, "BusyTopics", lambda _: BusyTopics(wait_s)),
+    ):
+        yield

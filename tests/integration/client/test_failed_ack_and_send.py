@@ -33,13 +33,12 @@ from dledger.client.consumer.ack_and_send import is_transient
 from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.client.leasing import pop_requests
 from dledger.codes import RequestCode
-from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError, RequestTimeoutError
+from dledger.errors import DLedgerError, LocalProtocolError, ReceiptHandleError
 from dledger.inbox.watch import Watch
 from dledger.testing import LocalCluster
-from tests.support.stages import NEVER_COMMITS, Stage, configured
+from tests.support.stages import NEVER_COMMITS, Stage, brief_waits, configured
 from tests.support.waiting import wait_until
 
-IMPATIENT = configured(operation_timeout_s=0.5)
 FORMS = {
     "itself": lambda message: message,
     "copy": replace,
@@ -164,13 +163,12 @@ def test_a_full_topic_makes_no_dead_letters(stage, target):
     topic, refusals = getattr(stage, target), 0
     stage.fill(topic)
     stage.put(b"in")
-    with stage.push(config=dataclasses.replace(IMPATIENT, reconsume_max=1)) as consumer:
+    config = dataclasses.replace(NEVER_COMMITS, reconsume_max=1)
+    with brief_waits(), stage.push(config=config) as consumer:
         for message in consumer.messages(idle_timeout_s=30):
             try:
                 consumer.ack_and_send(message, Message(topic, b"out"))
                 break
-            except RequestTimeoutError:
-                pass  # a busy machine can exceed the short timeout
             except DLedgerError as error:
                 assert error.definite and "BACKLOG" in str(error)
                 if (refusals := refusals + 1) == 3:
@@ -238,20 +236,18 @@ def test_a_full_topic_uses_up_no_retry_of_a_leased_input(cluster, stage, kind, t
         [message] = consumer.receive(invisible_s=60)
         return message
 
-    topic, session = getattr(stage, target), SessionConfig(operation_timeout_s=0.5)
-    config = SimpleConsumerConfig(session=session)
+    topic = getattr(stage, target)
     stage.fill(topic)
     with Admin(**stage.place) as admin, Producer(**stage.place) as producer:
         admin.create_group(GroupConfig(name=stage.name, retry_max=2))
         if kind == "simple":
             stage.put(b"in")
-            consumer = stage.simple(config=config)
+            consumer = stage.simple()
         else:
             cluster.create_topic(parent := f"{stage.name}-lite", lite=True)
             producer.send(Message(parent, b"in").with_lite_topic("chat"))
-            place = {"lite_topics": "chat", "config": config, **stage.place}
-            consumer = LiteConsumer(stage.name, topic=parent, **place)
-    with consumer:
+            consumer = LiteConsumer(stage.name, topic=parent, lite_topics="chat", **stage.place)
+    with brief_waits(), consumer:
         fail(consumer, receive())
         for _ in range(3):
             message = receive()
@@ -291,8 +287,7 @@ def test_an_output_topic_is_used_as_soon_as_it_is_writable_again(stage):
 def test_a_refusal_of_a_copy_leaves_the_message_valid(stage):
     stage.fill(stage.near)
     stage.put(b"in")
-    config = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=0.5))
-    with stage.simple(config=config) as consumer:
+    with brief_waits(), stage.simple() as consumer:
         [message] = consumer.receive()
         with pytest.raises(DLedgerError, match="BACKLOG"):
             consumer.ack_and_send(FORMS["pickled"](message), Message(stage.near, b"out"))
@@ -634,7 +629,8 @@ def test_a_full_topic_makes_no_dead_letters_if_its_error_escapes(stage, way, pas
     attempts = []
     stage.fill(stage.near)
     stage.put(b"in")
-    with stage.push(config=dataclasses.replace(IMPATIENT, reconsume_max=0)) as consumer:
+    config = dataclasses.replace(NEVER_COMMITS, reconsume_max=0)
+    with brief_waits(), stage.push(config=config) as consumer:
         watchdog = threading.Timer(30, consumer.stop)
         watchdog.start()
         while watchdog.is_alive() and not stage.outputs(stage.near):
@@ -657,7 +653,7 @@ def test_an_input_whose_outputs_are_always_invalid_becomes_a_dead_letter(stage, 
 
 def test_an_unknown_outcome_leads_to_one_set_of_outputs(cluster, stage):
     stage.put(b"in")
-    with stage.push(config=IMPATIENT) as consumer:
+    with stage.push(config=configured(operation_timeout_s=0.5)) as consumer:
         message, leader = consumer.poll(30), cluster.leader("broker-a")
         cluster.pause(leader)
         with pytest.raises(DLedgerError) as caught:

@@ -26,11 +26,9 @@ from dledger import (
 from dledger.errors import DLedgerError, InvalidParameterError, ReceiptHandleError
 from dledger.testing import LocalCluster
 from tests.integration.client.test_output_forwarding import SERVERS, leave_pending, losing, retire
-from tests.support.stages import Stage, configured
+from tests.support.stages import Stage, brief_waits, configured
 from tests.support.waiting import until, wait_until
 
-IMPATIENT = SimpleConsumerConfig(session=SessionConfig(operation_timeout_s=0.3))
-IMPATIENT_PUSH = configured(operation_timeout_s=0.3)
 INVALID = Message("no such topic", b"")
 
 
@@ -54,7 +52,7 @@ def command(cluster, *words):
 def assert_refused(stage, outputs, reason):
     """Assert that a call fails, and leaves its input unacknowledged."""
     stage.put(b"in")
-    with stage.simple(config=IMPATIENT) as consumer:
+    with brief_waits(), stage.simple() as consumer:
         [message] = consumer.receive()
         with pytest.raises(DLedgerError, match=reason):
             consumer.ack_and_send(message, outputs)
@@ -180,7 +178,7 @@ def test_a_topic_whose_broker_group_is_down_is_neither_missing_nor_created(clust
 def test_waiting_for_a_full_topic_uses_up_no_retry(stage):
     stage.fill(stage.near)
     stage.put(b"in")
-    with stage.push(config=IMPATIENT_PUSH, ordered=True) as consumer:
+    with brief_waits(), stage.push(ordered=True) as consumer:
         for _ in range(2):
             with pytest.raises(DLedgerError, match="BACKLOG"):
                 consumer.ack_and_send(consumer.poll(30), Message(stage.near, b""))
@@ -233,12 +231,19 @@ def test_a_repeated_call_does_not_store_what_is_left_of_an_iterator(stage):
 BODIES = [b"%d" % number for number in range(20)]
 
 
+@pytest.fixture
+def waits_briefly():
+    with brief_waits():
+        yield
+
+
+@pytest.mark.usefixtures("waits_briefly")
 @pytest.mark.parametrize("way", ["caught", "raised", "cancelled"])
 async def test_concurrent_calls_of_an_ordered_batch_do_not_pass_a_failed_one(stage, way):
     stage.fill(stage.second)
     stage.put(*BODIES)
     sizes = []
-    async with stage.push(AsyncPushConsumer, ordered=True, config=IMPATIENT_PUSH) as consumer:
+    async with stage.push(AsyncPushConsumer, ordered=True) as consumer:
 
         async def handle(messages):
             sizes.append(len(messages))
