@@ -162,7 +162,7 @@ def test_outputs_leave_the_last_room_of_a_disk_to_consumers(cluster, stage, targ
 
 def test_a_topic_whose_broker_group_is_down_is_neither_missing_nor_created(cluster, stage):
     stage.put(b"in")
-    config = dataclasses.replace(IMPATIENT_PUSH, reconsume_max=0)
+    config = dataclasses.replace(configured(operation_timeout_s=0.3), reconsume_max=0)
     with Admin(**stage.place) as admin:
         cluster.kill(cluster.replicas("broker-b")[0])
         wait_until(lambda: "broker-b" not in admin.cluster().brokers)
