@@ -106,9 +106,28 @@ class QoS(virtual.QoS):
     restore_at_shutdown = False
 
 
+class Message(virtual.Message):
+    """A message whose first outcome from a Celery worker counts.
+
+    A thread whose send fails rejects the ended tasks of all threads, which may be acknowledging
+    them just then. kombu's error for the second outcome would stop the worker.
+    """
+
+    def ack_log_error(self, *arguments: Any, **options: Any) -> None:
+        """Acknowledge the message, unless it has an outcome."""
+        if not self.acknowledged:
+            super().ack_log_error(*arguments, **options)
+
+    def reject_log_error(self, *arguments: Any, **options: Any) -> None:
+        """Reject the message, unless it has an outcome."""
+        if not self.acknowledged:
+            super().reject_log_error(*arguments, **options)
+
+
 class Channel(RoutingChannel):
     """A kombu channel to a dledger cluster."""
 
+    Message = Message
     QoS = QoS
     connection: Transport
     do_restore = False

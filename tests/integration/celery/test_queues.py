@@ -408,3 +408,22 @@ def test_a_queue_follows_its_exchange_beyond_the_quota(site, name):
             simple.put(1)
             assert simple.get(timeout=30).payload == 1
         wait_until(lambda: len(admin.topic(topic)) == 2)
+
+
+@pytest.mark.parametrize("is_rejected_first", [False, True])
+def test_only_the_first_of_two_racing_outcomes_of_a_worker_counts(site, name, is_rejected_first):
+    with site.connection() as connection:
+        queue = declare(connection, Queue(name, routing_key=name))
+        connection.Producer().publish("task", routing_key=name)
+        message = wait_until(queue.get)
+        outcomes = [
+            message.ack_log_error,
+            functools.partial(message.reject_log_error, requeue=True),
+        ]
+        for outcome in reversed(outcomes) if is_rejected_first else outcomes:
+            outcome(logger=None, errors=())
+        with pytest.raises(kombu.exceptions.MessageStateError):
+            message.ack()
+        if is_rejected_first:
+            wait_until(queue.get).ack()
+        assert queue.get() is None
