@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import gc
+import math
 import pickle
 import subprocess
 import sys
@@ -30,6 +31,7 @@ from dledger import (
 )
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.ack_and_send import is_transient
+from dledger.client.consumer.busy_topics import BusyTopics
 from dledger.client.consumer.unsent_inputs import latest_call
 from dledger.client.leasing import pop_requests
 from dledger.codes import RequestCode
@@ -184,37 +186,43 @@ def test_a_consumer_waits_only_once_for_a_full_topic(stage, target, kind, monkey
         requests.append(code in (RequestCode.ACK_AND_SEND, RequestCode.ACK_AND_FORWARD))
         return await request_leader(self, name, address, code, *arguments, **options)
 
-    def attempts(message, to=None):
+    def recorded(*arguments, **options):
+        waits_s.append(take_patience_s(*arguments, **options))
+        return waits_s[-1]
+
+    def wait_s(message, to=None):
         requests.clear()
         with pytest.raises(DLedgerError, match="BACKLOG"):
             consumer.ack_and_send(message, Message(to or topic, b"out"))
-        return sum(requests)
+        assert sum(requests) <= {0: 1, 0.2: 5}.get(waits_s[-1], math.inf)
+        return waits_s[-1]
 
     def receive():
         return [consumer.poll(30)] if kind == "push" else consumer.receive()
 
     topic, requests, request_leader = getattr(stage, target), [], ClientSession.request_leader
+    waits_s, take_patience_s = [], BusyTopics.take_patience_s
     monkeypatch.setattr(ClientSession, "request_leader", counted)
+    monkeypatch.setattr(BusyTopics, "take_patience_s", recorded)
     stage.fill(topic)
     stage.put(b"in", b"in")
-    session = SessionConfig(operation_timeout_s=2)
-    config = (PushConsumerConfig if kind == "push" else SimpleConsumerConfig)(session=session)
-    with getattr(stage, kind)(config=config) as consumer:
+    config = PushConsumerConfig() if kind == "push" else SimpleConsumerConfig()
+    with brief_waits(2), getattr(stage, kind)(config=config) as consumer:
         first, *others = receive()
-        assert attempts(first) > 1
+        assert wait_s(first) == math.inf and sum(requests) > 1
         [second] = others or receive()
-        assert attempts(second) == 1
-        assert 1 < attempts(second) <= 5, "a repeated call waits briefly"
+        assert wait_s(second) == 0
+        assert wait_s(second) == 0.2, "a repeated call waits briefly"
         stage.fill(stage.second)
-        assert attempts(second, stage.second) > 5, "another topic gets its own wait"
+        assert wait_s(second, stage.second) == math.inf, "another topic gets its own wait"
         if kind == "simple":
             consumer.change_invisible_duration(first, 0)
         [message] = receive()
-        assert attempts(message) == 1
+        assert wait_s(message) == 0
         stage.limit(topic, 2)
         consumer.ack_and_send(message, Message(topic, b"out"))
         stage.put(b"in")
-        assert attempts(receive()[0]) > 1, "the topic has accepted an output since its refusal"
+        assert wait_s(receive()[0]) == math.inf, "the topic has accepted an output since"
 
 
 async def test_a_wait_that_the_caller_ends_is_not_repeated(stage):
