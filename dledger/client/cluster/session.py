@@ -465,7 +465,7 @@ class ClientSession:
             RequestTimeoutError: No response arrived, or the leader changed. The outcome is unknown.
             DLedgerError: As for `RemotingClient.request`.
         """
-        request = start_task(self.remoting.request(address, code, ext, body, timeout_s=timeout_s))
+        request = self.remoting.request(address, code, ext, body, timeout_s=timeout_s)
         return await self.await_response(broker_name, address, request, silent_s=0.0)
 
     def ready(self, broker_name: str) -> ClientConnection | None:
@@ -479,7 +479,7 @@ class ClientSession:
         self,
         broker_name: str,
         address: str,
-        request: asyncio.Future[Command],
+        request: Awaitable[Command],
         *,
         silent_s: float,
     ) -> Command:
@@ -492,18 +492,27 @@ class ClientSession:
             request: The request in flight.
             silent_s: How long the request has already been in flight.
         """
+        loop, limit = asyncio.get_running_loop(), asyncio.timeout(None)
+
+        async def probe() -> None:
+            while not await self._find_successor(broker_name, address):  # noqa: ASYNC110
+                await asyncio.sleep(SILENCE_S)
+            limit.reschedule(loop.time())
+
+        def start_probing() -> None:
+            nonlocal watch
+            watch = self._tasks.spawn(probe(), "probe for a new leader")
+
+        watch: asyncio.TimerHandle | asyncio.Task[None]  # only a slow request needs a task
+        watch = loop.call_later(max(0.0, SILENCE_S - silent_s), start_probing)
         try:
-            pause_s = max(0.0, SILENCE_S - silent_s)
-            done, _ = await asyncio.wait({request}, timeout=pause_s)
-            while not done:
-                if await self._find_successor(broker_name, address):
-                    raise RequestTimeoutError(
-                        f"no response from {address}, which is no longer the leader"
-                    )
-                done, _ = await asyncio.wait({request}, timeout=SILENCE_S)
-            return request.result()
+            async with limit:
+                return await request
+        except TimeoutError:
+            text = f"no response from {address}, which is no longer the leader"
+            raise RequestTimeoutError(text) from None
         finally:
-            request.cancel()
+            watch.cancel()
 
     async def long_poll(
         self, broker_name: str, address: str, code: RequestCode, ext: Ext, *, timeout_s: float

@@ -122,7 +122,9 @@ class AckBatcher:
 
     async def _settle(self, name: str, batch: list[_Ack], linger_ms: int) -> None:
         try:
-            if len(batch) == 1 or not await self._ack_batch(name, batch, linger_ms):
+            if len(batch) == 1:
+                await self._settle_one(batch[0])
+            elif not await self._ack_batch(name, batch, linger_ms):
                 await asyncio.gather(*(self._settle_one(ack) for ack in batch))
         except DLedgerError as error:
             for ack in batch:
