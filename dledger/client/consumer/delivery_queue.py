@@ -15,7 +15,8 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from itertools import groupby
+from operator import attrgetter
 
 import msgspec
 
@@ -47,8 +48,7 @@ from dledger.message.records import Content
 logger = logging.getLogger(__name__)
 
 
-@dataclass(eq=False, slots=True)
-class Delivery:
+class Delivery(msgspec.Struct, eq=False):
     """One delivery of a message to one thread or task.
 
     Attributes:
@@ -124,6 +124,8 @@ class Delivery:
 
 
 _COMPRESSED = int(MessageFlag.COMPRESSED)
+_WINDOW = attrgetter("window")
+_QUEUE_OFFSET = attrgetter("message.queue_offset")
 _RETURN_AGAIN_S = 5.0  # after a broker has not taken back a message of another member
 
 
@@ -561,11 +563,10 @@ class DeliveryQueue:
     def apply_finished(self) -> None:
         """Record the acknowledged messages in their `ProcessQueue`s. Call on the event loop."""
         finished = self._finished
-        now_ms = self._wall_ms()
-        while finished:
-            delivery = finished.popleft()
-            delivery.window.finished_ms = now_ms
-            delivery.window.finish(delivery.message.queue_offset)
+        deliveries = [finished.popleft() for _ in range(len(finished))]
+        for window, run in groupby(deliveries, _WINDOW):
+            window.finished_ms = self._wall_ms()
+            window.finish(*map(_QUEUE_OFFSET, run))
 
     def call_soon(self, callback: Callable[..., object], *args: object) -> None:
         """Schedule a callback on the event loop."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Sequence
+from itertools import repeat
+from operator import attrgetter, itemgetter
 from typing import NamedTuple, Protocol, TypeVar
 
 from dledger.client.consumer.call_order import CallOrder
@@ -33,6 +35,10 @@ M = TypeVar("M", bound=Stored)
 # Bounds the finished messages that can accumulate behind one that keeps failing.
 SPAN_FACTOR = 4
 UNKNOWN = -1
+_QUEUE_OFFSET = attrgetter("queue_offset")
+_POSITION = attrgetter("physical_offset", "size_bytes", "store_timestamp_ms")
+_NO_POSITION = (0, 0, 0)
+_SIZE = itemgetter(1)  # of a position
 
 
 class LocalFailure(NamedTuple):
@@ -148,14 +154,10 @@ class ProcessQueue:
         """
         position = self.next_offset
         fresh = [message for message in messages if message.queue_offset >= position]
-        for message in fresh:
-            self._order.append(message.queue_offset)
-            self._unfinished[message.queue_offset] = (
-                message.physical_offset,
-                message.size_bytes,
-                message.store_timestamp_ms,
-            )
-            self._bytes += message.size_bytes
+        added = dict(zip(map(_QUEUE_OFFSET, fresh), map(_POSITION, fresh), strict=True))
+        self._order.extend(added)
+        self._unfinished.update(added)
+        self._bytes += sum(map(_SIZE, added.values()))
         if fresh:
             position = fresh[-1].queue_offset + 1
         self.next_offset = max(position, next_offset)
@@ -179,13 +181,11 @@ class ProcessQueue:
                 at: each for at, each in self.failures.items() if at in self._unfinished
             }
 
-    def finish(self, queue_offset: int) -> bool:
-        """Mark a message as processed; return whether it was unfinished."""
-        found = self._unfinished.pop(queue_offset, None)
-        if found is None:
-            return False
-        self._bytes -= found[1]
+    def finish(self, *queue_offsets: int) -> bool:
+        """Mark messages as processed; return whether any was unfinished."""
         order, unfinished = self._order, self._unfinished
+        count = len(unfinished)
+        self._bytes -= sum(map(_SIZE, map(unfinished.pop, queue_offsets, repeat(_NO_POSITION))))
         while order and order[0] not in unfinished:
             order.popleft()
-        return True
+        return len(unfinished) < count
