@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 from benchmarks.peers.remoting import RemotingPeer
-from benchmarks.peers.work_queue import GROUP, WAIT_S, Take, WorkQueuePeer
+from benchmarks.peers.work_queue import GROUP, WAIT_S, Take, WorkQueuePeer, take_all
 from cli.cluster import LocalCluster, free_port_base
 from cli.cluster.layout import ClusterSpec
 from cli.cluster.status import ClusterStatus
@@ -49,15 +50,17 @@ class Dledger(RemotingPeer, WorkQueuePeer):
         names = [f"broker-a-{number}" for number in range(REPLICAS)]
         return {name: pid for name in names if (pid := self._cluster.pid(name)) is not None}
 
-    @contextlib.asynccontextmanager
-    async def worker(self, topic: str, prefetch: int) -> AsyncIterator[Take]:
-        config = SimpleConsumerConfig(receive_max=prefetch)
-        async with AsyncSimpleConsumer(
+    def _consumer(self, topic: str, prefetch: int) -> AsyncSimpleConsumer:
+        return AsyncSimpleConsumer(
             f"{GROUP}-{topic}",
             subscriptions={topic: "*"},
             nameserver=self.nameserver,
-            config=config,
-        ) as consumer:
+            config=SimpleConsumerConfig(receive_max=prefetch),
+        )
+
+    @contextlib.asynccontextmanager
+    async def worker(self, topic: str, prefetch: int) -> AsyncIterator[Take]:
+        async with self._consumer(topic, prefetch) as consumer:
 
             async def take() -> list[bytes]:
                 messages = await consumer.receive(prefetch, wait_s=WAIT_S)
@@ -84,6 +87,24 @@ class Dledger(RemotingPeer, WorkQueuePeer):
             self._cluster.start_one(self._killed)
             self._cluster.wait(_all_caught_up, CAUGHT_UP_S)
             self._killed = None
+
+
+class DledgerHandlers(Dledger):
+    """The same cluster, with workers that call `run` instead of `receive` and `ack`."""
+
+    title = "dledger, `run(handler)`"
+    acks = "not awaited, then synced on a majority"
+    is_variant = True
+
+    @contextlib.asynccontextmanager
+    async def worker(self, topic: str, prefetch: int) -> AsyncIterator[Take]:
+        bodies = asyncio.Queue[bytes](prefetch)
+        async with self._consumer(topic, prefetch) as consumer, asyncio.TaskGroup() as tasks:
+            tasks.create_task(
+                consumer.run(lambda message: bodies.put(message.body), concurrency=prefetch)
+            )
+            yield partial(take_all, bodies)
+            consumer.stop()
 
 
 def _all_caught_up(status: ClusterStatus) -> bool:

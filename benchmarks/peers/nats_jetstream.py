@@ -184,12 +184,15 @@ class _JetStream(WorkQueuePeer):
                     messages = await subscription.fetch(prefetch, timeout=WAIT_S)
                 except TimeoutError:
                     return []
-                for message in messages:
-                    await message.ack()
+                await self._acknowledge(messages)
                 return [message.data for message in messages]
 
             yield take
             await connection.flush()
+
+    async def _acknowledge(self, messages: list[Msg]) -> None:
+        for message in messages:
+            await message.ack()
 
     async def unacknowledged(self, topic: str) -> int:
         connection = await self._connect()
@@ -250,3 +253,17 @@ class NatsSynced(_JetStream):
     def binary(self) -> str | None:
         path = INSTALL_DIR / "bin" / "nats-server"
         return str(path) if path.exists() else None
+
+
+class NatsConfirmed(NatsSynced):
+    """The same servers, with workers that wait for the confirmation of each acknowledgement."""
+
+    title = "NATS JetStream R3, sync always, `ack_sync`"
+    acks = "confirmed"
+    is_variant = True
+
+    async def _acknowledge(self, messages: list[Msg]) -> None:
+        if len(messages) == 1:  # without the cost of a task
+            await messages[0].ack_sync(READY_S)
+        else:
+            await asyncio.gather(*(message.ack_sync(READY_S) for message in messages))

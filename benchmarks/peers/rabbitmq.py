@@ -15,7 +15,7 @@ from benchmarks.peers.conda import MissingError, installed
 from benchmarks.peers.peer import Handle, MessageCounter, Send, Throughput, closing
 from benchmarks.peers.rabbitmq_node import PACKAGE, Nodes
 from benchmarks.peers.servers import Servers
-from benchmarks.peers.work_queue import WAIT_S, Take, WorkQueuePeer
+from benchmarks.peers.work_queue import Take, WorkQueuePeer, take_all
 from cli.cluster import free_port_base
 
 PREFETCH = 1000
@@ -110,8 +110,10 @@ class RabbitMQ(WorkQueuePeer):
         async with closing(connection):
             channel = await connection.channel()
             await channel.set_qos(prefetch_count=prefetch)
-            await (await channel.get_queue(topic)).consume(take)
+            queue = await channel.get_queue(topic)
+            tag = await queue.consume(take)
             yield
+            await queue.cancel(tag)  # a channel that only closes drops its buffered acks
 
     @contextlib.asynccontextmanager
     async def worker(self, topic: str, prefetch: int) -> AsyncIterator[Take]:
@@ -119,12 +121,7 @@ class RabbitMQ(WorkQueuePeer):
         delivered = asyncio.Queue[AbstractIncomingMessage]()
 
         async def take() -> list[bytes]:
-            try:
-                async with asyncio.timeout(WAIT_S):
-                    messages = [await delivered.get()]
-            except TimeoutError:
-                return []
-            messages += [delivered.get_nowait() for _ in range(delivered.qsize())]
+            messages = await take_all(delivered)
             await asyncio.gather(*(message.ack() for message in messages))
             return [message.body for message in messages]
 

@@ -37,10 +37,12 @@ WORK_QUEUE_OUT = OUT.with_name("peers-work-queue.json")
 # Peer name -> "module:class". Imported lazily, since a client may not be installed.
 PEERS = {
     "dledger": "benchmarks.peers.dledger_cluster:Dledger",
+    "dledger-handlers": "benchmarks.peers.dledger_cluster:DledgerHandlers",
     "rabbitmq": "benchmarks.peers.rabbitmq:RabbitMQ",
     "kafka": "benchmarks.peers.kafka:Kafka",
     "kafka-synced": "benchmarks.peers.kafka:KafkaSynced",
     "nats-synced": "benchmarks.peers.nats_jetstream:NatsSynced",
+    "nats-confirmed": "benchmarks.peers.nats_jetstream:NatsConfirmed",
     "nats": "benchmarks.peers.nats_jetstream:NatsDebian",
     "redis": "benchmarks.peers.redis_streams:RedisStreams",
     "apache": "benchmarks.peers.apache_rocketmq:ApacheRocketMQ",

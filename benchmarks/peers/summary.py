@@ -40,6 +40,8 @@ TABLES: dict[str, dict[str, Column]] = {
 }
 WORK_QUEUE = "work queue"  # marker in the page
 WORK_QUEUE_COLUMNS = {"Prefetch 256": rows.PREFETCHING, "32 workers": rows.ONE_AT_A_TIME}
+# dledger's peers -> the title of the column with their ratios to the other brokers.
+RATIO_COLUMNS = {"dledger": "`receive` ÷ broker", "dledger-handlers": "`run` ÷ broker"}
 
 
 def tables(lines: Iterable[Mapping[str, Any]]) -> dict[str, str]:
@@ -47,9 +49,10 @@ def tables(lines: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     medians: dict[str, dict[rows.Row, float]] = {}
     facts: dict[str, list[str]] = {}
     for line in lines:
-        if line["peer"] != rows.LIMIT:
+        row = line["name"], line["figure"]
+        if line["peer"] != rows.LIMIT and row not in WORK_QUEUE_COLUMNS.values():
             title = line.get("title", line["peer"])
-            medians.setdefault(title, {})[line["name"], line["figure"]] = line["value"]
+            medians.setdefault(title, {})[row] = line["value"]
             facts[title] = [title, *(line.get(key, "") for key in FACTS.values())]
     found = {"brokers": markdown_table(["Broker", *FACTS], facts.values())}
     for marker, columns in TABLES.items():
@@ -63,7 +66,7 @@ def tables(lines: Iterable[Mapping[str, Any]]) -> dict[str, str]:
 
 
 def work_queue_table(lines: Iterable[Mapping[str, Any]]) -> str:
-    """Return the median work-queue rates with their ranges, and dledger's ratio to each."""
+    """Return the median work-queue rates with their ranges, and dledger's ratios to each."""
     found = {
         (line["peer"], row): line
         for line in lines
@@ -73,18 +76,21 @@ def work_queue_table(lines: Iterable[Mapping[str, Any]]) -> str:
     cells = {
         peer: [line.get("title", peer), line.get("acks", "")] for (peer, _), line in found.items()
     }
+    compared = [peer for peer in RATIO_COLUMNS if peer in cells]
     for title, row in WORK_QUEUE_COLUMNS.items():
-        head += [title, "dledger ÷ broker"]
-        own = found.get(("dledger", row))
+        head += [title, *(RATIO_COLUMNS[each] for each in compared)]
         for peer, texts in cells.items():
-            rate = ratio = "-"
-            if line := found.get((peer, row)):
-                median, low, high = (rounded(line[key]) for key in ("value", "low", "high"))
-                rate = f"{median} ({low} to {high})" if line["samples"] > 1 else median
-                if own and own is not line:
-                    ratio = f"{own['value'] / line['value']:.2f}"
-            texts.extend((rate, ratio))
+            line = found.get((peer, row))
+            texts.append(_rate(line) if line else "-")
+            for each in compared:
+                own = None if peer in compared else found.get((each, row))
+                texts.append(f"{own['value'] / line['value']:.2f}" if own and line else "-")
     return markdown_table(head, cells.values())
+
+
+def _rate(line: Mapping[str, Any]) -> str:
+    median, low, high = (rounded(line[key]) for key in ("value", "low", "high"))
+    return f"{median} ({low} to {high})" if line["samples"] > 1 else median
 
 
 def _cell(column: Column, medians: Medians) -> str:

@@ -7,10 +7,11 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from benchmarks.peers.peer import Peer, Throughput
 
+T = TypeVar("T")
 GROUP = "workers"
 WAIT_S = 0.5  # for messages, when there are none
 SETTLE_S = 10.0  # for the broker to process unconfirmed acks
@@ -32,7 +33,13 @@ ONE_AT_A_TIME = Workers(clients=32, prefetch=1)
 
 
 class WorkQueuePeer(Peer):
-    """A peer that leases single messages."""
+    """A peer that leases single messages.
+
+    Attributes:
+        is_variant: Only its workers differ from another peer's, so it runs no other cases.
+    """
+
+    is_variant = False
 
     @abc.abstractmethod
     def worker(self, topic: str, prefetch: int) -> AbstractAsyncContextManager[Take]:
@@ -47,6 +54,16 @@ class WorkQueuePeer(Peer):
         async with self.publisher(topic) as send:
             for first in range(0, len(bodies), FILL_WINDOW):
                 await asyncio.gather(*map(send, bodies[first : first + FILL_WINDOW]))
+
+
+async def take_all(delivered: asyncio.Queue[T]) -> list[T]:
+    """Return the messages that a client has pushed; none after `WAIT_S` without any."""
+    try:
+        async with asyncio.timeout(WAIT_S):
+            first = await delivered.get()
+    except TimeoutError:
+        return []
+    return [first, *(delivered.get_nowait() for _ in range(delivered.qsize()))]
 
 
 class Tally:

@@ -275,6 +275,16 @@ def test_dledger_is_measured_where_no_other_peer_is_installed(tmp_path: Path) ->
     } <= names
 
 
+def test_a_variant_runs_only_the_work_queue_cases(tmp_path: Path) -> None:
+    out = tmp_path / "peers.json"
+    command = [sys.executable, str(ROOT / "benchmarks" / "peers" / "run.py"), "--quick"]
+    command += ["--peer", "dledger-handlers", "--json", str(out)]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=280)
+    assert ended.returncode == 0, ended.stderr[-2000:]
+    lines = [line for line in json.loads(out.read_text())["lines"] if line["peer"] != "limit"]
+    assert [line["name"].partition(",")[0] for line in lines] == ["work queue"] * 2
+
+
 def test_servers_can_be_started_killed_and_stopped(tmp_path: Path) -> None:
     servers = Servers(tmp_path)
     servers.start("one", SLEEP)

@@ -36,3 +36,15 @@ def test_the_work_queue_table_has_ranges_and_ratios():
         "| dledger |  | 300 (200 to 900) | - | - | - |",
         "| a | confirmed | 600 | 0.50 | 50 | - |",
     ]
+
+
+def test_each_kind_of_dledger_worker_has_its_own_ratios():
+    rates = {"dledger": 100, "dledger-handlers": 300, "a": 200}
+    samples = [Sample(peer, *rows.ONE_AT_A_TIME, rate) for peer, rate in rates.items()]
+    lines = report.lines(Results(samples=samples))
+    assert summary.work_queue_table(lines).splitlines()[2:] == [
+        "| dledger |  | - | - | - | 100 | - | - |",
+        "| dledger-handlers |  | - | - | - | 300 | - | - |",
+        "| a |  | - | - | - | 200 | 0.50 | 1.50 |",
+    ]
+    assert "dledger-handlers" not in summary.tables(lines)["brokers"]
