@@ -493,6 +493,7 @@ class ClientSession:
             silent_s: How long the request has already been in flight.
         """
         loop, limit = asyncio.get_running_loop(), asyncio.timeout(None)
+        watch: asyncio.TimerHandle | asyncio.Task[None]  # only a slow request needs a task
 
         async def probe() -> None:
             while not await self._find_successor(broker_name, address):  # noqa: ASYNC110
@@ -503,7 +504,6 @@ class ClientSession:
             nonlocal watch
             watch = self._tasks.spawn(probe(), "probe for a new leader")
 
-        watch: asyncio.TimerHandle | asyncio.Task[None]  # only a slow request needs a task
         watch = loop.call_later(max(0.0, SILENCE_S - silent_s), start_probing)
         try:
             async with limit:
