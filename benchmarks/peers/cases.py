@@ -93,10 +93,7 @@ class Round:
         ) as directory:
             try:
                 place = self._start(Path(directory))
-                is_variant = (
-                    isinstance(self._peer, work_queue.WorkQueuePeer) and self._peer.is_variant
-                )
-                if self._sizes.work_queue_only or is_variant:
+                if self._sizes.work_queue_only or self._peer.is_variant:
                     self._work_queue_cases()
                 else:
                     self._all_cases(place)

@@ -43,6 +43,7 @@ class Peer(abc.ABC):
         client: The client library.
         acks: Whether a worker's acknowledgement is confirmed, and how durable it is then.
         warm_up: Multiplier of the warm-up time needed to reach full speed.
+        is_variant: Only its workers differ from another peer's, so it runs only their cases.
     """
 
     title: str
@@ -51,6 +52,7 @@ class Peer(abc.ABC):
     client: str
     acks: str = ""
     warm_up: float = 1.0
+    is_variant: bool = False
 
     @abc.abstractmethod
     def missing(self) -> str | None:

@@ -33,13 +33,7 @@ ONE_AT_A_TIME = Workers(clients=32, prefetch=1)
 
 
 class WorkQueuePeer(Peer):
-    """A peer that leases single messages.
-
-    Attributes:
-        is_variant: Only its workers differ from another peer's, so it runs no other cases.
-    """
-
-    is_variant = False
+    """A peer that leases single messages."""
 
     @abc.abstractmethod
     def worker(self, topic: str, prefetch: int) -> AbstractAsyncContextManager[Take]:

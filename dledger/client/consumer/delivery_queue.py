@@ -563,9 +563,10 @@ class DeliveryQueue:
     def apply_finished(self) -> None:
         """Record the acknowledged messages in their `ProcessQueue`s. Call on the event loop."""
         finished = self._finished
+        now_ms = self._wall_ms()
         deliveries = [finished.popleft() for _ in range(len(finished))]
         for window, run in groupby(deliveries, _WINDOW):
-            window.finished_ms = self._wall_ms()
+            window.finished_ms = now_ms
             window.finish(*map(_QUEUE_OFFSET, run))
 
     def call_soon(self, callback: Callable[..., object], *args: object) -> None:

@@ -248,14 +248,20 @@ def test_a_quick_run_writes_a_file_only_with_the_json_option(
     assert [path.name for path in tmp_path.iterdir()] == ([written] if written else [])
 
 
-def test_dledger_is_measured_where_no_other_peer_is_installed(tmp_path: Path) -> None:
+def run_quickly(peer: str, tmp_path: Path) -> tuple[str, list[dict]]:
+    """Run the program for one peer, and return its output and its saved lines."""
     out = tmp_path / "peers.json"
     command = [sys.executable, str(ROOT / "benchmarks" / "peers" / "run.py"), "--quick"]
-    command += ["--peer", "dledger", "--json", str(out)]
+    command += ["--peer", peer, "--json", str(out)]
     ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=280)
     assert ended.returncode == 0, ended.stderr[-2000:]
-    assert ended.stdout.startswith("|  | dledger | limit program |")
-    lines = [line for line in json.loads(out.read_text())["lines"] if line["peer"] == "dledger"]
+    return ended.stdout, json.loads(out.read_text())["lines"]
+
+
+def test_dledger_is_measured_where_no_other_peer_is_installed(tmp_path: Path) -> None:
+    table, saved = run_quickly("dledger", tmp_path)
+    assert table.startswith("|  | dledger | limit program |")
+    lines = [line for line in saved if line["peer"] == "dledger"]
     assert {line["synced"] for line in lines} == {"a majority's"}
     names = {line["name"] for line in lines}
     assert {
@@ -276,12 +282,8 @@ def test_dledger_is_measured_where_no_other_peer_is_installed(tmp_path: Path) ->
 
 
 def test_a_variant_runs_only_the_work_queue_cases(tmp_path: Path) -> None:
-    out = tmp_path / "peers.json"
-    command = [sys.executable, str(ROOT / "benchmarks" / "peers" / "run.py"), "--quick"]
-    command += ["--peer", "dledger-handlers", "--json", str(out)]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=280)
-    assert ended.returncode == 0, ended.stderr[-2000:]
-    lines = [line for line in json.loads(out.read_text())["lines"] if line["peer"] != "limit"]
+    _, saved = run_quickly("dledger-handlers", tmp_path)
+    lines = [line for line in saved if line["peer"] != "limit"]
     assert [line["name"].partition(",")[0] for line in lines] == ["work queue"] * 2
 
 
