@@ -16,13 +16,6 @@ from __future__ import annotations
 
 # Applications that use kombu without Celery import this package to register the URL scheme.
 from dledger.celery import registration as registration
+lazy from dledger.celery.transport import Transport
 
 __all__ = ["Transport"]
-
-
-def __getattr__(name: str) -> object:
-    if name == "Transport":
-        from dledger.celery.transport import Transport
-
-        return Transport
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
