@@ -14,7 +14,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command
 
-from cli.command_table import COMMANDS
+from cli.command_table import COMMANDS, SECTIONS
 from cli.errors import CommandError, ExitCode
 from dledger.runtime.platforms import RUNS_SERVERS, no_servers_text
 
@@ -98,7 +98,9 @@ class RootGroup(CommandGroup):
         """Print the help with the summaries from the table, so that no command is loaded."""
         commands = self.commands
         self.commands = {
-            name: TyperCommand(name, help=entry.summary) for name, entry in COMMANDS.items()
+            name: TyperCommand(name, help=entry.summary, rich_help_panel=heading)
+            for heading, section in SECTIONS.items()
+            for name, entry in section.items()
         }
         try:
             super().format_help(ctx, formatter)

@@ -92,6 +92,14 @@ def test_every_help_text_says_which_kind_of_group_it_means() -> None:
                 assert re.search(r"(broker|consumer|producer) group", prose), (words, text)
 
 
+def test_help_lists_each_command_once_under_its_heading(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["--help"]) == 0
+    panels = re.findall(r"╭─ (.+?) ─+╮\n(.*?)╰", capsys.readouterr().out, re.DOTALL)
+    shown = {heading: re.findall(r"^│ (\w\S*)", rows, re.MULTILINE) for heading, rows in panels[1:]}
+    assert shown == {heading: list(rows) for heading, rows in command_table.SECTIONS.items()}
+    assert sum(map(len, shown.values())) == len(ROOT.commands)
+
+
 @pytest.mark.parametrize("name", command_table.COMMANDS)
 def test_the_table_has_the_summary_of_each_command(name: str) -> None:
     first_paragraph = " ".join(COMMANDS[name,].help.split("\n\n")[0].split())
