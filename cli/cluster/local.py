@@ -290,14 +290,24 @@ class LocalCluster(HostServers):
             if (progress := parse_progress(log_tail(process, 1))) and self.pid(process.name)
         }
 
-    def wait_settled(self, timeout_s: float) -> ClusterStatus:
-        """Wait until every replica responds to requests or has exited, at most `timeout_s`."""
+    def wait_settled(
+        self, timeout_s: float, progress: Callable[[ClusterStatus], None] = lambda _status: None
+    ) -> ClusterStatus:
+        """Wait until each replica that this object has started responds or has exited.
+
+        The wait ends after `timeout_s` without a change of `start_progress`.
+        """
 
         def is_settled(status: ClusterStatus) -> bool:
-            replicas = [replica for group in status.groups for replica in group.replicas]
-            return all(replica.answers or replica.pid is None for replica in replicas)
+            progress(status)
+            return not any(
+                replica.pid and not (replica.answers or replica.refusal)
+                for group in status.groups
+                for replica in group.replicas
+                if self._supervisor.has_started(self._plan(replica.id))
+            )
 
-        return self._poll_until(is_settled, timeout_s)[0]
+        return self._poll_until(is_settled, timeout_s, extends=True)[0]
 
     def wait_serving(
         self,

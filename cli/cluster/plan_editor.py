@@ -14,7 +14,7 @@ from tomlkit.items import Table
 
 from broker.cluster.plan import ClusterPlan
 from cli.errors import CommandError
-from dledger.config import build_config, read_config_text
+from dledger.config import build_config, read_config_text, read_toml
 from dledger.errors import ConfigError
 from dledger.runtime.private_files import PUBLIC, write_atomic
 
@@ -31,9 +31,10 @@ def change_plan(path: Path, changes: Mapping[str, str]) -> list[str]:
         changes: Values as text, by dotted setting name. The value `default` removes the setting.
 
     Raises:
-        ConfigError: A name or value is invalid.
+        ConfigError: The file is not valid TOML, or a name or value is invalid.
         CommandError: The setting cannot be edited without changing the rest of the plan.
     """
+    read_toml(path)  # reports a syntax error
     text = read_config_text(path)
     for name, value in changes.items():
         text = _with_setting(text, name, None if value == DEFAULT else _parse_value(value))

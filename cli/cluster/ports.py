@@ -10,7 +10,10 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from cli.cluster.layout import HOST, LocalLayout, on_host
+from cli.cluster.local_files import layout_path
+from cli.cluster.processes import server_on
 from cli.errors import CommandError, PortTakenError
+from cli.shell_quoting import command_line
 
 _OUTGOING_PORTS = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
@@ -73,6 +76,12 @@ def _explain(error: OSError, port: int) -> str:
         return "is not permitted to this user; run as a user who may bind it"
     if error.errno != errno.EADDRINUSE:
         return f"cannot be used: {error.strerror}; check the network of this machine"
+    if server := server_on(port):
+        directory = server.folder.parent
+        if not (server.is_orphaned or layout_path(directory).exists()):
+            return f"is in use by a dledger {server.module} (pid {server.pid}); stop that process"
+        stop = command_line("down", data=str(directory))
+        return f"is in use by the cluster that runs in {directory}; stop it with `{stop}`"
     outgoing = _outgoing_ports()
     if port not in outgoing:
         return "is in use by another process; stop that process"

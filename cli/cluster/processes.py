@@ -69,6 +69,22 @@ def servers_in(directory: Path) -> Iterator[ServerProcess]:
             yield ServerProcess(pid=pid, module=module, folder=folder, is_orphaned=is_orphaned)
 
 
+def server_on(port: int) -> ServerProcess | None:
+    """Return the server that listens on a port, if this user may inspect it."""
+    import psutil
+
+    for pid in psutil.pids():
+        for module in SERVERS.intersection(command_line(pid)):
+            folder, is_orphaned = _working_folder(pid)
+            with contextlib.suppress(psutil.Error, OSError):
+                sockets = psutil.Process(pid).net_connections("tcp")
+                if folder and any(each.laddr.port == port and not each.raddr for each in sockets):
+                    return ServerProcess(
+                        pid=pid, module=module, folder=folder, is_orphaned=is_orphaned
+                    )
+    return None
+
+
 def runs_in(pid: int, folder: Path) -> bool:
     """Return whether `folder` is a process's working directory, even if it was deleted."""
     return _working_folder(pid)[0] == folder

@@ -57,7 +57,6 @@ if TYPE_CHECKING:
 
 _WATCH_S = 1.0
 _CHECK_S = 0.25
-_SETTLE_S = 2.0  # how long `up` waits for followers once all broker groups are serving
 
 Groups = Annotated[
     int | None,
@@ -112,9 +111,7 @@ Expose = Annotated[
 Detach = Annotated[bool, typer.Option("--detach", help="Leave the processes running and return.")]
 Timeout = Annotated[
     float,
-    typer.Option(
-        "--timeout", help="Seconds to wait for the leaders while no replica reports progress."
-    ),
+    typer.Option("--timeout", help="Seconds to wait for the replicas while none reports progress."),
 ]
 Grace = Annotated[
     float, typer.Option("--grace", help="Seconds to wait before a process is killed.")
@@ -168,13 +165,12 @@ def up(
     with stop_signals(detach) as stopping:
         started = cluster.start()
         try:
-            _wait(cluster, timeout, stopping)
+            status = _wait(cluster, timeout, stopping)
         except BaseException:
             # Stop only the processes that this command started.
             stop_or_kill(cluster.stop_started)
             raise
         try:
-            status = cluster.wait_settled(_SETTLE_S)
             took_s = time.monotonic() - began
             if json_output:
                 print_json({**status.to_json(), "started": started, "seconds": round(took_s, 3)})
@@ -296,8 +292,8 @@ def _exposed_host(option: str) -> str:
     return address if option == "auto" else option
 
 
-def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> None:
-    """Wait until the cluster is serving, showing its progress.
+def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> ClusterStatus:
+    """Wait until the cluster is serving and its new processes respond, showing the progress.
 
     Raises:
         CommandError: The timeout expired or the user pressed Ctrl-C.
@@ -325,6 +321,7 @@ def _wait(cluster: LocalCluster, timeout: float, stopping: threading.Event) -> N
 
     with spinner or contextlib.nullcontext():
         cluster.wait_serving(timeout, show)
+        return cluster.wait_settled(timeout, show)
 
 
 def _print_ready(
@@ -336,7 +333,8 @@ def _print_ready(
     print_line(f"gRPC (5.x)  {cluster.grpc}")
     for group in status.groups:
         for replica in group.replicas:
-            print_line(f"{replica.id:<11} {replica.address}  {replica.role or 'down'}")
+            state = "starting" if replica.alive and replica.id in started else _state(replica)
+            print_line(f"{replica.id:<11} {replica.address}  {replica.role or state}")
     if cluster.nameserver != f"127.0.0.1:{DEFAULT_PORT_BASE}":
         print_line(f"export DLEDGER_NAMESERVER='{cluster.nameserver}'")
 
