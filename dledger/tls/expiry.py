@@ -18,6 +18,7 @@ logger = logging.getLogger(__name__)
 WARNING_DAYS = 21
 _CHECK_INTERVAL_S = 12 * 3600.0
 _DAY_S = 24 * 3600.0
+_HAS_EXPIRED = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED
 
 
 class ExpiryWatch:
@@ -81,24 +82,36 @@ def _read_ends(tls: TlsSection, _written_ns: tuple[int, ...]) -> Mapping[Path, f
         ends[tls.certificate] = certificate_expiry(tls.certificate, tls.key)
     if tls.ca is not None:
         ends[tls.ca] = ca_expiry(tls.ca)
+        if tls.certificate is not None and ends[tls.certificate]:
+            # The file may also have the successor of the CA that has signed the certificate.
+            ends[tls.ca] = min([ends[tls.ca], *_chain_ends(tls.certificate, tls.key, tls.ca)[1:]])
     return ends
 
 
 def certificate_expiry(certificate: Path, key: Path | None = None) -> float:
     """Return the expiry of a server certificate as a Unix time, or 0 if it has expired.
 
-    `ssl` exposes only a peer's certificate, so this performs a handshake in memory. Importing
-    `cryptography` instead would take 12 MB and longer than a heartbeat interval.
+    An intermediate CA in the same file can bring that time forward.
 
     Raises:
         ConfigError: The file cannot be loaded.
         OSError: The certificate is unusable.
     """
+    return min(_chain_ends(certificate, key, None), default=0.0)
+
+
+def _chain_ends(certificate: Path, key: Path | None, ca: Path | None) -> list[float]:
+    """Return the expiry of a certificate and then of its CAs, or nothing if `ca` rejects it.
+
+    `ssl` exposes only a peer's certificate, so this performs a handshake in memory. Importing
+    `cryptography` instead would take 12 MB and longer than a heartbeat interval.
+    """
     trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trusting.check_hostname = False
-    trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust it without its CA
+    if ca is None:
+        trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust it without its CA
     serving = server_context(certificate, key)
-    trusting.load_verify_locations(certificate)
+    trusting.load_verify_locations(ca or certificate)
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = trusting.wrap_bio(back, there)
     server = serving.wrap_bio(there, back, server_side=True)
@@ -108,9 +121,11 @@ def certificate_expiry(certificate: Path, key: Path | None = None) -> float:
                 end.do_handshake()
             except ssl.SSLWantReadError:
                 continue
-    except ssl.SSLCertVerificationError:
-        return 0.0
-    return _end_of(client.getpeercert())
+    except ssl.SSLCertVerificationError as error:
+        return [0.0, 0.0] if error.verify_code == _HAS_EXPIRED else []
+    chain = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    chain.load_verify_locations(cadata=b"".join(client.get_verified_chain()))
+    return [*map(_end_of, [client.getpeercert(), *chain.get_ca_certs()])]
 
 
 def ca_expiry(ca: Path) -> float:

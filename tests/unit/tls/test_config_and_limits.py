@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from dledger.errors import ConfigError
+from dledger.tls.certificates import make_ca
 from dledger.tls.config import TlsConfig, TlsSection, client_tls
 from dledger.tls.connection_limits import PendingConnectionLimits, PendingConnections, source_of
 from dledger.tls.contexts import ReloadingContext, client_context, server_context
@@ -263,3 +264,15 @@ def test_expiring_certificate_logs_a_warning(tmp_path, caplog):
     ExpiryWatch(TlsSection()).check()
     ExpiryWatch(TlsSection(certificate=tmp_path / "missing.pem")).check()
     assert len(caplog.records) == 1
+
+
+@pytest.mark.parametrize(("days", "left"), [(5.5, 5), (EXPIRED_DAYS, 0)])
+def test_the_ca_that_signed_a_certificate_counts_even_beside_its_successor(tmp_path, days, left):
+    certificates = Certificates(tmp_path)
+    successor, certificates.authority = certificates.authority, make_ca("cluster", days=days)
+    certificates.ca.write_bytes(successor.certificate + certificates.authority.certificate)
+    assert days_left(certificates.section()) == left
+    certificates.authority = successor
+    assert days_left(certificates.section(certificates.file("renewed"))) == 59
+    stranger = Certificates(tmp_path / "other").file()
+    assert days_left(certificates.section(stranger)) == 59
