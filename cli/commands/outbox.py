@@ -46,17 +46,19 @@ def list_(
     table: Table = _TABLE,
     json_output: JsonOption = False,
 ) -> None:
-    """List the rows whose last attempt failed, oldest first."""
+    """List the rows whose last attempt failed, oldest first, and count all waiting rows."""
     from dledger.outbox import stuck_rows
 
     with _store(database, table) as store:
         rows = store.stuck(topic=topic, ids=stuck_rows.parse_ids(ids or ()), limit=count + 1)
+        summary = stuck_rows.backlog_notice(store)
     if json_output:
         print_json(stuck_rows.to_json(rows[:count]))
     else:
         print_table(["id", "topic", "key", "attempts", "error"], rows[:count])
     if len(rows) > count:
         print_notice(f"more than {count:,} rows are stuck: raise --count to see them")
+    print_notice(summary)
 
 
 @app.command()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 
 from dledger.errors import InvalidParameterError, NotFoundError
 from dledger.outbox.rows import StuckRow
-from dledger.outbox.sql_store import SqlStore
+from dledger.outbox.sql_store import COUNTED_ROWS_MAX, SqlStore
+from dledger.units import format_duration
 
 _DIGITS_MAX = 18
 
@@ -48,6 +50,19 @@ def select(store: SqlStore, ids: Sequence[int], topic: str | None) -> list[int]:
             f"row {missing[0]} is not stuck or does not exist: `list` shows the stuck rows"
         )
     return found
+
+
+def backlog_notice(store: SqlStore) -> str:
+    """Describe all waiting rows. Without a relay, none of them is attempted, and none is stuck."""
+    count, oldest_ms = store.backlog()
+    if oldest_ms is None:
+        return "the outbox is empty"
+    age = format_duration(max(0, time.time() - oldest_ms / 1000))
+    return (
+        f"rows that wait to be sent: {'at least ' * (count >= COUNTED_ROWS_MAX)}{count:,}, the "
+        f"oldest for {age}; only those with a failed attempt are listed; if others stay, check "
+        "that a relay runs"
+    )
 
 
 def drop_prompt(count: int) -> str:

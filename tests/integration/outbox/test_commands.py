@@ -49,6 +49,17 @@ def test_stuck_rows_are_listed_retried_and_dropped(new_shop, capsys, monkeypatch
     assert [row.id for row in shop.claim()] == [2, 3]
 
 
+@pytest.mark.parametrize("database", ["sqlite"])
+def test_rows_that_no_relay_has_attempted_are_counted(new_shop, capsys):
+    shop = new_shop()
+    words = ["outbox", "list", "--json", "--database", shop.url, "--table", shop.topic]
+    assert run(words) == 0 and capsys.readouterr() == ("[]\n", "the outbox is empty\n")
+    shop.fill([None] * 37)
+    assert run(words) == 0
+    out, err = capsys.readouterr()
+    assert out == "[]\n" and "wait to be sent: 37, the oldest for" in err
+
+
 def test_a_row_is_not_dropped_while_a_relay_sends_it(new_shop, monkeypatch):
     shop = new_shop()
     shop.fill([None] * 3)
@@ -191,6 +202,7 @@ def test_django(cluster, database, server_of, tmp_path):
     assert done.returncode == 0, done.stderr
     before, after = done.stderr.split("migrating")
     assert "needs a migration" in before and "needs a migration" not in after
+    assert "rows that wait to be sent" in after
     found = bodies_in(cluster, topic)
     found.remove(b"no key")
     assert found == [b"1", b"2", b"3", b"held back"]

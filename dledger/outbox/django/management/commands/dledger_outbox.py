@@ -58,6 +58,7 @@ class Command(BaseCommand):
                 self.stdout.write(escape_line(" ".join(fields)))
         if len(rows) > count:
             self.stderr.write(f"more than {count:,} rows are stuck: raise --count to see them")
+        self.stderr.write(stuck_rows.backlog_notice(store))
 
     def _change(self, store: DjangoStore, ids: list[int], options: dict[str, Any]) -> None:
         stuck_rows.check_selection(ids, options["topic"], is_all=options["all"])
