@@ -79,6 +79,7 @@ from broker.monitoring.retention_risks import RetentionRiskHandlers
 from broker.monitoring.runtime_info import InfoHandlers
 from broker.monitoring.team_findings import TeamFindings
 from broker.monitoring.topic_findings import LookupFindings, TopicFindings
+from broker.monitoring.undelivered_findings import UndeliveredFindings
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.offsets.handlers import OffsetHandlers
 from broker.offsets.resets import ResetHandlers
@@ -431,6 +432,7 @@ def make_services(
             LookupFindings(context, ids, peers),
             DeliveryFindings(context, deliveries),
             JobFindings(context),
+            UndeliveredFindings(context),
         ],
     )
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)

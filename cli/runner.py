@@ -12,9 +12,18 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from cli.options import nameservers
+from cli.output import print_notice
 from cli.unreachable import record_unreachable
 from dledger.codes import RETRY_PREFIX
-from dledger.errors import DLedgerError, InvalidParameterError, PermissionDeniedError
+from dledger.errors import (
+    BrokerResponseError,
+    DLedgerError,
+    GroupNotFoundError,
+    InvalidParameterError,
+    PermissionDeniedError,
+    RouteNotFoundError,
+    TopicNotFoundError,
+)
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -23,6 +32,7 @@ if TYPE_CHECKING:
 
 
 _ORDERED_REPLAY_LEVEL = 4
+_ABSENT = (GroupNotFoundError, TopicNotFoundError, RouteNotFoundError)
 
 
 def run_admin[T](
@@ -45,15 +55,18 @@ def run_admin[T](
     async def run() -> T:
         async with PartialAdmin(nameserver=nameservers(nameserver)) as admin:
             missing = await admin.find_unavailable()
+            needed = {name: why for name, why in missing.items() if needs is None or name in needs}
+            record_unreachable(needed)
             try:
                 found = await operation(admin)
-            except DLedgerError:
+            except DLedgerError as error:
                 record_unreachable(missing)
+                if missing and isinstance(error, _ABSENT):
+                    what = "consumer group" if isinstance(error, GroupNotFoundError) else "topic"
+                    text = f"unknown whether the {what} exists: it may be in {', '.join(missing)}"
+                    raise type(error)(text) from error
                 raise
-            record_unreachable(
-                {name: why for name, why in missing.items() if needs is None or name in needs},
-                changes=changes,
-            )
+            record_unreachable(needed, changes=changes)
             return found
 
     return asyncio.run(run())
@@ -75,6 +88,16 @@ async def require_group(admin: AsyncAdmin, name: str) -> GroupConfig:
         GroupNotFoundError: The consumer group does not exist on any broker.
     """
     return await admin.inspector().group(name)
+
+
+async def warn_of_omissions(admin: AsyncAdmin, group: str) -> None:
+    """Print what a consumer group's figures leave out, if its brokers can tell."""
+    from cli.diagnosis.causes import moment
+    from cli.diagnosis.group_report import outside_the_lag
+
+    with suppress(BrokerResponseError):
+        for reason in await outside_the_lag(admin, group):
+            print_notice(reason.to_text(moment))
 
 
 def unseen_consumers_notice(group: str, *, may_be_lite: bool = False) -> str:

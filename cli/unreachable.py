@@ -36,6 +36,11 @@ def record_unreachable(groups: Mapping[str, str], *, changes: bool = False) -> N
     _unreachable.changes = _unreachable.changes or changes
 
 
+def covered() -> str:
+    """Return the words that limit a total or a "none" to what the command has reached, or ""."""
+    return " in the broker groups that respond" if _unreachable.missing else ""
+
+
 def finish(code: int) -> int:
     """Report the unreachable broker groups at the end of a command.
 

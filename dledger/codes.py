@@ -376,6 +376,8 @@ EXT_OWN_START = "dlOwnStart"
 EXT_ORIGIN = "dlOrigin"  # a broker group's origin, in a registration and in its refusal
 EXT_NO_BROKERS = "dlNoBrokers"  # in a nameserver's response: no broker is registered with it
 EXT_GENERATIONS = "dlGenerations"  # in a nameserver's response: those of the listed broker groups
+EXT_VERSION = "dlVersion"  # asks a nameserver for its version and certificate, and has the former
+EXT_CERTIFICATE_DAYS = "dlCertificateDays"  # until the nameserver's certificate or CA expires
 EXT_WALL_MS = "dlWallMs"
 EXT_LINGER_MS = "dlPatienceMs"
 # In a pop: an ID. In POLLING_INFO: ends the connection's waiting pop with that ID. In the response

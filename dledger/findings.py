@@ -86,7 +86,9 @@ class Kind(StrEnum):
     QUEUE_LOCK = "queue-lock"
     RESET = "reset"
     NOT_DUE = "not-due"
+    OVERDUE = "overdue"
     TRANSACTION = "transaction"
+    ABANDONED = "abandoned"
     CONSUMER_LAG = "consumer-lag"
     # Maintenance
     TASKS = "tasks"
@@ -294,9 +296,17 @@ CATALOG: Final[Mapping[str, Advice]] = {
         f"{_CONSUMERS}#messages-that-wait-for-an-event",
         "wait until it is due; `dledger message retry` delivers a failed message now",
     ),
+    Kind.OVERDUE: Advice(
+        f"{_RUNBOOKS}#delayed-messages-are-overdue",
+        "remove what keeps the leader from writing; if many were due at once, wait",
+    ),
     Kind.TRANSACTION: Advice(
         f"{_CONSUMERS}#messages-that-wait-for-an-event",
         "keep a producer of its producer group running, with a checker that knows the outcome",
+    ),
+    Kind.ABANDONED: Advice(
+        f"{_RUNBOOKS}#transactions-are-abandoned",
+        "read them in TRANS_CHECK_MAX_TIME_TOPIC, and send those again whose transaction committed",
     ),
     Kind.CONSUMER_LAG: Advice(
         f"{_CONSUMERS}#unfinished-messages",
@@ -335,7 +345,7 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.CLOCKS: Advice(
         f"{_RUNBOOKS}#a-clock-is-wrong", "run chrony or systemd-timesyncd on every host"
     ),
-    Kind.VERSIONS: Advice("operations/upgrade.md#upgrade", "run one version on all replicas"),
+    Kind.VERSIONS: Advice("operations/upgrade.md#upgrade", "run one version on all servers"),
     Kind.LEVEL: Advice("operations/upgrade.md#feature-levels", "upgrade all replicas"),
     Kind.RIGHTS: Advice("security/users.md#roles", "ask a user who may inspect the cluster"),
 }

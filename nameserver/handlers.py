@@ -14,10 +14,12 @@ from collections.abc import Callable, Mapping, Sequence
 
 from dledger.clock import Clock
 from dledger.codes import (
+    EXT_CERTIFICATE_DAYS,
     EXT_GENERATIONS,
     EXT_NO_BROKERS,
     EXT_ORIGIN,
     EXT_RETIRED,
+    EXT_VERSION,
     LANGUAGE,
     RequestCode,
     ResponseCode,
@@ -47,6 +49,7 @@ from dledger.remoting.bodies.routes import (
 from dledger.remoting.commands import Command
 from dledger.remoting.headers import to_ext
 from dledger.remoting.server import Connection
+from dledger.version import VERSION
 from nameserver.authorizer import Authorizer, UndecidedError
 from nameserver.kv_handlers import DONE, KeyValueHandlers, Reply
 from nameserver.kv_store import KeyValueFile
@@ -145,6 +148,7 @@ class NameserverHandlers:
         key_values: KeyValueFile | None = None,
         settings: Mapping[str, str] | None = None,
         authorizer: Authorizer | None = None,
+        certificate_days: Callable[[], int | None] = lambda: None,
     ) -> None:
         """Load the key-value table and register the handlers.
 
@@ -154,12 +158,14 @@ class NameserverHandlers:
             key_values: The key-value file, or `None` to keep the table in memory only.
             settings: The settings that GET_NAMESERVER_CONFIG returns.
             authorizer: The authorizer, or `None` to allow all requests.
+            certificate_days: Returns the days until the certificate expires, if there is one.
         """
         self._routes = routes
         self._clock = clock
         self._key_values = KeyValueHandlers(key_values, authorizer, clock)
         self._settings = dict(settings or {})
         self._authorizer = authorizer
+        self._certificate_days = certificate_days
         self._leaders: dict[str, Connection] = {}  # of dledger's broker groups, by name
         routes.remember_wiped(self._key_values.write_wiped)
         self._handlers: dict[int, Callable[[Connection, Command], Reply]] = {
@@ -232,14 +238,21 @@ class NameserverHandlers:
         except DLedgerError as error:
             connection.reply_error(command, error)
             return
-        if no_brokers := self._no_brokers_ext(command):
-            ext = {**(ext or {}), **no_brokers}
+        if added := self._no_brokers_ext(command) | self._status_ext(command):
+            ext = {**(ext or {}), **added}
         connection.reply(command, ResponseCode.SUCCESS, ext=ext, body=body)
 
     def _no_brokers_ext(self, command: Command) -> dict[str, object]:
         """Return the field that makes dledger's clients prefer a nameserver with registrations."""
         is_lookup = command.code in _LOOKUPS and command.language == LANGUAGE
         return {EXT_NO_BROKERS: "1"} if is_lookup and self._routes.is_empty else {}
+
+    def _status_ext(self, command: Command) -> dict[str, object]:
+        """Return the fields for health checks, and for the metrics that the replicas export."""
+        if command.code != RequestCode.REGISTER_BROKER and EXT_VERSION not in command.ext:
+            return {}
+        days = self._certificate_days()
+        return {EXT_VERSION: VERSION, EXT_CERTIFICATE_DAYS: "" if days is None else days}
 
     def connection_lost(self, connection: Connection) -> None:
         """Remove the replicas that were registered on a closed connection."""

@@ -16,6 +16,7 @@ from dledger.remoting.server import Connection, RemotingServer, ServerConfig
 from dledger.runtime.private_files import make_folder
 from dledger.tls.acceptor import Acceptor
 from dledger.tls.config import TlsSection
+from dledger.tls.expiry import days_left
 from dledger.tls.exposure_warning import warn_if_open
 from nameserver.authorizer import Authorizer
 from nameserver.handlers import NameserverHandlers
@@ -111,6 +112,7 @@ class NameserverServer:
                 "brokerExpirySeconds": f"{config.expiry_seconds:g}",
             },
             authorizer=self._authorizer,
+            certificate_days=lambda: days_left(config.tls),
         )
         acceptor = Acceptor(
             config.tls,

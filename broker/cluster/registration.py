@@ -34,7 +34,7 @@ from broker.service import Service
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from dledger.access.user_sync import SharedUser, encode_users
-from dledger.codes import EXT_ORIGIN, RequestCode, ResponseCode
+from dledger.codes import EXT_CERTIFICATE_DAYS, EXT_ORIGIN, RequestCode, ResponseCode
 from dledger.errors import DLedgerError
 from dledger.group_origin import Generation, GroupOrigin, decode_origin, encode_origin
 from dledger.model import TopicConfig
@@ -332,6 +332,8 @@ class Registrar(Service):
                 return f"code {response.code}: {response.remark}"
             result = response.header(RegisterBrokerResponse)
             fence.observe(target.address, result.tombstone)
+            days = response.ext.get(EXT_CERTIFICATE_DAYS, "")
+            self._context.counters.nameserver_days[target.address] = days
             orders = decode_kv_table(response.body) if response.body else {}
             self._context.topic_orders.update(target.address, header.broker_name, orders)
             if result.knows_users is not None:

@@ -13,10 +13,13 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker import system_topics
 from broker.access.permissions import SEE, SEE_ALL, SUB, USE, checks, of_topic, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
+from broker.messages.expiry import is_checked
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import (
     Backlogs,
@@ -111,9 +114,9 @@ class ConsumerStatusHandlers:
                 consumed.update(online.subscriptions)
             if name in visible:
                 own = {key: at for key, at in offsets.items() if key[0] in topic_names}
-                groups.append(
-                    await self._group(command, name, own, seen, retries[name], deleted[name])
-                )
+                found = await self._group(command, name, own, seen, retries[name], deleted[name])
+                is_hidden = not sees_all and len(own) < len(offsets)
+                groups.append(replace(found, has_hidden_topics=is_hidden))
         if sees_all:
             self._backlogs.forget(seen)
         topics = [
@@ -178,6 +181,14 @@ class ConsumerStatusHandlers:
             keeps_history=HistoryRecorder(context).is_enabled,
             copies_deleted_ms=progress.copies_deleted_ms(),
             expired=sum(context.counters.expired.get((topic.name, group), 0) for topic in topics),
+            can_expire=any(map(is_checked, topics)),
+            delayed=sum(
+                context.store.timers.count_of(topic.name.encode())
+                for topic in topics
+                if not topic.name.startswith(GROUP_TOPIC_PREFIXES)
+            ),
+            dead_letters=dead_letter_count(context, group),
+            has_hidden_topics=any(map(context.store.topic, names - {it.name for it in topics})),
         )
         connection.reply(command, body=encode_backlog_body(body))
 

@@ -203,11 +203,10 @@ class InspectionHandlers:
         """
         offset = command.header(LocateMessageHeader).physical_offset
         data = self._reader.view(offset) if offset >= 0 else None
-        position = self._context.log.locate(offset)
-        if data is None or position is None:
+        if data is None:
             raise NotFoundError(f"no message starts at physical offset {offset} on this replica")
         self._context.require(command, of_topic(real_topic(data), SEE))
-        index, term = position
+        index, term = self._context.log.locate(offset) or (0, 0)
         raft = self._context.raft
         response = LocateMessageResponse(
             replica_id=self._context.config.replica_id,
@@ -217,5 +216,6 @@ class InspectionHandlers:
             is_durable=raft.durable_index >= index,
             is_applied=raft.applied_index >= index,
             is_leader=raft.is_serving,
+            members=";".join(member.address for member in raft.configuration.members),
         )
         connection.reply(command, 0, to_ext(response))

@@ -37,6 +37,7 @@ from broker.monitoring.backlogs import Backlog, Backlogs, dead_letter_count
 from broker.monitoring.memory import usable_memory
 from broker.monitoring.retention_risks import retention_ms
 from broker.monitoring.standby_lag import standby_lags
+from broker.monitoring.undelivered_findings import unresolved_transactions
 from broker.pull.admission import is_paused
 from broker.replicated import dedup_table
 from broker.replicated.lite_table import LiteTable
@@ -105,6 +106,15 @@ def host_metrics(tls: TlsSection, counters: Counters, own_id: str) -> Iterator[F
     for address, is_known in sorted(counters.nameservers.items()):
         nameservers.add_metric([address], int(is_known))
     yield nameservers
+    certificates = GaugeMetricFamily(
+        "dledger_nameserver_certificate_days_left",
+        "Days until a nameserver's certificate or CA expires; +Inf if it reports none.",
+        labels=["nameserver"],
+    )
+    for address in sorted(counters.nameservers):
+        text = counters.nameserver_days.get(address, "")
+        certificates.add_metric([address], int(text) if text.isdecimal() else math.inf)
+    yield certificates
 
 
 def _process_memory() -> int:
@@ -460,6 +470,15 @@ class BrokerMetrics(Collector):
             "Messages dropped because their deduplication id was known, for up to 10,000 topics.",
             ["topic"],
             {(name,): count for name, count in duplicates},
+        )
+        ages_ms = (
+            context.group_clock.now_ms() - half.stored_ms
+            for _, half in unresolved_transactions(context)
+        )
+        yield _gauge(
+            "dledger_oldest_open_transaction_seconds",
+            "On the leader: age of the oldest open transaction, unless its checks are postponed.",
+            next(ages_ms, 0) / 1000 if context.raft.is_serving else 0,
         )
         yield _counter(
             "dledger_abandoned_transactions",

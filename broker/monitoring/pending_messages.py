@@ -139,37 +139,39 @@ class PendingMessagesHandlers:
         found: list[HalfInfo] = []
         for part in _parts(opened[:SHOWN_MAX]):
             for half_offset, half in part:
-                info = self._half(half_offset, half)
+                info = half_info(self._context, half_offset, half)
                 if info is not None and self._context.may(command, of_topic(info.topic, SEE)):
                     found.append(info)
             await asyncio.sleep(0)
         body = HalfList(halves=found, is_whole=len(opened) <= SHOWN_MAX)
         connection.reply(command, body=encode_backlog_body(body))
 
-    def _half(self, half_offset: int, half: HalfRow) -> HalfInfo | None:
-        stored: bytes | memoryview | None = kept_message(self._context.store.rows, half_offset)
-        if stored is None:
-            try:
-                with background_reads():
-                    stored = self._context.log.read(half.physical_offset, half.size_bytes)
-            except OffsetOutOfRangeError:
-                return None  # the transaction has ended in the meantime
-        message = decode_stored(stored, decompress=False)
-        named = message.properties
-        # Convert the stored times from the group clock to wall time.
-        clock = self._context.clock
-        skew_ms = clock.wall_ms() - self._context.group_clock.now_ms()
-        return HalfInfo(
-            topic=named.get(Property.REAL_TOPIC, ""),
-            producer_group=half.group,
-            stored_ms=half.stored_ms + skew_ms,
-            due_ms=half.due_ms + skew_ms,
-            checks=half.checks,
-            unique_key=message.unique_key,
-            keys=" ".join(message.keys),
-            tags=message.tags,
-            size_bytes=len(message.body),
-        )
+
+def half_info(context: BrokerContext, half_offset: int, half: HalfRow) -> HalfInfo | None:
+    """Describe an open transaction, or return None if it has ended."""
+    stored: bytes | memoryview | None = kept_message(context.store.rows, half_offset)
+    if stored is None:
+        try:
+            with background_reads():
+                stored = context.log.read(half.physical_offset, half.size_bytes)
+        except OffsetOutOfRangeError:
+            return None  # the transaction has ended in the meantime
+    message = decode_stored(stored, decompress=False)
+    named = message.properties
+    # Convert the stored times from the group clock to wall time.
+    clock = context.clock
+    skew_ms = clock.wall_ms() - context.group_clock.now_ms()
+    return HalfInfo(
+        topic=named.get(Property.REAL_TOPIC, ""),
+        producer_group=half.group,
+        stored_ms=half.stored_ms + skew_ms,
+        due_ms=half.due_ms + skew_ms,
+        checks=half.checks,
+        unique_key=message.unique_key,
+        keys=" ".join(message.keys),
+        tags=message.tags,
+        size_bytes=len(message.body),
+    )
 
 
 def _timer(timer: Timer, stored: bytes) -> TimerInfo:

@@ -5,6 +5,7 @@ Row in `pop`: "e", the queue's key as in `pop_table` -> msgpack list of `OffsetE
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -17,6 +18,7 @@ from store.state.write_batch import WriteBatch
 
 _PREFIX: Final = b"e"
 _ROWS_MAX: Final = 1 << 30
+_PAGE_ROWS: Final = 100
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[OffsetEvent]).decode
@@ -28,6 +30,19 @@ def history_of(
     """Return the history of a consumer group's offset in a queue, oldest event first."""
     raw = rows.get(POP, _PREFIX + queue_key(group, topic_id, queue_id))
     return [] if raw is None else _decode(raw)
+
+
+def deletions(rows: RowReader) -> Iterator[list[tuple[str, int, OffsetEvent]]]:
+    """Yield all `DELETED` events with their consumer group and topic id, a few rows at a time."""
+    start, at = b"", len(_PREFIX) + TOPIC_ID.size
+    while page := rows.scan(POP, _PREFIX, start=start, limit=_PAGE_ROWS):
+        start = page[-1][0] + b"\0"
+        yield [
+            (key[at + 1 :][: key[at]].decode(), TOPIC_ID.unpack_from(key, len(_PREFIX))[0], event)
+            for key, raw in page
+            for event in _decode(raw)
+            if event.kind == EventKind.DELETED
+        ]
 
 
 def apply_event(

@@ -214,6 +214,7 @@ class Counters:
         backlog_refusals: Sends refused because of a topic's backlog, by topic.
         clocks_ahead_s: The clock skew that the leader last measured, by replica ID.
         nameservers: Whether this replica is registered, by nameserver address.
+        nameserver_days: The days until each nameserver's certificate expires, as it last reported.
     """
 
     forwarded: int = 0
@@ -229,6 +230,7 @@ class Counters:
     backlog_refusals: dict[str, int] = field(default_factory=dict)
     clocks_ahead_s: dict[str, float] = field(default_factory=dict)
     nameservers: dict[str, bool] = field(default_factory=dict)
+    nameserver_days: dict[str, str] = field(default_factory=dict)
 
     def forget(self, topics: Container[str], groups: Container[str]) -> None:
         """Drop the counts of deleted topics and consumer groups."""

@@ -17,6 +17,8 @@ import msgspec
 from dledger.client.credentials import client_credentials
 from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
+    EXT_CERTIFICATE_DAYS,
+    EXT_VERSION,
     FRAME_BYTES_MAX,
     RequestCode,
     ResponseCode,
@@ -169,6 +171,13 @@ def nameserver_responds(nameserver: str, *, timeout_s: float = 1.0) -> bool:
     if response is not None and response.code == ResponseCode.SYSTEM_BUSY:
         return True
     return "brokerAddrTable" in (_content(response, nameserver) or {})
+
+
+def nameserver_certificate_days(nameserver: str, *, timeout_s: float = 1.0) -> str:
+    """Return the days until a nameserver's certificate or CA expires, or "" if it reports none."""
+    code = RequestCode.GET_BROKER_CLUSTER_INFO
+    response = call(nameserver, code, {EXT_VERSION: "?"}, timeout_s=timeout_s)
+    return response.ext.get(EXT_CERTIFICATE_DAYS, "") if response else ""
 
 
 def remembered_groups(nameserver: str, *, timeout_s: float = 1.0) -> set[str]:

@@ -23,10 +23,12 @@ REGISTRATION_S = 8.0  # a replica tries to reach a restarted nameserver every 5 
 
 @dataclass(frozen=True, kw_only=True)
 class NameserverStatus:
-    """The status of a nameserver. It is `alive` if it responds."""
+    """The status of a nameserver. It is `alive` if it responds. See `ReplicaStatus`."""
 
     address: str
     alive: bool
+    certificate_days: int | None = None
+    refusal: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,6 +128,10 @@ class ClusterStatus:
     def to_json(self) -> dict[str, Any]:
         """Return the documented output of `dledger status --json`."""
         content = asdict(self)
+        content["nameservers"] = [
+            {name: value for name, value in each.items() if value not in (None, "")}
+            for each in content["nameservers"]
+        ]
         for group, source in zip(content["groups"], self.groups, strict=True):
             for replica, status in zip(group["replicas"], source.replicas, strict=True):
                 for name in ("term", "serving", "members", "site", "is_standby", "lag", "roles"):
@@ -181,26 +187,25 @@ def query_cluster(
         CommandError: Every responding replica denied access.
     """
     with ThreadPoolExecutor(max_workers=_PROBES_MAX) as pool:
-        servers = [pool.submit(_is_alive, address, timeout_s) for address in nameservers]
+        servers = [pool.submit(_query_nameserver, address, timeout_s) for address in nameservers]
         futures = [pool.submit(query_replica, target, timeout_s) for target in replicas]
         answers = [future.result() for future in futures]
         denials = [replica.refusal for replica in answers if replica.refusal]
         if denials and not any(replica.answers for replica in answers):
             raise CommandError(denials[0])
         return ClusterStatus(
-            nameservers=tuple(
-                NameserverStatus(address=address, alive=future.result())
-                for address, future in zip(nameservers, servers, strict=True)
-            ),
+            nameservers=tuple(future.result() for future in servers),
             groups=_groups([(q.group, found) for q, found in zip(replicas, answers, strict=True)]),
         )
 
 
-def _is_alive(nameserver: str, timeout_s: float) -> bool:
+def _query_nameserver(address: str, timeout_s: float) -> NameserverStatus:
     try:
-        return probe.nameserver_responds(nameserver, timeout_s=timeout_s)
-    except probe.AUTH_ERRORS:
-        return True
+        alive = probe.nameserver_responds(address, timeout_s=timeout_s)
+        days = probe.nameserver_certificate_days(address, timeout_s=timeout_s) if alive else ""
+    except probe.AUTH_ERRORS as error:
+        return NameserverStatus(address=address, alive=True, refusal=str(error))
+    return NameserverStatus(address=address, alive=alive, certificate_days=_number(days))
 
 
 def query_replica(target: ReplicaTarget, timeout_s: float) -> ReplicaStatus:
@@ -365,12 +370,13 @@ def _why_behind(table: dict[str, str], wanted: int | None) -> str:
 
 
 def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[ReplicaTarget]:
-    """Return the replicas registered with the first responding nameserver.
+    """Return the replicas that are registered with any nameserver.
 
     Raises:
         NotAdmittedError, NotPermittedError: No nameserver returned a list and one denied access.
     """
     denial: DLedgerError | None = None
+    tables = []
     for address in nameservers:
         try:
             found = probe.cluster_addresses(address, timeout_s=timeout_s)
@@ -378,21 +384,24 @@ def discover(nameservers: Sequence[str], *, timeout_s: float = 1.0) -> list[Repl
             denial = error
             continue
         if found is not None:
-            return [
-                ReplicaTarget(group=name, id=address, address=address, raft_address="", pid=None)
-                for name in sorted(found)
-                for address in sorted(found[name].values())
-            ]
-    if denial is not None:
+            tables.append(found)
+    if denial is not None and not tables:
         raise denial
-    return []
+    known = {(name, at) for table in tables for name, ids in table.items() for at in ids.values()}
+    return [
+        ReplicaTarget(group=name, id=address, address=address, raft_address="", pid=None)
+        for name, address in sorted(known)
+    ]
 
 
 def with_remembered(status: ClusterStatus) -> ClusterStatus:
     """Add an empty entry for each broker group whose replicas have all unregistered."""
     known = {group.name for group in status.groups}
     alive = [server.address for server in status.nameservers if server.alive]
-    remembered = next(filter(None, map(probe.remembered_groups, alive)), set())  # none if busy
+    remembered: set[str] = set()
+    for address in alive:
+        with suppress(*probe.AUTH_ERRORS):
+            remembered |= probe.remembered_groups(address)
     absent = [group_status(name, []) for name in sorted(remembered - known)]
     return replace(status, groups=(*status.groups, *absent))
 

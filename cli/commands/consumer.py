@@ -11,7 +11,8 @@ import typer
 from cli.errors import CommandError, UsageError
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOption
 from cli.output import confirm, duration, print_json, print_line, print_notice, print_table
-from cli.runner import require_group, run_admin
+from cli.runner import require_group, run_admin, warn_of_omissions
+from cli.unreachable import covered
 from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
 from dledger.units import parse_time_ms
 
@@ -66,6 +67,7 @@ def progress(
             return None
         if not found:
             await require_group(admin, group)
+        await warn_of_omissions(admin, group)
         return found
 
     known = run_admin(nameserver, operation)
@@ -118,7 +120,7 @@ def progress(
         ],
     )
     since = "" if oldest_s is None else f"; the oldest has waited for {duration(oldest_s)}"
-    print_line(f"lag of {group}: {lag:,}{since}")
+    print_line(f"lag of {group}{covered()}: {lag:,}{since}")
 
 
 To = Annotated[

@@ -110,7 +110,8 @@ def _as_json(finding: Finding) -> dict[str, object]:
 
 
 def _print_findings(findings: Sequence[Finding]) -> None:
-    print_table(["", "check", "finding"], [[_SHOWN[f.level], f.kind, f.text] for f in findings])
+    rows = [["unknown" if f.is_unknown else _SHOWN[f.level], f.kind, f.text] for f in findings]
+    print_table(["", "check", "finding"], rows)
     for kind, advice in {f.kind: f.advice for f in findings if f.advice}.items():
         print_line(f"{kind}: {advice.remedy}")
         print_line(f"  see docs/{advice.page}")

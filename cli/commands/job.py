@@ -22,7 +22,8 @@ from cli.operations.jobs import (
 )
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption
 from cli.output import confirm, print_json, print_line, print_notice, print_table
-from cli.runner import require_group, run_admin
+from cli.runner import require_group, run_admin, warn_of_omissions
+from cli.unreachable import covered
 from dledger.errors import InvalidParameterError
 
 if TYPE_CHECKING:
@@ -66,10 +67,13 @@ def list_(
     """Show a consumer group's numbers of jobs, its errors, and a page of its jobs."""
     if error and state == "running":
         raise UsageError("--error selects waiting jobs: leave out --state running")
-    found = run_admin(
-        nameserver,
-        lambda admin: list_jobs(admin, group, state, error_id=error, after=after, count=count),
-    )
+
+    async def operation(admin: AsyncAdmin) -> JobListing:
+        listing = await list_jobs(admin, group, state, error_id=error, after=after, count=count)
+        await warn_of_omissions(admin, group)
+        return listing
+
+    found = run_admin(nameserver, operation)
     errors = [each for each in found.errors.values() if error in ("", each.id)]
     if json_output:
         print_json(
@@ -86,7 +90,7 @@ def list_(
         )
         return
     counts = ", ".join(f"{number:,} {name}" for name, number in found.counts.items())
-    print_line(f"{group}{' (paused)' * found.is_paused}: {counts}")
+    print_line(f"{group}{' (paused)' * found.is_paused}{covered()}: {counts}")
     if found.is_partly_paused:
         print_line(
             f"some broker groups still deliver: run `dledger consumer pause --group {group}`"

@@ -18,6 +18,7 @@ from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
 from cli.output import print_body, print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
+from cli.unreachable import covered, record_unreachable
 from dledger.errors import NotFoundError, RouteNotFoundError
 from dledger.escaping import escape_line
 from dledger.message.json_format import message_to_json
@@ -204,7 +205,7 @@ def explain(
         )
         return
     if not found.groups:
-        print_line("no consumer group that you may see consumes the topic")
+        print_line("no consumer group that you may see consumes the topic" + covered())
         return
     print_table(
         ["group", "offset", "passed it", "retries", "dead letters", "outcome"],
@@ -299,8 +300,8 @@ def trace(
     rows = trace_events(message_id, run_admin(nameserver, operation))
     if not rows:
         raise NotFoundError(
-            f"no trace of {message_id} in {where}; traces exist only if the producer or consumer "
-            "has tracing enabled"
+            f"no trace of {message_id} in {where}{covered()}; traces exist only if the producer or "
+            "consumer has tracing enabled"
         )
     if json_output:
         print_json(rows)
@@ -386,8 +387,9 @@ def waiting(
 
     async def operation(admin: AsyncAdmin) -> tuple[list[TimerInfo], list[HalfInfo], bool]:
         inquiry = admin.waiting()
-        timers = (await inquiry.timers(topic, count_max=count)).found.values()
-        half_messages = (await inquiry.halves()).found.values()
+        delayed, opened = await inquiry.timers(topic, count_max=count), await inquiry.halves()
+        record_unreachable(delayed.missing | opened.missing)
+        timers, half_messages = delayed.found.values(), opened.found.values()
         return (
             sorted((t for each in timers for t in each.timers), key=lambda t: t.due_ms),
             [half for each in half_messages for half in each.halves if topic in ("", half.topic)],

@@ -14,6 +14,7 @@ from cli.errors import CommandError
 from cli.options import JsonOption, NameserverOption
 from cli.output import duration, print_json, print_line, print_notice, print_table
 from cli.runner import check_retry, require_group, run_admin
+from cli.unreachable import record_unreachable
 from dledger.escaping import escape_line
 from dledger.findings import Advice
 from dledger.member_events import MemberHistory
@@ -35,8 +36,9 @@ def why(group: Group, nameserver: NameserverOption = None, json_output: JsonOpti
 
     async def operation(admin: AsyncAdmin) -> GroupReport:
         found = await explain_group(admin, group)
-        if found.status.config is None and not found.lagging:  # a task queue precedes its group
-            await require_group(admin, group)
+        record_unreachable(found.missing)
+        if found.status.config is None and not (found.lagging or found.missing):
+            await require_group(admin, group)  # a task queue precedes its group
         return found
 
     report = run_admin(nameserver, operation)

@@ -26,6 +26,7 @@ from cli.topic_options import (
     parse_options,
     with_attribute_options,
 )
+from cli.unreachable import covered
 from dledger.attributes import TOPIC_OPTIONS, Owner, check_owner
 from dledger.client.cluster.routes import parse_order
 from dledger.errors import InvalidParameterError, RemoteProtocolError, TopicNotFoundError
@@ -291,7 +292,7 @@ def show(name: Name, nameserver: NameserverOption = None, json_output: JsonOptio
             for entry in bounds
         ],
     )
-    print_line(f"consumer groups: {', '.join(consumers) or 'none'}")
+    print_line(f"consumer groups{covered()}: {', '.join(consumers) or 'none'}")
     if any(policy_of(config).keep_until_consumed for config in settings.values()):
         print_line(f"keeps messages for: {', '.join(awaited) or 'its first consumer group'}")
 

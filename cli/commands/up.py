@@ -432,6 +432,8 @@ def _print_status(status: ClusterStatus) -> None:
         ["nameserver", "state"],
         [[server.address, "alive" if server.alive else "down"] for server in status.nameservers],
     )
+    for server in status.nameservers:
+        _print_warnings(f"nameserver {server.address}", server.refusal, server.certificate_days)
     for group in status.groups:
         has_sites = any(each.site or each.is_standby for each in group.replicas)
         print_table(
@@ -469,15 +471,17 @@ def _print_status(status: ClusterStatus) -> None:
         if leaving := group.roles.leaving:
             print_notice(f"{group.name} is switching; to become standbys: {', '.join(leaving)}")
         for replica in group.replicas:
-            if replica.refusal:
-                print_notice(f"{replica.id} was not checked: {replica.refusal}")
-            days = replica.certificate_days
-            if days is not None and days < WARNING_DAYS:
-                print_notice(
-                    f"the certificate of {replica.id} expires in {days} days, after "
-                    "which connections fail: renew it (`dledger cert create --dir` "
-                    "with the folder of its CA)"
-                )
+            _print_warnings(replica.id, replica.refusal, replica.certificate_days)
+
+
+def _print_warnings(server: str, refusal: str, days: int | None) -> None:
+    if refusal:
+        print_notice(f"{server} was not checked: {refusal}")
+    if days is not None and days < WARNING_DAYS:
+        print_notice(
+            f"the certificate of {server} expires in {days} days, after which connections fail: "
+            "renew it (`dledger cert create --dir` with the folder of its CA)"
+        )
 
 
 def _state(replica: ReplicaStatus) -> str:

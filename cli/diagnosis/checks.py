@@ -80,13 +80,13 @@ CHECKS: Final[Mapping[str, Check]] = {
     ),
     Kind.TASKS: Check("a background task of a replica, such as retention, keeps failing"),
     Kind.CLOCKS: Check("", f"replica clocks differ by more than {CLOCK_APART_MAX_MS} ms"),
-    Kind.VERSIONS: Check("", "replicas run different versions, or a version is unknown"),
+    Kind.VERSIONS: Check("", "replicas or nameservers run different versions"),
     Kind.LEVEL: Check(""),  # only reports whether an upgrade is complete
-    Kind.CERTIFICATES: Check("", f"a certificate expires in less than {WARNING_DAYS} days"),
-    Kind.SETTINGS: Check(
-        "replicas of a broker group differ in a setting that must match",
-        "the settings of a replica could not be read",
+    Kind.CERTIFICATES: Check(
+        "a server's certificate has expired",
+        f"the certificate or CA of a replica or nameserver expires within {WARNING_DAYS} days",
     ),
+    Kind.SETTINGS: Check("replicas of a broker group differ in a setting that must match"),
     Kind.AGREEMENT: Check(
         "broker groups differ in users or access control; nameservers differ in order topics",
         (
@@ -94,13 +94,10 @@ CHECKS: Final[Mapping[str, Check]] = {
             "broker group is being retired or could not be compared"
         ),
     ),
-    Kind.SUBSCRIPTIONS: Check(
-        "members of a consumer group have different subscriptions",
-        "not all consumer groups could be checked",
-    ),
+    Kind.SUBSCRIPTIONS: Check("members of a consumer group have different subscriptions"),
     Kind.RETENTION: Check(
         "unconsumed messages are in the last quarter of their retention",
-        "unconsumed messages are past half of their retention",
+        "unconsumed messages are past half of their retention, or were deleted in the last day",
     ),
     Kind.KEPT_DISK: Check("messages that must stay have used up their share of the disk", _NEAR),
     Kind.BACKLOG: Check("a topic's backlog is at its limit", _NEAR),
@@ -130,20 +127,25 @@ CHECKS: Final[Mapping[str, Check]] = {
         "a consumer group is stuck, or has left a message unconsumed for over a minute; a known "
         "cause has [its own kind](stuck-consumers.md)",
     ),
+    Kind.DEAD_LETTER: Check("", "a consumer group has dead letters that were not replayed"),
+    Kind.OVERDUE: Check("", "a delayed message has been due for over a minute"),
+    Kind.TRANSACTION: Check("", "a transaction has been open for over a minute"),
+    Kind.ABANDONED: Check("", "the message of an abandoned transaction is still stored"),
     Kind.RIGHTS: Check("", "your user lacks permission to check a nameserver or a replica"),
 }
 
 
 @dataclass(frozen=True, kw_only=True)
 class Observation:
-    """The result of querying one replica.
+    """The result of querying one server.
 
     Attributes:
-        group: The name of the broker group.
+        group: The name of the broker group, or "" for a nameserver.
         address: The address that was queried.
         table: The replica's runtime information, or None if the request failed.
         denial: The auth error, if the replica denied the request.
         refusal: The reason, if the replica refused the connection.
+        is_expired: Whether the reason for the denial is a certificate's period of validity.
         sampled_ms: The local wall clock time halfway between request and response.
         round_trip_ms: The request's duration, which limits the accuracy of clock comparisons.
         settings: The settings that must match across the broker group, as strings.
@@ -157,6 +159,7 @@ class Observation:
     table: Mapping[str, str] | None
     denial: str = ""
     refusal: str = ""
+    is_expired: bool = False
     sampled_ms: float = 0.0
     round_trip_ms: float = 0.0
     settings: Mapping[str, str] = field(default_factory=dict)
@@ -210,8 +213,9 @@ def diagnose(
     *,
     auth_errors: Mapping[str, str] | None = None,
     refusals: Mapping[str, str] | None = None,
+    others: Sequence[Observation] = (),
 ) -> list[Finding]:
-    """Run all checks and return their findings. A check without data yields no finding.
+    """Run all checks and return their findings. A check passes only if it covers all its servers.
 
     Args:
         nameservers: Each nameserver's routes, or None if it is unreachable or denied the request.
@@ -221,9 +225,13 @@ def diagnose(
         subscription_errors: Errors that prevented checking some consumer groups.
         auth_errors: Authentication and authorization errors, by nameserver address.
         refusals: The reasons of the nameservers that refused the connection, by address.
+        others: The versions and certificates of the nameservers.
     """
     findings = [*_nameservers(nameservers, auth_errors or {}, refusals or {})]
+    brokers = list(replicas)
     for group in sorted(set(remembered) - {each.group for each in replicas}):
+        brokers.append(Observation(group=group, address=f"the replicas of {group}", table=None))
+        subscription_errors = [*subscription_errors, f"no leader of {group} was found"]
         text = f"{group}: none of its replicas is registered; if it was shut down for good: "
         text += command_line("broker-group forget", group)
         findings.append(Finding(kind=Kind.QUORUM, level=Level.PROBLEM, text=text))
@@ -237,7 +245,8 @@ def diagnose(
         findings += [*_lag(group, members), *_disks(group, members), *_tasks(group, members)]
         findings += [*_routes(group, members, nameservers), *_level(group, members)]
         findings += _settings(group, members)
-    findings += [*_clocks(replicas), *_versions(replicas), *_certificates(replicas)]
+    findings += [*_clocks(brokers), *_versions([*brokers, *others])]
+    findings += _certificates([*brokers, *others])
     findings += _subscriptions(differences, subscription_errors, is_checked=bool(replicas))
     if not replicas and any(routes is not None for routes in nameservers.values()):
         text = "no nameserver knows a broker"
@@ -269,8 +278,9 @@ def prevents_restart(finding: Finding) -> bool:
     Other problems must not prevent a rolling restart, which causes some and is the remedy of
     others: settings differ until it ends, and it puts higher limits into effect.
     """
-    is_open = finding.level is Level.PROBLEM or finding.is_unknown
-    return is_open and finding.kind in _AVAILABILITY
+    if finding.is_unknown:
+        return finding.kind == Kind.LEADER
+    return finding.level is Level.PROBLEM and finding.kind in _AVAILABILITY
 
 
 def majority_risks(replicas: Sequence[Observation]) -> Iterator[str]:
@@ -392,11 +402,9 @@ def _lag(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     late = {name: count for name, count in behind.items() if count > ENTRIES_BEHIND_MAX}
     if late:
         text = f"{group}: " + ", ".join(f"{name} is {n} entries behind" for name, n in late.items())
-        yield Finding(kind=Kind.LAG, level=Level.WARNING, text=text)
     else:
         text = f"{group}: replicas are at most {max(behind.values())} entries behind"
-        text += _except(members, answering)
-        yield Finding(kind=Kind.LAG, level=Level.GOOD, text=text)
+    yield _covering(Kind.LAG, Level.WARNING if late else Level.GOOD, text, members, answering)
 
 
 def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
@@ -432,7 +440,7 @@ def _disks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         text += "if broker groups share a disk, limit each with store.retention_bytes"
     if text or known:
         text = text or f"{group}: no disk is more than {fullest:.1%} full"
-        yield Finding(kind=Kind.DISK, level=level, text=text + _except(members, known))
+        yield _covering(Kind.DISK, level, text, members, known)
 
 
 def _tasks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
@@ -446,8 +454,8 @@ def _tasks(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
     for text in failures:
         yield Finding(kind=Kind.TASKS, level=Level.PROBLEM, text=text)
     if known and not failures:
-        text = f"{group}: no background task keeps failing{_except(members, known)}"
-        yield Finding(kind=Kind.TASKS, level=Level.GOOD, text=text)
+        text = f"{group}: no background task keeps failing"
+        yield _covering(Kind.TASKS, Level.GOOD, text, members, known)
 
 
 def _client_limits(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
@@ -464,10 +472,19 @@ def _client_limits(group: str, members: Sequence[Observation]) -> Iterable[Findi
             yield msgspec.structs.replace(finding, text=f"{group}: {each.name} has {finding.text}")
 
 
-def _except(members: Sequence[Observation], known: Sequence[Observation]) -> str:
-    """Return the clause that names the replicas for which a check has no data, or ""."""
-    names = [each.name for each in members if each not in known]
-    return f"; unknown for {', '.join(names)}" if names else ""
+def _covering(
+    kind: Kind,
+    level: Level,
+    text: str,
+    servers: Sequence[Observation],
+    known: Sequence[Observation],
+) -> Finding:
+    """Return a statement about `servers`. It cannot pass if only some of them are `known`."""
+    if names := [each.name for each in servers if each not in known]:
+        text += f"; unknown for {', '.join(names)}"
+        if level is Level.GOOD:
+            return unknown(kind, text)
+    return Finding(kind=kind, level=level, text=text)
 
 
 def _routes(
@@ -496,14 +513,15 @@ def _routes(
             yield Finding(kind=Kind.ROUTE, level=Level.WARNING, text=text)
         else:
             text = f"{group}: {address} knows the leader and the followers"
+            text += "" if all(each.table for each in members) else " that answer"
             yield Finding(kind=Kind.ROUTE, level=Level.GOOD, text=text)
 
 
 def _clocks(replicas: Sequence[Observation]) -> Iterable[Finding]:
+    timed = [each for each in replicas if each.number("wallClockMs")]
     known = {
         each.name: (each.number("wallClockMs") - each.sampled_ms, each.round_trip_ms)
-        for each in replicas
-        if each.number("wallClockMs")
+        for each in timed
     }
     if not known:
         return
@@ -514,37 +532,40 @@ def _clocks(replicas: Sequence[Observation]) -> Iterable[Finding]:
     text = f"clocks are {apart_ms:.0f} ms apart (uncertainty {uncertainty_ms:.0f} ms)"
     if level is Level.WARNING:
         text += f": {first} is behind {last}; delayed messages may be late after a fail-over"
-    yield Finding(kind=Kind.CLOCKS, level=level, text=text)
+    yield _covering(Kind.CLOCKS, level, text, replicas, timed)
 
 
-def _versions(replicas: Sequence[Observation]) -> Iterable[Finding]:
+def _versions(servers: Sequence[Observation]) -> Iterable[Finding]:
+    known = [each for each in servers if (each.table or {}).get("programVersion")]
     versions: dict[str, list[str]] = {}
-    for each in replicas:
-        found = (each.table or {}).get("programVersion") or "unknown"
-        versions.setdefault(found, []).append(each.name)
-    if len(versions) > 1 or "unknown" in versions:
+    for each in known:
+        versions.setdefault((each.table or {})["programVersion"], []).append(each.name)
+    if len(versions) > 1:
         shown = "; ".join(f"{v}: {', '.join(names)}" for v, names in sorted(versions.items()))
-        verb = "differ" if len(versions.keys() - {"unknown"}) > 1 else "are not all known"
-        text, is_unknown = f"versions {verb}: {shown}", verb != "differ"
-        yield Finding(kind=Kind.VERSIONS, level=Level.WARNING, text=text, is_unknown=is_unknown)
+        yield _covering(Kind.VERSIONS, Level.WARNING, f"versions differ: {shown}", servers, known)
     elif versions:
-        text = f"all replicas run version {next(iter(versions))}"
-        yield Finding(kind=Kind.VERSIONS, level=Level.GOOD, text=text)
+        text = f"the servers that report it run version {next(iter(versions))}"
+        if len(known) == len(servers):
+            text = f"all replicas run version {next(iter(versions))}, as do the nameservers"
+        yield _covering(Kind.VERSIONS, Level.GOOD, text, servers, known)
 
 
-def _certificates(replicas: Sequence[Observation]) -> Iterable[Finding]:
-    texts = {each.name: (each.table or {}).get("certificateDaysLeft", "") for each in replicas}
+def _certificates(servers: Sequence[Observation]) -> Iterable[Finding]:
+    for each in servers:
+        if each.is_expired:
+            text = f"{each.name}: {each.denial}"
+            yield Finding(kind=Kind.CERTIFICATES, level=Level.PROBLEM, text=text)
+    known = [each for each in servers if each.table is not None]
+    texts = {each.name: (each.table or {}).get("certificateDaysLeft", "") for each in known}
     left = {name: int(text) for name, text in texts.items() if text.isdecimal()}
-    if not left:
-        return
     soon = {name: days for name, days in left.items() if days < WARNING_DAYS}
     if soon:
         shown = ", ".join(f"{name}: {days} days" for name, days in sorted(soon.items()))
-        text = f"certificates expire soon, after which connections fail: {shown}"
-        yield Finding(kind=Kind.CERTIFICATES, level=Level.WARNING, text=text)
-    else:
-        text = f"certificates are valid for at least {min(left.values())} days"
-        yield Finding(kind=Kind.CERTIFICATES, level=Level.GOOD, text=text)
+        text = f"certificates or their CAs expire soon, after which connections fail: {shown}"
+        yield _covering(Kind.CERTIFICATES, Level.WARNING, text, servers, known)
+    elif left:
+        text = f"the servers' certificates are valid for at least {min(left.values())} days"
+        yield _covering(Kind.CERTIFICATES, Level.GOOD, text, servers, known)
 
 
 def _level(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
@@ -570,13 +591,10 @@ def _settings(group: str, members: Sequence[Observation]) -> Iterable[Finding]:
         shown = "; ".join(f"{text} on {', '.join(names)}" for text, names in found.items())
         text = f"{group}: {name} must be the same on all replicas: {shown}"
         yield Finding(kind=Kind.SETTINGS, level=Level.PROBLEM, text=text)
-    unread = [each.name for each in members if each.table is not None and not each.settings]
-    if values and unread:
-        text = f"{group}: settings are unknown for {', '.join(unread)}"
-        yield unknown(Kind.SETTINGS, text)
-    elif values and not different:
+    if values and not different:
         text = f"{group}: the replicas agree on all settings that must match"
-        yield Finding(kind=Kind.SETTINGS, level=Level.GOOD, text=text)
+        known = [each for each in members if each.settings]
+        yield _covering(Kind.SETTINGS, Level.GOOD, text, members, known)
 
 
 def _subscriptions(

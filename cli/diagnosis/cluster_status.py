@@ -28,7 +28,9 @@ from cli.shell_quoting import command_line
 from dledger.clock import Clock, SystemClock
 from dledger.codes import (
     BROKER_GROUPS_NAMESPACE,
+    EXT_CERTIFICATE_DAYS,
     EXT_LOSSES_ONLY,
+    EXT_VERSION,
     ORDER_TOPIC_NAMESPACE,
     WRITE_WIPED_NAMESPACE,
     RequestCode,
@@ -44,6 +46,7 @@ from dledger.remoting.bodies.routes import decode_cluster_info
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.error_responses import response_error
+from dledger.tls.diagnostics import Cause, HandshakeError
 
 if TYPE_CHECKING:
     from broker.cluster.plan import ClusterPlan
@@ -63,8 +66,8 @@ class ClusterStatus:
         differences: Consumer groups whose members have different subscriptions.
         remembered: Broker groups that have registered in the past.
         subscription_errors: Errors that prevented checking some consumer groups.
-        auth_errors: Authentication and authorization errors, by nameserver address.
-        refusals: The reasons of the nameservers that refused the connection, by address.
+        others: The status of each nameserver. Unlike `nameservers`, this includes those that only
+            the replicas' settings name, even if they do not respond.
         reported: The findings of the leaders about the topics and groups that the user may see.
         agreement: The findings of the comparison of the broker groups.
         compared_s: The monotonic time of that comparison.
@@ -76,12 +79,26 @@ class ClusterStatus:
     differences: Mapping[str, Members] = field(default_factory=dict)
     remembered: frozenset[str] = frozenset()
     subscription_errors: Sequence[str] = ()
-    auth_errors: Mapping[str, str] = field(default_factory=dict)
-    refusals: Mapping[str, str] = field(default_factory=dict)
+    others: Sequence[Observation] = ()
     reported: Sequence[Finding] = ()
     agreement: Sequence[Finding] = ()
     compared_s: float = 0.0
     nameserver_sites: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def auth_errors(self) -> dict[str, str]:
+        """Authentication and authorization errors, by nameserver address."""
+        return {each.address: each.denial for each in self.others if each.denial}
+
+    @property
+    def refusals(self) -> dict[str, str]:
+        """The reasons of the nameservers that refused the connection, by address."""
+        return {each.address: each.refusal for each in self.others if each.refusal}
+
+    @property
+    def groups(self) -> list[str]:
+        """The names of all broker groups, including those without a registered replica."""
+        return sorted({each.group for each in self.replicas} | self.remembered)
 
     @property
     def has_routes(self) -> bool:
@@ -122,15 +139,19 @@ class ClusterStatus:
             self.subscription_errors,
             auth_errors=self.auth_errors,
             refusals=self.refusals,
+            others=self.others,
         )
         responding = [*_responding(self.nameservers), *self.auth_errors, *self.refusals]
         # The cluster plan may have nameservers that were not queried.
         responding += self.nameserver_sites.keys() - self.nameservers.keys()
         found += site_findings(self.replicas, self.nameserver_sites, responding)
+        reported = self.reported
         if self.denial and self.has_routes:  # say so once, not for each replica and check
             found = [each for each in found if not each.is_unknown]
-            found.append(unknown(Kind.RIGHTS, f"the replicas were not checked: {self.denial}"))
-        return by_importance([*self.reported, *found, *self.agreement])
+            reported = [each for each in reported if each.level is not Level.GOOD]
+            text = "the replicas were not checked, nor the topics and groups that you may not see"
+            found.append(unknown(Kind.RIGHTS, f"{text}: {self.denial}"))
+        return by_importance([*reported, *found, *self.agreement])
 
 
 async def collect_status(
@@ -154,32 +175,30 @@ async def collect_status(
         site_plan: The cluster plan, if it has sites.
     """
     clock = clock or SystemClock()
-    results = await asyncio.gather(*(_routes(remoting, each) for each in nameservers))
-    responses = dict(zip(nameservers, results, strict=True))
-    known = {each: None if isinstance(a, DLedgerError) else a for each, a in responses.items()}
-    errors = {each: a for each, a in responses.items() if isinstance(a, DLedgerError)}
-    status = ClusterStatus(
-        nameservers=known,
-        auth_errors={each: text for each, error in errors.items() if (text := _denial(error))},
-        refusals={each: text for each, error in errors.items() if (text := _refusal(error))},
-    )
+    asked = await asyncio.gather(*(_ask_nameserver(remoting, each) for each in nameservers))
+    known = {each.address: routes for each, routes in asked}
+    status = ClusterStatus(nameservers=known, others=[each for each, _ in asked])
     if not status.has_routes:
         return status
     replicas = await _observe_all(remoting, _replica_groups(known, planned), clock)
+    unlisted = _unlisted_nameservers(replicas, nameservers)
+    more = await asyncio.gather(*(_ask_nameserver(remoting, each) for each in unlisted))
+    # Only the replicas may be able to reach these, so their silence is no problem.
+    known = known | {it.address: to for it, to in more if it.is_responding or to is not None}
+    status = replace(status, nameservers=known, others=[each for each, _ in asked + more])
     if site_plan is not None:
         replicas = await _with_standbys(remoting, site_plan, replicas, clock)
         sites = {each.address: each.site for each in site_plan.nameservers}
         status = replace(status, nameserver_sites=sites)
-    status = replace(status, replicas=replicas)
-    (differences, subscription_errors), remembered, reported = await asyncio.gather(
+    remembered = await _keys(remoting, _responding(known), BROKER_GROUPS_NAMESPACE)
+    status = replace(status, replicas=replicas, remembered=remembered)
+    (differences, subscription_errors), reported = await asyncio.gather(
         _differences(remoting, [each.address for each in replicas if each.serves]),
-        _keys(remoting, _responding(known), BROKER_GROUPS_NAMESPACE),
         _reports(remoting, status),
     )
     status = replace(
         status,
         differences=differences,
-        remembered=remembered,
         subscription_errors=subscription_errors,
         reported=reported,
     )
@@ -213,7 +232,7 @@ async def _agreement(remoting: RemotingClient, status: ClusterStatus) -> list[Fi
     leaders = status.leaders
     found: dict[str, Metadata] = {}
     skipped: list[str] = []
-    for name in names if len(names) > 1 else ():
+    for name in status.groups if len(status.groups) > 1 else ():
         if name not in leaders:
             skipped.append(f"{name} was not compared: its leader is unknown")
             continue
@@ -225,7 +244,7 @@ async def _agreement(remoting: RemotingClient, status: ClusterStatus) -> list[Fi
             skipped.append(f"{name} was not compared: {why}")
     order_topics = await _tables(remoting, _responding(status.nameservers), ORDER_TOPIC_NAMESPACE)
     return [
-        *compare_groups(found),
+        *(each for each in compare_groups(found) if each.level is not Level.GOOD or not skipped),
         *compare_nameservers(order_topics),
         *compare_unrouted(unrouted, names, [name for name in found if found[name].is_retired]),
         *(Finding(kind=Kind.AGREEMENT, level=Level.WARNING, text=text) for text in warnings),
@@ -267,13 +286,34 @@ def _refusal(error: DLedgerError) -> str:
     return ""
 
 
-async def _routes(remoting: RemotingClient, address: str) -> Routes | DLedgerError:
+def _failed(server: Observation, error: DLedgerError) -> Observation:
+    """Return the status of a server whose request has failed."""
+    handshake = error.__cause__
+    is_expired = isinstance(handshake, HandshakeError) and handshake.cause is Cause.EXPIRED
+    return replace(server, denial=_denial(error), refusal=_refusal(error), is_expired=is_expired)
+
+
+async def _ask_nameserver(
+    remoting: RemotingClient, address: str
+) -> tuple[Observation, Routes | None]:
+    server = Observation(group="", address=address, table=None, known_as=f"nameserver {address}")
+    code = RequestCode.GET_BROKER_CLUSTER_INFO
     try:
-        response = await _call(remoting, address, RequestCode.GET_BROKER_CLUSTER_INFO)
+        response = await _call(remoting, address, code, {EXT_VERSION: "?"})
         brokers = decode_cluster_info(response.body).brokers
     except DLedgerError as error:
-        return error
-    return {name: data.addresses for name, data in brokers.items()}
+        return _failed(server, error), None
+    if version := response.ext.get(EXT_VERSION):  # an older nameserver reports neither
+        days = response.ext.get(EXT_CERTIFICATE_DAYS, "")
+        server = replace(server, table={"programVersion": version, "certificateDaysLeft": days})
+    return server, {name: data.addresses for name, data in brokers.items()}
+
+
+def _unlisted_nameservers(replicas: Sequence[Observation], listed: Sequence[str]) -> list[str]:
+    """Return the replicas' further nameservers, unless those may be `listed` under other names."""
+    used = [{*each.nameservers} - {""} for each in replicas]
+    distinct = [each for each in used if len(each) > len(listed) or not each.isdisjoint(listed)]
+    return sorted(set[str]().union(*distinct).difference(listed))
 
 
 def _replica_groups(
@@ -335,9 +375,7 @@ async def _observe(remoting: RemotingClient, group: str, address: str, clock: Cl
         response = await _call(remoting, address, RequestCode.GET_BROKER_RUNTIME_INFO)
         table = decode_kv_table(response.body)
     except DLedgerError as error:
-        return Observation(
-            group=group, address=address, table=None, denial=_denial(error), refusal=_refusal(error)
-        )
+        return _failed(Observation(group=group, address=address, table=None), error)
     took_ms = (clock.monotonic() - began_s) * 1000
     settings = await _settings(remoting, address)
     return Observation(
@@ -391,7 +429,7 @@ async def _differences(
 
 async def _reports(remoting: RemotingClient, status: ClusterStatus) -> list[Finding]:
     """Return the findings of all leaders, each with the name of its broker group."""
-    names, leaders = sorted({each.group for each in status.replicas}), status.leaders
+    names, leaders = status.groups, status.leaders
     reports = await asyncio.gather(*(_report(remoting, leaders.get(name)) for name in names))
     return [
         msgspec.structs.replace(finding, text=f"{name}: {finding.text}")

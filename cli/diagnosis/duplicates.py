@@ -30,5 +30,6 @@ async def not_found(admin: AsyncAdmin, topic: str, text: str, failure: str) -> N
     elif found.missing:
         why = f"it is unknown whether {' or '.join(found.missing)} has it"
     else:
-        why = "if it may have been a duplicate, try `dledger message query TOPIC --dedup-id ID`"
+        why = "retention may have deleted it; "
+        why += "if it may have been a duplicate, try `dledger message query TOPIC --dedup-id ID`"
     return NotFoundError(f"{failure}; {why}")

@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from cli.diagnosis.causes import Reason, State, of_hold, unknown
+from cli.diagnosis.causes import Cause, Reason, State, because, of_hold, plural, unknown
 from cli.diagnosis.pending_messages import BROADCASTING
-from cli.diagnosis.reasons import Loss, Reasons
+from cli.diagnosis.reasons import Loss, Reasons, losses_in
 from dledger.findings import Kind
 from dledger.member_events import MemberHistory, fullest
+from dledger.offset_history import EventKind
 
 if TYPE_CHECKING:
     from dledger.client.admin.backlogs import GroupStanding
     from dledger.client.admin.client import AsyncAdmin
     from dledger.findings import Advice
-    from dledger.remoting.bodies.backlogs import QueueBacklog, TimerInfo
+    from dledger.remoting.bodies.backlogs import Backlog, QueueBacklog, TimerInfo
 
 _ORDER: Final = {state: rank for rank, state in enumerate(State)}
+_HIDDEN: Final = unknown("the group also consumes topics that you may not see")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,7 +83,23 @@ class GroupReport:
 
 async def explain_group(admin: AsyncAdmin, name: str) -> GroupReport:
     """Ask the brokers and the consumers about a consumer group, and explain their answers."""
-    return report_of(await admin.waiting().standing(name))
+    report = report_of(await admin.waiting().standing(name))
+    topics = {row.queue.topic for row in (*report.lagging, *report.others)}
+    lists = (await admin.waiting().halves()).found.values()
+    if count := sum(half.topic in topics for each in lists for half in each.halves):
+        text = "at least " * (not all(each.is_whole for each in lists)) + plural(count, "message")
+        text = f"open transactions withhold {text} from the group's topics"
+        note = because(Cause.UNCOMMITTED, State.WAITING, text)
+        return replace(report, notes=[*report.notes, note])
+    return report
+
+
+async def outside_the_lag(admin: AsyncAdmin, name: str) -> list[Reason]:
+    """Explain what a consumer group's lag and numbers of jobs leave out."""
+    backlogs = (await admin.waiting().backlog(name)).found.values()
+    deleted = [loss.reason for loss in losses_in(backlogs) if loss.kind == EventKind.DELETED]
+    hidden = [_HIDDEN] * any(backlog.has_hidden_topics for backlog in backlogs)
+    return [*deleted, *_expiry(backlogs), *hidden]
 
 
 def report_of(status: GroupStanding) -> GroupReport:
@@ -95,8 +114,10 @@ def report_of(status: GroupStanding) -> GroupReport:
     ]
     if not all(backlog.is_whole for backlog in backlogs):
         gaps.append(unknown("the group has too many queues; only the first are listed"))
+    gaps += [_HIDDEN] * any(backlog.has_hidden_topics for backlog in backlogs)
     holds = {hold.kind: hold for backlog in backlogs for hold in backlog.holds if hold.is_stuck}
     explained = {row.why.kind for row in lagging}
+    notes = [of_hold(hold) for kind, hold in holds.items() if kind not in explained]
     timers = [timer for each in status.retries.found.values() for timer in each.timers]
     return GroupReport(
         status=status,
@@ -104,12 +125,30 @@ def report_of(status: GroupStanding) -> GroupReport:
         is_broadcasting=reasons.is_broadcasting,
         lagging=lagging,
         others=[row for row in rows if row.place not in places],
-        notes=[of_hold(hold) for kind, hold in holds.items() if kind not in explained] + gaps,
+        notes=[*notes, *_withheld(backlogs), *_expiry(backlogs), *gaps],
         retries=[(timer, reasons.of_retry(timer)) for timer in timers],
-        losses=[] if reasons.is_broadcasting else reasons.losses(),
+        losses=[] if reasons.is_broadcasting else losses_in(backlogs),
         missing={**status.retries.missing, **status.backlogs.missing},
         lag=None if gaps or Kind.NO_GROUP in holds else sum(row.queue.lag for row in lagging),
     )
+
+
+def _withheld(backlogs: Collection[Backlog]) -> Iterator[Reason]:
+    """Explain the messages that have left the group's queues, or have yet to enter them."""
+    if count := sum(backlog.dead_letters for backlog in backlogs):
+        text = f"the group has {plural(count, 'dead letter')} to replay or delete"
+        yield because(Cause.DEAD_LETTER, State.STUCK, text)
+    if count := sum(backlog.delayed for backlog in backlogs):
+        text = f"the group's topics have yet to get {plural(count, 'delayed message')}"
+        yield Reason(State.MOVING, text, cause=Cause.DELAYED)
+
+
+def _expiry(backlogs: Collection[Backlog]) -> Iterator[Reason]:
+    """Explain the expired messages, which only a leader's memory counts."""
+    count = sum(backlog.expired for backlog in backlogs)
+    if count or any(backlog.can_expire for backlog in backlogs):
+        text = f"{plural(count, 'message')} expired before delivery under the current leaders"
+        yield Reason(State.PASSED, f"{text}; earlier expiries are unknown")
 
 
 def _queue_rows(status: GroupStanding, reasons: Reasons) -> list[QueueRow]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -14,6 +15,7 @@ from cli.diagnosis.duplicates import not_found
 from cli.diagnosis.reasons import Reasons
 from dledger.client.admin.inspector import Explanation, GroupView
 from dledger.errors import BrokerResponseError, NotFoundError
+from dledger.findings import LONG_MS
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -104,6 +106,8 @@ async def _why_waiting(admin: AsyncAdmin, unique_key: str, topic: str) -> Reason
     timers = await admin.waiting().timers(topic, unique_key=unique_key)
     for timer in (timer for part in timers.found.values() for timer in part.timers):
         text = "delayed: it enters topic {topic} at {due}"
+        if timer.deliver_ms < time.time() * 1000 - LONG_MS:
+            text = "overdue: it should have entered topic {topic} at {due}"
         return because(
             Cause.DELAYED, State.WAITING, text, topic=timer.topic, due=At(timer.deliver_ms)
         )

@@ -63,15 +63,20 @@ def explain_finished(
         elif not message.tags:
             text = "filtered out: it has no tag, and the group subscribed to {filter}"
         return because(Cause.FILTERED, State.PASSED, text, filter=expression, tag=message.tags)
+    if expired_ms := expiry_ms(message, ttl_ms, now_ms):
+        text = "its time to live ended at {expiry}; it either expired or was acknowledged"
+        return unknown(text, expiry=At(expired_ms))
+    return ACKNOWLEDGED
+
+
+def expiry_ms(message: ReceivedMessage, ttl_ms: int, now_ms: int) -> int:
+    """Return when a message's time to live has ended, or 0. `ttl_ms` is its topic's, or 0."""
     own = message.properties.get(TTL_PROPERTY, "")
     if own.isascii() and own.isdigit() and len(own) <= _TTL_DIGITS_MAX:
         ttl_ms = int(own) or ttl_ms
     earlier_age_ms = max(0, -message.prepared_transaction_offset)
     expired_ms = message.store_timestamp_ms - earlier_age_ms + ttl_ms
-    if ttl_ms and expired_ms <= now_ms and not is_copy(message):
-        text = "its time to live ended at {expiry}; it either expired or was acknowledged"
-        return unknown(text, expiry=At(expired_ms))
-    return ACKNOWLEDGED
+    return expired_ms if ttl_ms and expired_ms <= now_ms and not is_copy(message) else 0
 
 
 def matches(message: ReceivedMessage, expression: str, *, is_sql: bool) -> bool:

@@ -6,7 +6,7 @@ only what there is evidence for. Otherwise it is "unknown", with the reason.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -23,7 +23,7 @@ from cli.diagnosis.causes import (
     times,
     unknown,
 )
-from cli.diagnosis.passed_messages import explain_finished, explain_passed, matches
+from cli.diagnosis.passed_messages import expiry_ms, explain_finished, explain_passed, matches
 from cli.diagnosis.pending_messages import BROADCASTING, Assignee, PendingMessages
 from dledger.client.admin.dead_letters import dead_letter
 from dledger.findings import Kind
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from dledger.client.admin.backlogs import GroupStanding
     from dledger.client.admin.inspector import GroupView
     from dledger.message import ReceivedMessage
-    from dledger.remoting.bodies.backlogs import LiteMessage, QueueBacklog, TimerInfo
+    from dledger.remoting.bodies.backlogs import Backlog, LiteMessage, QueueBacklog, TimerInfo
 
 __all__ = ["At", "Loss", "Reason", "Reasons", "State", "moment"]
 
@@ -68,6 +68,33 @@ class Loss(NamedTuple):
         text = text.format(count="up to " * self.is_bound + plural(self.messages, "message"))
         fields = {"topic": self.topic, "at": At(self.at_ms)}
         return Reason(State.PASSED, text + ", last at {at}" * bool(self.at_ms), fields)
+
+
+def losses_in(backlogs: Iterable[Backlog]) -> list[Loss]:
+    """Return the recorded ranges that a group passed without consuming them, newest first."""
+    found: dict[tuple[str, str], Loss] = {}
+
+    def add(queue: QueueBacklog, kind: str, count: int, at_ms: int) -> None:
+        topic, is_bound = queue.topic, queue.lite is not None
+        known = found.get((topic, kind), Loss(topic, kind, 0, 0))
+        if count > 0:
+            found[topic, kind] = Loss(
+                topic, kind, known.messages + count, max(known.at_ms, at_ms), is_bound
+            )
+
+    for backlog in backlogs:
+        for queue in backlog.queues:
+            recorded = queue.offset
+            for event in queue.history:
+                if not event.is_period and event.kind != EventKind.TRIMMED:
+                    count = event.end - event.start - event.acked
+                    add(queue, event.kind, count, event.at_ms)
+                if event.kind == EventKind.DELETED:
+                    recorded = max(recorded, event.end)
+            if queue.offset >= 0:
+                unrecorded = queue.offset_min - max(recorded, queue.offset_origin)
+                add(queue, EventKind.DELETED, unrecorded, 0)
+    return sorted(found.values(), key=lambda loss: -loss.at_ms)
 
 
 class Reasons:
@@ -153,32 +180,6 @@ class Reasons:
         return because(
             Cause.RETRY, State.WAITING, text, error=timer.reason, due=At(timer.deliver_ms)
         )
-
-    def losses(self) -> list[Loss]:
-        """Return the recorded ranges that the group passed without consuming them, newest first."""
-        found: dict[tuple[str, str], Loss] = {}
-
-        def add(queue: QueueBacklog, kind: str, count: int, at_ms: int) -> None:
-            topic, is_bound = queue.topic, queue.lite is not None
-            known = found.get((topic, kind), Loss(topic, kind, 0, 0))
-            if count > 0:
-                found[topic, kind] = Loss(
-                    topic, kind, known.messages + count, max(known.at_ms, at_ms), is_bound
-                )
-
-        for backlog in self._status.backlogs.found.values():
-            for queue in backlog.queues:
-                recorded = queue.offset
-                for event in queue.history:
-                    if not event.is_period and event.kind != EventKind.TRIMMED:
-                        count = event.end - event.start - event.acked
-                        add(queue, event.kind, count, event.at_ms)
-                    if event.kind == EventKind.DELETED:
-                        recorded = max(recorded, event.end)
-                if queue.offset >= 0:
-                    unrecorded = queue.offset_min - max(recorded, queue.offset_origin)
-                    add(queue, EventKind.DELETED, unrecorded, 0)
-        return sorted(found.values(), key=lambda loss: -loss.at_ms)
 
     def _of_head(self, broker_name: str, queue: QueueBacklog) -> Reason:
         head = self.head(broker_name, queue)
@@ -291,6 +292,10 @@ class Reasons:
             )
             if filtered.cause is Cause.FILTERED:
                 return filtered.after("will be ")
+        expired_ms = expiry_ms(message, queue.ttl_ms, self.now_ms)
+        if expired_ms and offset >= queue.given and found.cause is not Cause.IN_FLIGHT:
+            text = "its time to live ended at {expiry}, so it expires instead of being delivered; "
+            return found.after(text, expiry=At(expired_ms))
         if any(e.kind == EventKind.RESET and e.end <= offset < e.start for e in queue.history):
             return found.after("due again after an offset reset; ")
         return found

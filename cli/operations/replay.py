@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from cli.errors import CommandError
 from cli.output import print_notice
 from cli.runner import require_group
+from cli.unreachable import covered
 from dledger.codes import Refusal, ResponseCode
 from dledger.errors import BrokerResponseError, DLedgerError, MessageRejectedError, NotFoundError
 
@@ -183,5 +184,5 @@ async def dead_letter_queues(admin: AsyncAdmin, group: str) -> list[DeadLetterQu
     queues = await admin.dead_letters().queues(group)
     if not queues:
         await require_group(admin, group)  # a deleted group's dead letters remain readable
-        print_notice(f"consumer group {group} has no dead letters")
+        print_notice(f"consumer group {group} has no dead letters{covered()}")
     return queues

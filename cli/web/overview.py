@@ -58,6 +58,7 @@ class GroupRow:
     hold: Hold | None = None
     is_disabled: bool = False
     is_broadcasting: bool = False
+    has_hidden_topics: bool = False
     now_ms: int = 0
 
     @property
@@ -78,6 +79,8 @@ class GroupRow:
                 return Status(State.WAITING, "Paused", lost)
             if self.retries:
                 return Status(State.WAITING, "Retrying", lost)
+            if self.has_hidden_topics:
+                return Status(State.UNKNOWN, "Unknown", "it has topics that you may not see")
             if self.deleted:
                 return Status(State.WAITING, "Messages lost", lost)
             return (
@@ -357,6 +360,7 @@ def _group(name: str, timed: Sequence[tuple[int, GroupBacklog]]) -> GroupRow:
         hold=max(holds, key=lambda hold: hold.is_stuck, default=None),
         is_disabled=any(part.is_disabled for part in parts),
         is_broadcasting=any(part.is_broadcasting for part in parts),
+        has_hidden_topics=any(part.has_hidden_topics for part in parts),
         now_ms=now_ms,
     )
 

@@ -193,6 +193,13 @@ groups:
           summary: "{{ $labels.group }} has given up {{ $value }} messages"
           description: "`dledger dlq show {{ $labels.group }}` shows them, `dledger dlq replay` sends them again."
 
+      - alert: DledgerTransactionOpen
+        expr: dledger_oldest_open_transaction_seconds > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has had an open transaction for {{ $value | humanizeDuration }}"
+          description: No producer reports its outcome, so it will be abandoned. `dledger message waiting` lists it.
+
       - alert: DledgerTransactionsAbandoned
         expr: increase(dledger_abandoned_transactions_total[1h]) > 0
         labels: {severity: warning}
@@ -205,6 +212,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a certificate of {{ $labels.instance }} ends in {{ $value }} days"
+          description: Nobody can connect after that. Renew it with `dledger cert create --dir` and the folder of its authority.
+
+      - alert: DledgerNameserverCertificateEnds
+        expr: min by (nameserver) (dledger_nameserver_certificate_days_left) < 21
+        labels: {severity: warning}
+        annotations:
+          summary: "a certificate of the nameserver {{ $labels.nameserver }} ends in {{ $value }} days"
           description: Nobody can connect after that. Renew it with `dledger cert create --dir` and the folder of its authority.
 
       - alert: DledgerClocksApart
@@ -230,3 +244,25 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has little memory left"
           description: The host, the container or the service is near its memory limit, so Linux may kill this replica. dledger_memory_bytes shows the replica's own use.
+
+  # These expect one scrape job for the relays of each outbox.
+  - name: dledger-outbox
+    rules:
+      # Only a relay measures the table. A job is known to have relays if its name says so, or if
+      # it had one in the last day.
+      - alert: DledgerOutboxWithoutRelay
+        expr: >-
+          group by (job) (up{job=~"dledger-outbox.*"} or last_over_time(dledger_outbox_sent_rows_total[1d]))
+          unless group by (job) (dledger_outbox_waiting_rows)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "no relay of {{ $labels.job }} reads its outbox"
+          description: None runs, or none reaches the database. `dledger outbox list` counts the rows that wait.
+
+      - alert: DledgerOutboxDelayed
+        expr: max by (job) (dledger_outbox_oldest_row_age_seconds) > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "a row in the outbox of {{ $labels.job }} has waited for {{ $value | humanizeDuration }}"
+          description: "`dledger outbox list` shows the rows that have failed, with their errors."

@@ -8,4 +8,8 @@ scrape_configs:
     # authorization: {credentials_file: /etc/prometheus/metrics.token}
     static_configs:
       - targets: ["10.0.0.1:10913", "10.0.0.2:10913", "10.0.0.3:10913"]
+  # The relays of an outbox. With this prefix, an alert fires even if none has ever run.
+  # - job_name: dledger-outbox-shop
+  #   static_configs:
+  #     - targets: ["10.0.0.4:9464"]
 rule_files: [alerts.yaml]

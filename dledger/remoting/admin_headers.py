@@ -143,11 +143,14 @@ class LocateMessageHeader(Struct, kw_only=True):
 class LocateMessageResponse(Struct, kw_only=True):
     """Response to LOCATE_MESSAGE. `index` and `term` identify the message's log entry.
 
+    Both are 0 if retention has deleted that entry, and kept a copy of the message.
+
     Attributes:
         unique_key: Key of the message found, so the client can verify that it is the right one.
         is_durable: Whether the entry is synced to this replica's disk.
         is_applied: Whether the message can be read from this replica.
         is_leader: Whether this replica is the leader.
+        members: The addresses of all replicas of the broker group, separated by `;`.
     """
 
     replica_id: str = field(name="replicaId")
@@ -157,6 +160,7 @@ class LocateMessageResponse(Struct, kw_only=True):
     is_durable: bool = field(name="isDurable", default=False)
     is_applied: bool = field(name="isApplied", default=False)
     is_leader: bool = field(name="isLeader", default=False)
+    members: str = ""
 
 
 class ResetOffsetHeader(Struct, kw_only=True):

@@ -82,7 +82,6 @@ async def group(console: Console, request: Request, session: Session) -> Respons
         in_flight=sum(row.queue.in_flight for row in waiting),
         oldest_ms=min(filter(None, (row.queue.next_ms for row in waiting)), default=0),
         losses=report.losses,
-        expired=sum(backlog.expired for backlog in backlogs),
         retries=timer_listing(request, retries),
         is_paused=any(hold.kind == Kind.PAUSED for each in backlogs for hold in each.holds),
         waiting_jobs=sum(row.queue.retries for row in rows),

@@ -128,6 +128,11 @@ class Inspector:
         addresses = sorted(data.addresses.values()) if data is not None else []
         results = await asyncio.gather(*(self._locate(each, message) for each in addresses))
         locations = [location for _, location in results if location is not None]
+        # No nameserver lists a standby, or a replica that is down.
+        members = {each for it in locations if it.is_leader for each in it.members.split(";")}
+        unlisted = sorted(members - {"", *addresses})
+        results += await asyncio.gather(*(self._locate(each, message) for each in unlisted))
+        locations = [location for location in locations if location.index]
         if groups is None:
             groups = await self._admin.topic_consumers(message.topic)
         views = [await self._group(name, message) for name in groups]

@@ -56,6 +56,7 @@ class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         hold: The most decisive hold of the group, or of the queue with its oldest message.
         is_disabled: Whether consumption is switched off for the group.
         is_broadcasting: Whether the members keep their own offsets, so that the lag is unknown.
+        has_hidden_topics: Whether topics are left out because the user may not see them.
     """
 
     group: str
@@ -75,6 +76,7 @@ class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     hold: Hold | None = None
     is_disabled: bool = False
     is_broadcasting: bool = False
+    has_hidden_topics: bool = False
 
 
 class TopicBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=True):
@@ -294,6 +296,10 @@ class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=T
         refusal: The latest refusal, if any.
         copies_deleted_ms: Retries or dead letters stored up to this time may have been deleted.
         expired: Number of messages that this replica skipped because of their time to live.
+        can_expire: Whether messages of the group's topics can have a time to live.
+        delayed: Number of delayed messages that have yet to enter the group's topics.
+        dead_letters: Number of dead letters above the replay offset.
+        has_hidden_topics: Whether topics are left out because the user may not see them.
         keeps_history: Whether the broker group records offset histories.
         is_broadcasting: Whether the members keep their own offsets. Older brokers do not say.
         holds: The holds that apply to all queues, even to those without lag.
@@ -307,6 +313,10 @@ class Backlog(Struct, frozen=True, kw_only=True, rename="camel", omit_defaults=T
     refusal: RefusalInfo | None = None
     copies_deleted_ms: int = 0
     expired: int = 0
+    can_expire: bool = False
+    delayed: int = 0
+    dead_letters: int = 0
+    has_hidden_topics: bool = False
     keeps_history: bool = False
     is_broadcasting: bool = False
     holds: list[Hold] = []

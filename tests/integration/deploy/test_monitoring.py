@@ -11,6 +11,8 @@ import pytest
 
 from dledger import Message, Producer
 from dledger.codes import RequestCode
+from dledger.outbox.metrics import RelayMetrics
+from dledger.outbox.rows import Backlog
 from dledger.testing import LocalCluster
 from tests.integration.broker.test_metrics import scrape
 from tests.support.brokers import TestClient as Client
@@ -136,6 +138,52 @@ def test_failing_jobs_raise_an_alert(tmp_path, succeeded, failed, dead, alerts):
         for name, step in steps.items()
     }
     check_alerts(tmp_path, series, alerts)
+
+
+RELAY = 'dledger_outbox_{}{{job="shop",instance="{}"}}'
+ALWAYS, ENDS = "0+0x31", "0+0x7 stale"
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
+@pytest.mark.parametrize(
+    ("relays", "alerts"),
+    [
+        ([(ALWAYS, ALWAYS)], []),
+        ([(ENDS, ENDS), (ALWAYS, ALWAYS)], []),
+        ([(ENDS, ENDS)], ["OutboxWithoutRelay"]),
+        ([(ALWAYS, ENDS)], ["OutboxWithoutRelay"]),
+    ],
+    ids=["runs", "one of two runs", "stopped", "lost its database"],
+)
+def test_an_outbox_without_a_relay_raises_an_alert(tmp_path, relays, alerts):
+    series = {}
+    for number, (sent, waiting) in enumerate(relays):
+        series[RELAY.format("sent_rows_total", number)] = sent
+        series[RELAY.format("waiting_rows", number)] = waiting
+    check_alerts(tmp_path, series, alerts)
+
+
+@pytest.mark.skipif(shutil.which("promtool") is None, reason="Prometheus is not installed")
+@pytest.mark.parametrize(
+    ("name", "values", "alerts"),
+    [
+        ('up{job="dledger-outbox-shop"}', ALWAYS, ["OutboxWithoutRelay"]),
+        ("dledger_outbox_oldest_row_age_seconds", "0+15x31", ["OutboxDelayed"]),
+        ("dledger_oldest_open_transaction_seconds", "0+15x31", ["TransactionOpen"]),
+        ("dledger_oldest_open_transaction_seconds", "40+0x31", []),
+        ("dledger_nameserver_certificate_days_left", "2+0x31", ["NameserverCertificateEnds"]),
+    ],
+)
+def test_alerts_on_one_metric(tmp_path, name, values, alerts):
+    check_alerts(tmp_path, {name: values}, alerts)
+
+
+def test_the_outbox_alerts_use_the_metrics_of_a_relay():
+    metrics = RelayMetrics()
+    metrics.backlog = Backlog(0, None)
+    exported = {sample.name for family in metrics.collect() for sample in family.samples}
+    _, outbox = yaml.safe_load((DEPLOY / "prometheus/alerts.yaml").read_text())["groups"]
+    assert set(METRIC.findall(json.dumps(outbox))) <= exported
 
 
 def check_alerts(tmp_path, series, alerts):

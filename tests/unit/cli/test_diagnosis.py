@@ -7,7 +7,7 @@ import pytest
 import typer
 
 from cli.commands import doctor
-from cli.diagnosis.checks import Observation, diagnose
+from cli.diagnosis.checks import Observation, diagnose, prevents_restart
 from cli.diagnosis.cluster_status import ClusterStatus
 from dledger.findings import Level, worst
 
@@ -227,7 +227,7 @@ def test_no_check_passes_for_an_unreachable_broker_group():
 
 def test_the_version_of_an_unreachable_replica_is_unknown():
     found = bad([replica(0, leader=True), replica(1), replica(2, silent=True)])
-    assert "unknown: h:2" in found["versions", Level.WARNING]
+    assert "unknown for h:2" in found["versions", Level.WARNING]
 
 
 def test_settings_that_could_not_be_read_are_not_reported_as_equal():
@@ -316,3 +316,10 @@ def test_a_restart_needs_a_spare_voter_that_is_up_to_date(monkeypatch, capsys, r
     with nullcontext() if is_safe else pytest.raises(typer.Exit):
         doctor.doctor(nameserver=NS, before_restart=True)
     assert ("a majority needs" not in capsys.readouterr().err) == is_safe
+
+
+def test_a_silent_replica_prevents_a_restart_only_through_the_quorum():
+    five = [replica(0, leader=True), *(replica(n) for n in (1, 2, 3)), replica(4, silent=True)]
+    findings = diagnose(routes(numbers=range(4)), five, {})
+    assert any(f.kind == "disk" and f.is_unknown for f in findings)
+    assert not any(map(prevents_restart, findings))
