@@ -212,8 +212,8 @@ site: $(STAMP)
 
 # Needs Helm, which tests/setup.sh installs.
 .PHONY: manifests
-manifests:
-	$(PYTHON) deploy/helm/generate.py
+manifests: $(STAMP)
+	$(BIN)/python -m deploy.helm.generate
 
 # A cluster with stuck messages in a browser, into docs/console; needs Chromium.
 .PHONY: screenshots

@@ -13,12 +13,14 @@ RUN apt-get update && apt-get install --yes --no-install-recommends binutils \
 FROM python:${PYTHON}-slim
 COPY --from=build /opt/dledger /opt/dledger
 COPY deploy/healthy.py /opt/dledger/healthy.py
+# OpenShift runs a container as an arbitrary user, who is in the group 0 and has no home.
 RUN groupadd --system --gid 10001 dledger \
  && useradd --system --uid 10001 --gid dledger --home-dir /var/lib/dledger dledger \
- && install -d -o dledger -g dledger /var/lib/dledger \
+ && install -d -o dledger -g 0 -m 0775 /var/lib/dledger \
  && install -d /etc/dledger
 # A container has its addresses for itself: whatever reaches it is meant for it.
 ENV PATH=/opt/dledger/bin:$PATH DLEDGER_BROKER__LISTEN_HOST=0.0.0.0 DLEDGER_UP_EXPOSE=auto
+ENV HOME=/var/lib/dledger
 USER 10001:10001
 WORKDIR /var/lib/dledger
 VOLUME /var/lib/dledger

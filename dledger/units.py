@@ -28,6 +28,7 @@ _BYTES: Final = {
     "b": 1,
     **{f"{letter}b": 1000**power for power, letter in enumerate("kmgt", 1)},
     **{f"{letter}ib": 1024**power for power, letter in enumerate("kmgt", 1)},
+    **{f"{letter}i": 1024**power for power, letter in enumerate("kmgt", 1)},  # as in Kubernetes
 }
 # Field name suffix, accepted units, the field's own unit in seconds or bytes, and an example.
 _KINDS: Final = (
@@ -44,6 +45,13 @@ def example(field: str) -> str:
     return next((text for end, _, _, text in _KINDS if _ends(field, end)), "")
 
 
+def units_of(field: str) -> dict[str, float]:
+    """Return the units that a field accepts, in lower case, as multiples of its own unit."""
+    kinds = ((units, one) for end, units, one, _ in _KINDS if _ends(field, end))
+    units, one = next(kinds, ({}, 1))
+    return {name: size / one for name, size in units.items()}
+
+
 def parse_quantity(field: str, text: str) -> float | None:
     """Convert a quantity to the field's unit. Return None if it is invalid for the field.
 
@@ -54,11 +62,8 @@ def parse_quantity(field: str, text: str) -> float | None:
     found = _QUANTITY.fullmatch(text.strip())
     if found is None or found[2] == "M":
         return None
-    for end, units, one, _ in _KINDS:
-        if _ends(field, end):
-            unit = units.get(found[2].lower())
-            return None if unit is None else round(float(found[1]) * unit / one, 9)
-    return None
+    unit = units_of(field).get(found[2].lower())
+    return None if unit is None else round(float(found[1]) * unit, 9)
 
 
 def parse_time_ms(text: str, zone: tzinfo | None = None) -> int:

@@ -1,7 +1,12 @@
-"""Generates the plain Kubernetes manifests from the chart, and the chart's copy of the alerts."""
+"""Generates the chart's schema, rules and alerts, and then the plain Kubernetes manifests."""
 
+import json
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
+
+from broker.config import NAME
+from deploy.helm import settings
 
 DEPLOY = Path(__file__).resolve().parent.parent
 CHART = DEPLOY / "helm/dledger"
@@ -28,14 +33,18 @@ def render() -> str:
     return "".join(f"---\n{each.strip()}\n" for each in text.split("---\n") if each.strip())
 
 
-def files() -> dict[Path, str]:
-    """Return the content of each generated file."""
-    return {
-        DEPLOY / "kubernetes/dledger.yaml": GENERATED + CLUSTER + render(),
-        CHART / "files/alerts.yaml": GENERATED + (DEPLOY / "prometheus/alerts.yaml").read_text(),
-    }
+def files() -> Iterator[tuple[Path, str]]:
+    """Yield each generated file with its content. The last one depends on the others."""
+    note = {"$comment": GENERATED.strip("# \n")}
+    schema = json.loads((DEPLOY / "helm/schema.json").read_text())
+    schema["definitions"]["settings"] = settings.schema()
+    schema["properties"]["clusterName"]["pattern"] = f"^{NAME.pattern}$"
+    yield CHART / "values.schema.json", json.dumps(schema | note, indent=1) + "\n"
+    yield CHART / "files/numbers.json", json.dumps(note | settings.numbers(), indent=1) + "\n"
+    yield CHART / "files/alerts.yaml", GENERATED + (DEPLOY / "prometheus/alerts.yaml").read_text()
+    yield DEPLOY / "kubernetes/dledger.yaml", GENERATED + CLUSTER + render()
 
 
 if __name__ == "__main__":
-    for path, content in files().items():
+    for path, content in files():
         path.write_text(content)

@@ -10,6 +10,27 @@ clusterDomain: cluster.local
 # cache's time to live, or a rollout would replace all pods before clients find the first.
 warmUpSeconds: 45
 
+# For all objects and pods, except the claims of the StatefulSets, whose templates cannot change.
+commonLabels: {}
+commonAnnotations: {}
+
+# Added to the security context of each pod. On OpenShift, which assigns the ids, set it to null.
+podSecurityContext: {runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
+
+# The account of all pods. They use no Kubernetes API, and mount no token for it.
+serviceAccount:
+  create: false
+  # Empty: `dledger` if the account is created, and otherwise the namespace's default account.
+  name: ""
+  annotations: {}
+
+networkPolicy:
+  # Admit only the cluster's own pods to the Raft port.
+  enabled: false
+  # Who may reach the client ports and the metrics port, as in a policy's `from`. Empty: anyone.
+  clients: []
+  metrics: []
+
 security:
   # none, permissive, report or enforcing. A running cluster moves one stage at a time.
   stage: enforcing
@@ -35,7 +56,10 @@ brokers:
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
+  podLabels: {}
   podAnnotations: {}
+  # Further environment variables, such as `{name: DLEDGER_LOG_FORMAT, value: json}`.
+  env: []
 
 nameservers:
   replicas: 2
@@ -47,7 +71,9 @@ nameservers:
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
+  podLabels: {}
   podAnnotations: {}
+  env: []
 
 monitoring:
   # Create PodMonitors and a PrometheusRule. This needs the Prometheus Operator.

@@ -6,19 +6,39 @@ app.kubernetes.io/name: dledger
 app.kubernetes.io/component: {{ quote . }}
 {{- end }}
 
+{{/* Arguments: root, name, and a dict with the object's own `labels` and `annotations`. */}}
+{{- define "dledger.metadata" -}}
+{{- $root := index . 0 }}{{ $own := index . 2 -}}
+name: {{ index . 1 | quote }}
+namespace: {{ quote $root.Release.Namespace }}
+{{- with merge dict ($own.labels | default dict) ($root.Values.commonLabels | default dict) }}
+labels: {{ toJson . }}
+{{- end }}
+{{- with merge dict ($own.annotations | default dict) ($root.Values.commonAnnotations | default dict) }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{- define "dledger.serviceAccount" -}}
+{{- .Values.serviceAccount.name | default (ternary "dledger" "" .Values.serviceAccount.create) }}
+{{- end }}
+
 {{/*
-Arguments: root, component, role. Each pod carries its plan. A ConfigMap would change under running
-pods, whose containers could then restart with a plan that their image, mounts and probes do not fit.
+Arguments: root, component, role, and a dict with `podLabels` and `podAnnotations`. Each pod
+carries its plan. A ConfigMap would change under running pods, whose containers could then restart
+with a plan that their image, mounts and probes do not fit.
 */}}
 {{- define "dledger.podMetadata" -}}
-{{- $root := index . 0 }}{{ $role := index . 2 -}}
+{{- $root := index . 0 }}{{ $role := index . 2 }}{{ $own := index . 3 -}}
 labels:
   {{- include "dledger.selector" (index . 1) | nindent 2 }}
   dledger/role: {{ $role }}
+  {{- with merge dict ($own.podLabels | default dict) ($root.Values.commonLabels | default dict) }}{{ toYaml . | nindent 2 }}{{ end }}
 annotations:
   dledger/security-stage: {{ $root.Values.security.stage }}
   dledger/plan: |
     {{- include "dledger.plan" (list $root $role) | nindent 4 | replace "\n    \n" "\n\n" }}
+  {{- with merge dict ($own.podAnnotations | default dict) ($root.Values.commonAnnotations | default dict) }}{{ toYaml . | nindent 2 }}{{ end }}
 {{- end }}
 
 {{/* Arguments: root, and a broker group or the nameservers. */}}
@@ -26,13 +46,12 @@ annotations:
 {{- $root := index . 0 -}}
 enableServiceLinks: false
 automountServiceAccountToken: false
+{{- with include "dledger.serviceAccount" $root }}
+serviceAccountName: {{ quote . }}
+{{- end }}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
 securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+  {{- mergeOverwrite $context ($root.Values.podSecurityContext | default dict) | toYaml | nindent 2 }}
 {{- with $root.Values.imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
@@ -55,9 +74,13 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
-{{- define "dledger.podName" -}}
+{{/* Argument: a broker group or the nameservers. */}}
+{{- define "dledger.env" -}}
 - name: POD_NAME
   valueFrom: {fieldRef: {fieldPath: metadata.name}}
+{{- range .env }}
+- {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{- define "dledger.mounts" -}}

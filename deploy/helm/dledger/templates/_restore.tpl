@@ -28,7 +28,7 @@ initContainers:
         echo "$SNAPSHOT $UNTIL" >"$marker"
     workingDir: /var/lib/dledger
     env:
-      {{- include "dledger.podName" . | nindent 6 }}
+      {{- include "dledger.env" $group | nindent 6 }}
       - {name: SNAPSHOT, value: {{ quote $snapshot }}}
       - {name: UNTIL, value: {{ quote $restore.until }}}
     volumeMounts:

@@ -8,8 +8,7 @@ caller appends the pod's containers and volumes. Arguments: root, values with `n
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ quote $set.name }}
-  namespace: {{ quote $root.Release.Namespace }}
+  {{- include "dledger.metadata" (list $root $set.name dict) | nindent 2 }}
 spec:
   clusterIP: None
   # Servers find each other before they are ready.
@@ -24,8 +23,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ quote $set.name }}
-  namespace: {{ quote $root.Release.Namespace }}
+  {{- include "dledger.metadata" (list $root $set.name dict) | nindent 2 }}
 spec:
   maxUnavailable: 1
   selector:
@@ -35,8 +33,7 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ quote $set.name }}
-  namespace: {{ quote $root.Release.Namespace }}
+  {{- include "dledger.metadata" (list $root $set.name dict) | nindent 2 }}
 spec:
   serviceName: {{ quote $set.name }}
   replicas: {{ $set.replicas }}
@@ -54,8 +51,7 @@ spec:
         {{- include "dledger.claim" $set.storage | nindent 8 }}
   template:
     metadata:
-      {{- include "dledger.podMetadata" (list $root $set.name $role) | nindent 6 | replace "\n      \n" "\n\n" }}
-        {{- with $set.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- include "dledger.podMetadata" (list $root $set.name $role $set) | nindent 6 | replace "\n      \n" "\n\n" }}
     spec:
       {{- include "dledger.podSpec" (list $root $set) | nindent 6 }}
       affinity:

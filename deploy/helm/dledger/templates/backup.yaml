@@ -11,16 +11,14 @@
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  name: backup-{{ $replica }}
-  namespace: {{ quote $.Release.Namespace }}
+  {{- include "dledger.metadata" (list $ (print "backup-" $replica) dict) | nindent 2 }}
 spec:
   {{- include "dledger.claim" $backup.storage | nindent 2 }}
 ---
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ $name }}
-  namespace: {{ quote $.Release.Namespace }}
+  {{- include "dledger.metadata" (list $ $name dict) | nindent 2 }}
 spec:
   schedule: {{ quote $backup.schedule }}
   timeZone: Etc/UTC
@@ -31,7 +29,7 @@ spec:
       activeDeadlineSeconds: {{ mul $backup.timeoutHours 3600 }}
       template:
         metadata:
-          {{- include "dledger.podMetadata" (list $ $name "backup") | nindent 10 }}
+          {{- include "dledger.podMetadata" (list $ $name "backup" dict) | nindent 10 }}
         spec:
           {{- include "dledger.podSpec" (list $ $group) | nindent 10 }}
           restartPolicy: Never

@@ -7,7 +7,7 @@
       {{- include "dledger.restore" (list $ $group) | nindent 6 }}
 {{- else }}
 {{- if and (eq $scheme "HTTP") (not $.Values.monitoring.enabled) }}
-{{- $_ := merge $group.podAnnotations (dict "prometheus.io/scrape" "true" "prometheus.io/port" "10913") }}
+{{- $_ := set $group "podAnnotations" (merge ($group.podAnnotations | default dict) (dict "prometheus.io/scrape" "true" "prometheus.io/port" "10913")) }}
 {{- end }}
 {{ include "dledger.servers" (list $ $group "broker" $ports) }}
       terminationGracePeriodSeconds: 60
@@ -33,7 +33,7 @@
               fi
               exec dledger broker start --cluster=/etc/dledger/dledger.toml --replica="$POD_NAME"
           env:
-            {{- include "dledger.podName" . | nindent 12 }}
+            {{- include "dledger.env" $group | nindent 12 }}
           ports:
             {{- range $name, $port := $ports }}
             - {name: {{ $name }}, containerPort: {{ $port }}}

@@ -1,17 +1,27 @@
 {{/* Refuses invalid values, and changes that would interrupt the running cluster. Creates nothing. */}}
 {{- $namespace := .Release.Namespace }}{{ $restore := .Values.restore }}
 {{- $replicas := dict "nameserver" .Values.nameservers.replicas }}
+{{- $numbers := .Files.Get "files/numbers.json" | fromJson }}{{ $mistakes := "" }}
 {{- range include "dledger.groups" . | fromJsonArray }}
   {{- if hasKey $replicas .name }}
     {{- fail (printf "brokerGroups is invalid: the name %s is already in use" .name) }}
   {{- end }}
   {{- $_ := set $replicas .name .replicas }}
-  {{- with include "dledger.settings" (list "" .settings) | fromToml | dig "Error" "" }}
-    {{- fail (printf "the settings are invalid: %s" .) }}
+  {{- $mistakes = print $mistakes (include "dledger.mistakes" (list $ . $numbers)) }}
+{{- end }}
+{{- with $mistakes }}
+  {{- fail (print "the settings are invalid:" .) }}
+{{- end }}
+{{- range concat (include "dledger.groups" . | fromJsonArray) (list .Values.nameservers) }}
+  {{- range merge dict (.podLabels | default dict) (.podAnnotations | default dict) ($.Values.commonLabels | default dict) ($.Values.commonAnnotations | default dict) | keys }}
+    {{- if regexMatch `^(dledger/(role|plan|security-stage)|app\.kubernetes\.io/(name|component))$` . }}
+      {{- fail (printf "the chart sets the label or annotation %s itself: remove it" .) }}
+    {{- end }}
   {{- end }}
-  {{- $owned := `(?m)^(data_directory|metrics_port|grpc_port|metrics_token_file|tls\.(mode|ca|certificate|key)|access\.(credentials|report_only)) ` }}
-  {{- with include "dledger.settings" (list "" .settings) | regexFind $owned }}
-    {{- fail (printf "the chart sets %s itself: remove it from settings" (trim .)) }}
+  {{- range .env }}
+    {{- if regexMatch "^(POD_NAME$|DLEDGER_BROKER_)" .name }}
+      {{- fail (printf "env must not have %s: the chart sets POD_NAME, and a broker's settings belong in `settings`" .name) }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- range keys $restore.snapshots }}

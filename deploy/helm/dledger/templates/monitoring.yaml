@@ -5,9 +5,7 @@
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ quote .name }}
-  namespace: {{ quote $.Release.Namespace }}
-  labels: {{ toJson $.Values.monitoring.labels }}
+  {{- include "dledger.metadata" (list $ .name $.Values.monitoring) | nindent 2 }}
 spec:
   # The alerts and the dashboard expect job="dledger".
   jobLabel: app.kubernetes.io/name
@@ -36,9 +34,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: dledger
-  namespace: {{ quote .Release.Namespace }}
-  labels: {{ toJson .Values.monitoring.labels }}
+  {{- include "dledger.metadata" (list $ "dledger" .Values.monitoring) | nindent 2 }}
 spec:
   groups:
     {{- (.Files.Get "files/alerts.yaml" | fromYaml).groups | toYaml | nindent 4 }}

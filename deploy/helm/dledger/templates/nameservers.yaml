@@ -11,7 +11,7 @@
             - --listen=0.0.0.0:9876
             - --data=/var/lib/dledger
           env:
-            {{- include "dledger.podName" . | nindent 12 }}
+            {{- include "dledger.env" $set | nindent 12 }}
           ports:
             - {name: remoting, containerPort: 9876}
           # With its small CPU request, a nameserver can take minutes to start on a busy node.
