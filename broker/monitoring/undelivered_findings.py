@@ -15,7 +15,7 @@ from broker.monitoring.pending_messages import half_info
 from broker.monitoring.viewer import Viewer
 from broker.replicated.history_table import deletions
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, HalfRow, transactions_before
-from dledger.errors import RepairPendingError
+from dledger.errors import RemoteProtocolError, RepairPendingError
 from dledger.findings import LONG_MS, Finding, Kind, Level
 from dledger.units import format_duration
 
@@ -51,7 +51,7 @@ class UndeliveredFindings:
                 oldest.setdefault(half.group, (offset, half))
         async for offset, half in paced(oldest.values()):
             topic = ""
-            with suppress(RepairPendingError):
+            with suppress(RepairPendingError, RemoteProtocolError):  # the message is damaged
                 topic = info.topic if (info := half_info(context, offset, half)) else ""
             text = (
                 f"a transaction of producer group {half.group} has been open for "
