@@ -49,6 +49,10 @@ SECTIONS: Final = {
             "cli.commands.consume:consume",
             "Print messages, one per line, and commit the consumer group's offsets.",
         ),
+        "run": CommandEntry(
+            "cli.commands.run:run",
+            "Run an application's handlers and schedules until SIGTERM or Ctrl-C.",
+        ),
         "topic": CommandEntry(
             "cli.commands.topic:app",
             "Create, change, show and delete topics.",

@@ -411,6 +411,12 @@ class HandlerTimeoutError(ClientError):
         super().__init__(f"the handler has reached its time limit of {limit_s:g} s")
 
 
+class MessageDecodeError(ClientError):
+    """A message's body is not a value of its handler's type. It becomes a dead letter at once."""
+
+    definite = True
+
+
 class BrokerResponseError(ClientError):
     """A server responded with an error code.
 

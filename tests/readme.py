@@ -12,6 +12,12 @@ import tempfile
 from pathlib import Path
 
 README = (Path(__file__).resolve().parent.parent / "README.md").read_text(encoding="utf-8")
+WORKER = """
+python shop.py || exit
+PYTHONUNBUFFERED=1 dledger run shop:app >orders.txt &
+for _ in $(seq 600); do [ -s orders.txt ] && break; sleep 0.1; done
+kill $! && wait $! && cat orders.txt
+"""
 # Together these import every dependency, including those that are loaded on demand.
 OTHER_COMMANDS = """
 dledger --help
@@ -44,12 +50,12 @@ def run(command, directory):
 def main():
     commands = [line for line in first_block("sh").splitlines() if "dledger" in line]
     with tempfile.TemporaryDirectory() as directory:
-        Path(directory, "example.py").write_text(first_block("python"), encoding="utf-8")
+        Path(directory, "shop.py").write_text(first_block("python"), encoding="utf-8")
         try:
             outputs = [run(command, directory) for command in commands]
             assert outputs[-1] == "world\n", outputs[-1]
-            output = run("python example.py", directory)
-            assert output == "b'from Python'\n", output
+            output = run(WORKER, directory)
+            assert output == "billing Order(item='apples', count=2)\n", output
             for command in OTHER_COMMANDS.strip().splitlines():
                 run(command, directory)
         finally:

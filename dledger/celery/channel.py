@@ -21,7 +21,7 @@ from dledger.celery.bindings import ExchangeBindings
 from dledger.celery.cluster_client import CLOSE_S
 from dledger.celery.dead_letters import FailureRecorder
 from dledger.celery.delayed_tasks import revoke
-from dledger.celery.payload import REVOKED_HEADER, is_task, task_id_of, to_message
+from dledger.celery.payload import DEDUP_ID_OPTION, REVOKED_HEADER, is_task, task_id_of, to_message
 from dledger.celery.prefetch import PrefetchBuffer
 from dledger.celery.routing import Destination, expression_of, is_for_control
 from dledger.celery.routing_channel import RoutingChannel, priority_max_of
@@ -195,7 +195,11 @@ class Channel(RoutingChannel):
             self.cluster_client.begin(
                 self.sending(payload, destination), f"message to {destination.topic}"
             )
-        elif self.connection.options.is_confirmed or _may_come_from_task(payload):
+        elif (
+            self.connection.options.is_confirmed
+            or DEDUP_ID_OPTION in payload["properties"]  # the scheduler repeats a failed send
+            or _may_come_from_task(payload)
+        ):
             send = partial(self._send_and_wait, payload, destination)
             self.send_confirmed([(payload, destination)], send)
         else:

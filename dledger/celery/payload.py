@@ -28,6 +28,9 @@ from dledger.message.task_envelopes import is_celery_task
 WAIT_MAX_S: Final = 44 * 86_400.0
 EARLY_S: Final = 60.0
 REVOKED_HEADER: Final = "dledger_revoked"
+# Options of a scheduled run. They reach the transport as properties, and are not stored.
+DEDUP_ID_OPTION: Final = "dledger_dedup_id"
+DELIVER_AT_OPTION: Final = "dledger_deliver_at"
 _TAG_MAX: Final = 200
 _LONG_AGO: Final = "2000-01-01T00:00:00+00:00"
 _encode: Final = JSONEncoder().encode  # `kombu.utils.json.dumps` creates an encoder per call
@@ -46,6 +49,9 @@ def to_message(
     if isinstance(body, str):
         body = body.encode()
     rest = {name: value for name, value in payload.items() if name != "body"}
+    if dedup_id := payload["properties"].get(DEDUP_ID_OPTION):
+        options = DEDUP_ID_OPTION, DELIVER_AT_OPTION
+        rest["properties"] = {k: v for k, v in payload["properties"].items() if k not in options}
     headers = payload.get("headers") or {}
     task_id = _text(headers.get("id"))
     due_s = due(headers)
@@ -62,8 +68,10 @@ def to_message(
     # Brokers read the priority of a message for an exchange from its envelope.
     if isinstance(priority, int) and priority > 0 and not destination.is_shared:
         message.properties[Property.PRIORITY] = str(min(priority, PRIORITY_MAX))
+    if dedup_id:
+        message = message.with_dedup_id(dedup_id)
     if due_s is None or due_s <= time.time():
-        return message, None
+        return message, payload["properties"].get(DELIVER_AT_OPTION)
     if task_id:  # a recall finds the task by its unique key
         message.properties[Property.UNIQUE_KEY] = encode_key(task_id)
     deliver_s = min(due_s, time.time() + WAIT_MAX_S)

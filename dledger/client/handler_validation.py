@@ -13,8 +13,9 @@ import logging
 import time
 import traceback
 from collections.abc import Sequence
+from typing import Any
 
-from dledger.errors import HandlerTimeoutError, LocalProtocolError
+from dledger.errors import HandlerTimeoutError, LocalProtocolError, MessageDecodeError
 from dledger.jobs import Ending, printable_traceback
 from dledger.message import ReceivedMessage, Rejection
 from dledger.message.delivery_state import Phase
@@ -42,7 +43,7 @@ def check_handler(handler: object, what: str, *, awaits: bool) -> None:
     """
     if not callable(handler):
         raise LocalProtocolError(f"{what} cannot be called: {handler!r}")
-    called = _unwrapped(handler)
+    called = unwrapped(handler)
     if inspect.isgeneratorfunction(called) or inspect.isasyncgenfunction(called):
         raise LocalProtocolError(f"{what} would never run: {_GENERATOR}")
     if not awaits and inspect.iscoroutinefunction(called):
@@ -51,7 +52,7 @@ def check_handler(handler: object, what: str, *, awaits: bool) -> None:
 
 def is_async(callback: object) -> bool:
     """Return whether a callback is an `async def`, also one under `asynccontextmanager`."""
-    called = _unwrapped(callback)
+    called = unwrapped(callback)
     inner = getattr(called, "__wrapped__", called)
     return inspect.iscoroutinefunction(called) or inspect.isasyncgenfunction(inner)
 
@@ -108,8 +109,12 @@ class FailureReports:
         count = self._counts[origin] = self._counts.get(origin, -1) + 1
         text = "" if count % _TRACE_EVERY else "".join(traceback.format_exception(error))
         ending = Ending.TIMED_OUT if isinstance(error, HandlerTimeoutError) else Ending.FAILED
-        reason = failure_reason(error)
-        return Rejection(reason=reason, ending=ending, traceback=printable_traceback(text))
+        return Rejection(
+            reason=failure_reason(error),
+            dead_letter=isinstance(error, MessageDecodeError),
+            ending=ending,
+            traceback=printable_traceback(text),
+        )
 
 
 class FailureLog:
@@ -158,7 +163,7 @@ class FailureLog:
         )
 
 
-def _unwrapped(handler: object) -> object:
+def unwrapped(handler: object) -> Any:
     """Return the function behind any `partial` or callable object."""
     while isinstance(handler, functools.partial):
         handler = handler.func

@@ -22,6 +22,7 @@ from dledger.codes import RequestCode
 from dledger.errors import DLedgerError, InvalidParameterError, RouteNotFoundError
 from dledger.message import Message, Property, ReceivedMessage, encode_properties
 from dledger.message.ids import parse_offset_message_id
+from dledger.message.payloads import encode_body
 from dledger.message.trace import (
     CONSUMED,
     FAILED,
@@ -96,6 +97,7 @@ class Tracer:
         The future's result is a `SendResult` or a list of them, which is empty for a one-way send.
         """
         began_ms, began = self._session.wall_ms(), self._session.now_ms()
+        sizes = [len(encode_body(each.body)) for each in messages]
 
         def decided(done: asyncio.Future[Any]) -> None:
             if done.cancelled():
@@ -114,7 +116,7 @@ class Tracer:
                         tags=message.tags,
                         keys=" ".join(message.keys),
                         store_host=_host_of(offset_id),
-                        size_bytes=len(message.body),
+                        size_bytes=sizes[number],
                         took_ms=self._session.now_ms() - began,
                         offset_message_id=offset_id,
                         success=not failed,

@@ -25,7 +25,7 @@ import math
 import struct
 from collections.abc import Iterator, Sequence
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 import msgspec
 
@@ -44,6 +44,7 @@ from dledger.lite import check_lite_name
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX, decompress_body
 from dledger.message.delivery_state import DeliveryState, Rejection, settler_of
 from dledger.message.ids import format_host, offset_message_id, pack_host
+from dledger.message.payloads import Body
 from dledger.message.properties import RESERVED_PROPERTIES, Property, decode_properties
 
 logger = logging.getLogger(__name__)
@@ -111,7 +112,8 @@ class Message(msgspec.Struct):
 
     Attributes:
         topic: The topic to send to.
-        body: The payload, at most 4 MiB.
+        body: The payload, at most 4 MiB: bytes, or a dataclass, `msgspec.Struct` or pydantic model,
+            which is encoded as JSON after the send hooks have run.
         tags: One label by which consumers can filter. It must not contain `||`.
         keys: Identifiers by which the message can be looked up. They must not contain spaces.
         properties: Application-defined strings, which SQL filters can test.
@@ -124,6 +126,18 @@ class Message(msgspec.Struct):
     keys: Sequence[str] = ()
     properties: dict[str, str] = {}
     flag: int = 0
+
+    if TYPE_CHECKING:  # the field stays `bytes`, so that msgspec can decode a `Message`
+
+        def __init__(
+            self,
+            topic: str,
+            body: Body,
+            tags: str = "",
+            keys: Sequence[str] = (),
+            properties: dict[str, str] = ...,
+            flag: int = 0,
+        ) -> None: ...
 
     def with_ttl(self, ttl: float | datetime.timedelta) -> Message:
         """Return a copy that consumers skip unless they receive it within `ttl` seconds.

@@ -23,7 +23,7 @@ MODULES: Final[dict[str, tuple[str, ...] | None]] = {
     "dledger.outbox.django": None,
     "dledger.inbox.sqlalchemy": ("Inbox",),
     "dledger.inbox.django": None,
-    "dledger.taskiq": ("DLedgerBroker",),
+    "dledger.taskiq": ("DLedgerBroker", "DLedgerScheduler"),
     "dledger.opentelemetry": ("instrument", "uninstrument", "context_of", "OpenTelemetry"),
     # Types that the methods of `Admin` take or return.
     "dledger.client.sync.admin": (
@@ -75,8 +75,10 @@ INTERNAL: Final = {
     "because",
     "forked",
     "interpreter_ends",
+    "is_empty",
     "reader",
     "send_half",
+    "send_run",
     "session",
 }
 INTRODUCTION: Final = """# Python API

@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 TIMEOUT_S = 90
+README_OUTPUT = "```text\n…billing Order(item='apples', count=2)…\n```"  # of its last block
 _BLOCK = re.compile(
     r"^(?:<!-- test: ([a-z ]+) -->\n)?```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL
 )
-_FILE_NAME = re.compile(r"# ([\w-]+\.\w+)\n")
+_FILE_NAME = re.compile(r"# ([\w/-]+\.\w+)\n")
 _INSTALLATION = re.compile(r"pip install|bin/activate")
 
 
@@ -65,6 +66,7 @@ def follow(text, directory, nameserver):
     with contextlib.ExitStack() as stack:
         for number, step in enumerate(steps(text.replace("127.0.0.1:9876", nameserver))):
             if name := _FILE_NAME.match(step.code):
+                (directory / name[1]).parent.mkdir(exist_ok=True)
                 (directory / name[1]).write_text(step.code, encoding="utf-8")
                 continue
             log = directory / f"step-{number}.log"

@@ -235,6 +235,20 @@ class DeadLetters:
             kept[Property.ONLY_FOR_GROUP] = letter.group
             await self._send(broker_name, message, letter.original_topic, kept, reconsume_times=0)
 
+    async def replay_all(self, group: str, target: ReplayTarget = ReplayTarget.GROUP) -> int:
+        """Replay the waiting dead letters of a consumer group. Return their number.
+
+        Durability:
+            As for `replay`. After an error, repeat the call; one message may be duplicated.
+        """
+        count = 0
+        for queue in await self.queues(group):
+            async for letter in self.read(queue, queue.replayed or 0):
+                await self.replay(letter, target)
+                await self.note_replayed(queue, letter.message.queue_offset + 1)
+                count += 1
+        return count
+
     async def replay_error(
         self, group: str, error_id: str, target: ReplayTarget = ReplayTarget.GROUP
     ) -> int:

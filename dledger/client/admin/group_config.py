@@ -59,8 +59,9 @@ async def change_group(
         config = known[broker_name] or model
         attributes = {**config.attributes, **claiming(config.attributes, changes)}
         kept = {key: value for key, value in attributes.items() if value is not None}
-        body = encode_group_config(msgspec.structs.replace(config, attributes=kept, **settings))
-        code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
-        await session.call_leader(broker_name, code, None, body)
+        changed = msgspec.structs.replace(config, attributes=kept, **settings)
+        if changes or changed != known[broker_name]:  # every worker states its retry limit
+            code = RequestCode.UPDATE_AND_CREATE_SUBSCRIPTION_GROUP
+            await session.call_leader(broker_name, code, None, encode_group_config(changed))
 
     await session.change_groups(change, names)

@@ -32,7 +32,13 @@ from dledger.client.consumer.shared_requests import SharedRequests
 from dledger.client.hooks import SendHookRunner
 from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.accumulator import Pending, Priority, TopicAccumulator
-from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized, split_dedup_id
+from dledger.client.producer.encoding import (
+    MessageEncoder,
+    delayed,
+    prioritized,
+    snapshot,
+    split_dedup_id,
+)
 from dledger.client.producer.placement import placement, stored_shard_key
 from dledger.client.producer.sender import BatchSender, result_of, unsupported_ids_error
 from dledger.client.results import SendResult
@@ -196,7 +202,7 @@ class Call:
         """Return copies that show what was sent, whatever the application changes afterwards."""
         key = {} if self.shard_key is None else {Property.SHARDING_KEY: self.shard_key}
         return tuple(
-            msgspec.structs.replace(each, properties={**each.properties, **key})
+            msgspec.structs.replace(snapshot(each), properties={**each.properties, **key})
             for each in messages
         )
 

@@ -20,10 +20,11 @@ from dledger.client.consumer.handler_results import awaited, completed
 from dledger.client.consumer.time_limits import limited
 from dledger.client.handler_validation import FailureLog, check_ran
 from dledger.client.hooks import AsyncHookError, HandleHook, Incoming, around, handle_hooks
+from dledger.client.typed_handlers import MessageHandler
 from dledger.errors import ConfigError, LocalProtocolError
-from dledger.message import ReceivedMessage
+from dledger.message.payloads import Payload
 
-AsyncHandler = Callable[[ReceivedMessage], Awaitable[object] | None]
+type AsyncHandler[P: Payload = Any] = MessageHandler[P, Awaitable[object] | None]
 _WORK: ContextVar[Work | None] = ContextVar("work of the handler call", default=None)
 
 

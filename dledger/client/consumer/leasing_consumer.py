@@ -43,6 +43,7 @@ from dledger.client.leasing.receiver import HookFilter
 from dledger.client.leasing.receives import Receives
 from dledger.client.results import SendResult
 from dledger.client.tasks import TaskSet, finish_closing
+from dledger.client.typed_handlers import with_decoding
 from dledger.clock import Clock, SystemClock
 from dledger.errors import (
     DLedgerError,
@@ -52,6 +53,7 @@ from dledger.errors import (
 from dledger.jobs import Ending
 from dledger.message import Message, ReceivedMessage, validate_group
 from dledger.message.delivery_state import DeliveryState, Phase, next_delivery_number
+from dledger.message.payloads import Payload
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.remoting.bodies.pop import Outcome
 from dledger.runtime.lifecycle import AsyncLifetime, shielded, start_task
@@ -254,7 +256,7 @@ class LeasingConsumer(AsyncLifetime):
 
     # --- handlers and iteration ---------------------------------------------------------------
 
-    async def run(self, handler: AsyncHandler, *, concurrency: int = 1) -> None:
+    async def run[P: Payload](self, handler: AsyncHandler[P], *, concurrency: int = 1) -> None:
         """Call `handler` for each message until `stop` or `close`.
 
         A message is leased when a handler is free, and the lease is renewed while the handler runs.
@@ -268,7 +270,9 @@ class LeasingConsumer(AsyncLifetime):
 
         Args:
             handler: A function or coroutine function that takes a message. A plain function blocks
-                the event loop, so it must be fast.
+                the event loop, so it must be fast. If its parameter is annotated with a dataclass,
+                a `msgspec.Struct` or a pydantic model, it gets the body decoded from JSON, and the
+                message in a second parameter. An invalid body becomes a dead letter at once.
             concurrency: The number of concurrent handler calls. Each lite topic stays in order.
 
         Raises:
@@ -279,6 +283,7 @@ class LeasingConsumer(AsyncLifetime):
         """
         self._session.check_open()
         check_handler(handler, "the handler", awaits=True)
+        handler = with_decoding(handler, is_manual=self.deliveries.is_manual)
         self._acks.on_other_request()
         await self._handling.run(handler, lambda: self.deliveries, concurrency, self.group)
         if self._closes_after_run:

@@ -36,9 +36,11 @@ from dledger.client.handler_validation import FailureLog, check_handler
 from dledger.client.hooks import HandleHook
 from dledger.client.results import SendResult
 from dledger.client.tasks import finish_closing
+from dledger.client.typed_handlers import ListHandler, with_decoding, with_list_decoding
 from dledger.clock import Clock, SystemClock
 from dledger.errors import ClientClosedError, ConfigError, LocalProtocolError
 from dledger.message import ReceivedMessage, validate_group
+from dledger.message.payloads import Payload
 from dledger.model import ConsumeFrom, MessageModel, MessageQueue
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import AsyncLifetime, start_task
@@ -46,7 +48,7 @@ from dledger.tls.config import TlsConfig, client_tls
 
 logger = logging.getLogger(__name__)
 
-AsyncBatchHandler = Callable[[list[ReceivedMessage]], Awaitable[object] | None]
+type AsyncBatchHandler[P: Payload = Any] = ListHandler[P, Awaitable[object] | None]
 
 
 class AsyncPushConsumer(AsyncLifetime):
@@ -463,7 +465,7 @@ class AsyncPushConsumer(AsyncLifetime):
 
     # --- handlers -----------------------------------------------------------------------------
 
-    async def run(self, handler: AsyncHandler, *, concurrency: int = 1) -> None:
+    async def run[P: Payload](self, handler: AsyncHandler[P], *, concurrency: int = 1) -> None:
         """Call `handler` for each message until `stop` or `close`.
 
         A message is acknowledged when the handler returns. If the handler raises or calls the
@@ -478,7 +480,9 @@ class AsyncPushConsumer(AsyncLifetime):
 
         Args:
             handler: A function or coroutine function that takes a message. A plain function blocks
-                the event loop, so it must be fast.
+                the event loop, so it must be fast. If its parameter is annotated with a dataclass,
+                a `msgspec.Struct` or a pydantic model, it gets the body decoded from JSON, and the
+                message in a second parameter. An invalid body becomes a dead letter at once.
             concurrency: The number of concurrent handler calls. Above 1, queue order is kept only
                 if the consumer is `ordered`.
 
@@ -490,11 +494,12 @@ class AsyncPushConsumer(AsyncLifetime):
         """
         self._check_started()
         check_handler(handler, "the handler", awaits=True)
+        handler = with_decoding(handler, is_manual=self._deliveries.is_manual)
         await self._run(handler, lambda: self._deliveries, concurrency)
 
-    async def run_batches(
+    async def run_batches[P: Payload](
         self,
-        handler: AsyncBatchHandler,
+        handler: AsyncBatchHandler[P],
         *,
         count_max: int = 100,
         wait_s: float = 1.0,
@@ -511,7 +516,7 @@ class AsyncPushConsumer(AsyncLifetime):
         After an exception or a `nack`, the later messages of the queue wait for the failed one.
 
         Args:
-            handler: A function or coroutine function that takes a list of messages.
+            handler: A function or coroutine function that takes a list of messages or values.
             count_max: The maximum number of messages in a list, from 1 to 100,000.
             wait_s: How long the first message of a list waits for more.
             concurrency: The number of concurrent handler calls.
@@ -523,6 +528,7 @@ class AsyncPushConsumer(AsyncLifetime):
         """
         self._check_started()
         check_handler(handler, "the handler", awaits=True)
+        handler = with_list_decoding(handler, is_manual=self._deliveries.is_manual)
         self.batches(count_max, wait_s)  # validates the arguments
         self._reader.raise_prefetch_limit(count_max * (concurrency + 1))
         await self._run(handler, lambda: self.batches(count_max, wait_s), concurrency)

@@ -6,6 +6,7 @@ import asyncio
 import datetime
 import math
 from collections.abc import Sequence
+from copy import deepcopy
 from typing import Any
 
 import msgspec
@@ -32,6 +33,7 @@ from dledger.message import (
     encode_properties,
     message_properties,
 )
+from dledger.message.payloads import encode_body, is_payload_class
 from dledger.message.records import DELAY_PROPERTIES
 from dledger.runtime.logs import limited_logger
 
@@ -136,6 +138,8 @@ def snapshot(message: Message) -> Message:
     copy = msgspec.structs.replace(message, properties=dict(message.properties or ()))
     if isinstance(copy.body, (bytearray, memoryview)):
         copy.body = bytes(copy.body)
+    elif type(copy.body) is not bytes and is_payload_class(type(copy.body)):
+        copy.body = deepcopy(copy.body)
     if isinstance(copy.keys, list):
         copy.keys = list(copy.keys)
     return copy
@@ -263,7 +267,7 @@ class MessageEncoder:
     def _checked_body(self, message: Message) -> bytes:
         body = message.body
         if type(body) is not bytes:
-            body = self._as_bytes(body)
+            body = encode_body(body)
         if len(body) > self._config.message_bytes_max:
             raise MessageRejectedError(
                 f"message body of {len(body)} bytes exceeds the limit of "
@@ -320,7 +324,7 @@ class MessageEncoder:
             if needs_own_request(message.properties):
                 raise MessageRejectedError("delayed and transactional messages cannot be batched")
             key, properties = self._properties(message)
-            element = Pending(future, key, self._as_bytes(message.body), properties, message.flag)
+            element = Pending(future, key, encode_body(message.body), properties, message.flag)
             size += element.size_bytes
             if size > self._config.message_bytes_max:
                 raise MessageRejectedError(
@@ -405,9 +409,3 @@ class MessageEncoder:
         if len(self._tags) < 1024 and len(raw) <= _CACHED_TAG_BYTES_MAX:
             self._tags[tags] = raw
         return raw
-
-    @staticmethod
-    def _as_bytes(body: object) -> bytes:
-        if isinstance(body, (bytes, bytearray, memoryview)):
-            return bytes(body)
-        raise MessageRejectedError(f"a message body must be bytes, not {type(body).__name__}")

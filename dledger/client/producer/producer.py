@@ -87,6 +87,7 @@ from dledger.message import (
     validate_group,
     validate_topic,
 )
+from dledger.message.payloads import Body, encode_body
 from dledger.model import MessageQueue
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import AsyncLifetime, start_task
@@ -573,13 +574,13 @@ class AsyncProducer(AsyncLifetime):
         )
 
     async def reply(
-        self, request: ReceivedMessage, body: bytes, *, properties: dict[str, str] | None = None
+        self, request: ReceivedMessage, body: Body, *, properties: dict[str, str] | None = None
     ) -> bool:
         """Reply to a message that was sent with `request`.
 
         Args:
             request: The request message, as the consumer received it.
-            body: The reply's body, at most 4 MiB.
+            body: The reply's body, as for a `Message`.
             properties: The reply's properties.
 
         Returns:
@@ -593,6 +594,7 @@ class AsyncProducer(AsyncLifetime):
                 in time.
         """
         self._check_open()
+        body = encode_body(body)
         return await send_reply(
             self._session, self.group, request, body, properties or {}, self._clock.wall_ms()
         )

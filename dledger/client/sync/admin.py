@@ -131,6 +131,7 @@ class SyncDeadLetters:
             yield letter
 
     replay = blocking(DeadLetters.replay)
+    replay_all = blocking(DeadLetters.replay_all)
     replay_error = blocking(DeadLetters.replay_error)
     note_replayed = blocking(DeadLetters.note_replayed)
     requeue = blocking(DeadLetters.requeue)

@@ -29,14 +29,16 @@ from dledger.client.hooks import AsyncHookError
 from dledger.client.sync.background_loop import AsyncClient, BlockingClient
 from dledger.client.sync.handler_threads import HandlerThreads
 from dledger.client.sync.primitives import ActivityCounter
+from dledger.client.typed_handlers import MessageHandler, with_decoding
 from dledger.errors import ClientClosedError, LocalProtocolError
 from dledger.message import ReceivedMessage
+from dledger.message.payloads import Payload
 from dledger.message.read_tracking import watch
 
 _STEP_S: Final = 0.1
 
-Handler = Callable[[ReceivedMessage], object]
-CoroutineHandler = Callable[[ReceivedMessage], Coroutine[Any, Any, object]]
+type Handler[P: Payload = Any] = MessageHandler[P, object]
+type CoroutineHandler[P: Payload] = MessageHandler[P, Coroutine[Any, Any, object]]
 # The declared return type of `run` for an async handler, for which it actually raises. Type
 # checkers then report an unused coroutine at the call.
 NeverRuns = Coroutine[Any, Any, Never]
@@ -179,8 +181,9 @@ class BlockingConsumer[C: _AsyncConsumer, S: DeliverySource](BlockingClient[C]):
     def _run_handler(self, handler: Handler, threads: int) -> None:
         self._loop.check_running()
         check_handler(handler, "the handler", awaits=False)
+        decoding = with_decoding(handler, is_manual=self._deliveries.is_manual)
         take = functools.partial(self._take, None)
-        self._run(lambda: self._work(handler, take, self._deliveries), threads)
+        self._run(lambda: self._work(decoding, take, self._deliveries), threads)
 
     def _run(self, work: Callable[[], None], threads: int) -> None:
         """Run `work` in `threads` threads, including this one, until all have returned."""

@@ -93,7 +93,7 @@ class _DeferredHandler:
     """
 
     def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
-        self._handler = handler
+        self._handler = self.__wrapped__ = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         is_switching = any(at.f_globals is globals() for at, _ in traceback.walk_stack(frame))

@@ -19,6 +19,7 @@ from dledger.client.sync.consumer import (
     Handler,
     NeverRuns,
 )
+from dledger.message.payloads import Payload
 from dledger.runtime.daemon_thread import in_own_thread
 
 
@@ -88,14 +89,14 @@ class BlockingLeasingConsumer[C: LeasingConsumer](BlockingConsumer[C, LeasedDeli
         return self._inner.config
 
     @overload
-    def run(  # type: ignore[overload-overlap]
-        self, handler: CoroutineHandler, *, concurrency: int = 1
+    def run[P: Payload](  # type: ignore[overload-overlap]
+        self, handler: CoroutineHandler[P], *, concurrency: int = 1
     ) -> NeverRuns: ...
 
     @overload
-    def run(self, handler: Handler, *, concurrency: int = 1) -> None: ...
+    def run[P: Payload](self, handler: Handler[P], *, concurrency: int = 1) -> None: ...
 
-    def run(self, handler: Handler, *, concurrency: int = 1) -> NeverRuns | None:
+    def run[P: Payload](self, handler: Handler[P], *, concurrency: int = 1) -> NeverRuns | None:
         """Call `handler` for each message, blocking until `stop` or `close`.
 
         See `AsyncSimpleConsumer.run` for leases, retries and errors. An exception that ends the
@@ -103,8 +104,8 @@ class BlockingLeasingConsumer[C: LeasingConsumer](BlockingConsumer[C, LeasedDeli
         `config.drain_timeout_s` or a further Ctrl-C ends that wait.
 
         Args:
-            handler: A function that takes a message. It runs in the calling thread if `concurrency`
-                is 1.
+            handler: A function that takes a message or its decoded body. It runs in the calling
+                thread if `concurrency` is 1.
             concurrency: The number of handler threads. Each lite topic stays in order.
         """
         resolve_loops(self)

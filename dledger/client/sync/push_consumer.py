@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from typing import Any, overload
 
 from dledger.client.config import PushConsumerConfig
@@ -15,14 +15,16 @@ from dledger.client.handler_validation import check_handler
 from dledger.client.sync.consumer import BlockingConsumer, CoroutineHandler, Handler, NeverRuns
 from dledger.client.sync.pull_consumer import PullConsumer
 from dledger.client.sync.wrappers import arguments_of, blocking, direct
+from dledger.client.typed_handlers import ListHandler, with_list_decoding
 from dledger.errors import ClientClosedError
 from dledger.message import ReceivedMessage
+from dledger.message.payloads import Payload
 from dledger.model import MessageQueue
 
 __all__ = ["Handler", "PullConsumer", "PushConsumer"]
 
-BatchHandler = Callable[[list[ReceivedMessage]], object]
-_AsyncBatchHandler = Callable[[list[ReceivedMessage]], Coroutine[Any, Any, object]]
+type BatchHandler[P: Payload = Any] = ListHandler[P, object]
+type _AsyncBatchHandler[P: Payload] = ListHandler[P, Coroutine[Any, Any, object]]
 
 
 class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
@@ -87,17 +89,17 @@ class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
         return self._poll(timeout_s)
 
     @overload
-    def run(  # type: ignore[overload-overlap]
-        self, handler: CoroutineHandler, *, concurrency: int = 1, threads: int | None = None
+    def run[P: Payload](  # type: ignore[overload-overlap]
+        self, handler: CoroutineHandler[P], *, concurrency: int = 1, threads: int | None = None
     ) -> NeverRuns: ...
 
     @overload
-    def run(
-        self, handler: Handler, *, concurrency: int = 1, threads: int | None = None
+    def run[P: Payload](
+        self, handler: Handler[P], *, concurrency: int = 1, threads: int | None = None
     ) -> None: ...
 
-    def run(
-        self, handler: Handler, *, concurrency: int = 1, threads: int | None = None
+    def run[P: Payload](
+        self, handler: Handler[P], *, concurrency: int = 1, threads: int | None = None
     ) -> NeverRuns | None:
         """Call `handler` for each message, blocking until `stop` or `close`.
 
@@ -111,8 +113,8 @@ class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
         `config.drain_timeout_s` to finish; a further Ctrl-C ends that wait.
 
         Args:
-            handler: A function that takes a message. It runs in the calling thread if `concurrency`
-                is 1.
+            handler: A function that takes a message or its decoded body. It runs in the calling
+                thread if `concurrency` is 1.
             concurrency: The number of handler threads. Above 1, queue order is kept only if the
                 consumer is `ordered`.
             threads: An older name for `concurrency`.
@@ -127,9 +129,9 @@ class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
         return None
 
     @overload
-    def run_batches(  # type: ignore[overload-overlap]
+    def run_batches[P: Payload](  # type: ignore[overload-overlap]
         self,
-        handler: _AsyncBatchHandler,
+        handler: _AsyncBatchHandler[P],
         *,
         count_max: int = 100,
         wait_s: float = 1.0,
@@ -137,18 +139,18 @@ class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
     ) -> NeverRuns: ...
 
     @overload
-    def run_batches(
+    def run_batches[P: Payload](
         self,
-        handler: BatchHandler,
+        handler: BatchHandler[P],
         *,
         count_max: int = 100,
         wait_s: float = 1.0,
         concurrency: int = 1,
     ) -> None: ...
 
-    def run_batches(
+    def run_batches[P: Payload](
         self,
-        handler: BatchHandler,
+        handler: BatchHandler[P],
         *,
         count_max: int = 100,
         wait_s: float = 1.0,
@@ -163,12 +165,13 @@ class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
         """
         self._loop.check_running()
         check_handler(handler, "the handler", awaits=False)
+        decoding = with_list_decoding(handler, is_manual=self._deliveries.is_manual)
         self.batches(count_max, wait_s)  # validates the arguments
         self._inner.reader.raise_prefetch_limit(count_max * (concurrency + 1))
 
         def work() -> None:
             batches = self.batches(count_max, wait_s)
-            self._work(handler, lambda: self._take_batch(batches), batches)
+            self._work(decoding, lambda: self._take_batch(batches), batches)
 
         self._run(work, concurrency)
         return None

@@ -7,6 +7,7 @@ fault cannot show, or that have unrelated faults.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -50,6 +51,7 @@ from dledger.client.consumer.pulled_inputs import PulledInputs
 from dledger.client.consumer.settlements import Settlements
 from dledger.client.consumer.unsent_inputs import UnsentInputs
 from dledger.client.leasing.leases import LeaseManager
+from dledger.client.schedules.runs import Run
 from dledger.jobs import Ending
 from dledger.message import ReceivedMessage
 from dledger.outbox import new_rows
@@ -368,6 +370,11 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "the lite topic of an outbox row is not its key",
         "outbox lite-topics",
         (new_rows, "_key", lambda envelope: envelope.shard_key),
+    ),
+    "run-id-of-each-scheduler": application_fault(
+        "the id of a scheduled run has the time of its send",
+        "schedule",
+        (Run, "dedup_id", property(lambda run: f"{run.name}@{asyncio.get_running_loop().time()}")),
     ),
     "rebalance-ends-documented-loop": application_fault(
         "ack-and-send raises an error when another member has taken the queue",

@@ -260,6 +260,11 @@ def _sends(kind: SendKind, count: int = 3) -> Draw:
     return draw
 
 
+def _schedules(draft: Draft) -> None:
+    for topic in draft.topics:
+        draft.send(topic, kind="dedup-id", count=4, is_scheduled=True)
+
+
 def _outbox(draft: Draft) -> None:
     draft.change_cluster(relays=(1, 2))
     _sends("outbox", 4)(draft)
@@ -585,6 +590,7 @@ FEATURES: Final = (
     _send_feature("batch"),
     _send_feature("transaction"),
     _send_feature("dedup-id"),
+    Feature("schedule", _schedules, evidence.stored(lambda sent: sent.is_scheduled)),
     Feature("outbox", _outbox, evidence.stored(lambda sent: sent.kind == "outbox")),
     Feature("id-limit", _id_limit, evidence.refused("limits.dedup_ids_max")),
     Feature("delay", _delays, evidence.stored(lambda sent: sent.delay_s)),

@@ -156,6 +156,7 @@ class Send(Step):
     ttl_s: float = 0.0
     priority: int = 0
     is_task: bool = False
+    is_scheduled: bool = False  # messages with ids are the runs of a schedule
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -21,6 +21,7 @@ from jepsen_tests.sim.application.outbox_table import OutboxTable
 from jepsen_tests.sim.application.payloads import ORIGIN, body_of, id_of
 from jepsen_tests.sim.application.relays import Relay
 from jepsen_tests.sim.application.scenario import KEYS, SEGMENT_BYTES, Send
+from jepsen_tests.sim.application.schedulers import run_schedulers
 from jepsen_tests.sim.world import definite
 
 _SEND_TIMEOUT_S: Final = 3.0
@@ -93,6 +94,8 @@ class Senders:
         messages = [self._message(step, sent) for sent in records]
         if step.kind == "batch":
             work = [self._send_batch(records, messages, self._options(step, records[0]))]
+        elif step.is_scheduled:
+            work = [self._send_runs(records, messages, self._options(step, records[0]))]
         else:
             way = {
                 "single": self._send_single,
@@ -140,6 +143,7 @@ class Senders:
             delay_s=step.delay_s and step.delay_s + number % 2,  # so due times differ in a batch
             ttl_s=step.ttl_s,
             sequence=f"{source} {step.key}" if is_ordered else "",
+            is_scheduled=step.is_scheduled,
             batch=f"the batch m{step.number}" if step.kind == "batch" else "",
         )
         return sent
@@ -166,8 +170,8 @@ class Senders:
             options["shard_key"] = step.key
         return options
 
-    async def _attempt(self, records: Sequence[Sent], send: Awaitable[object]) -> None:
-        """Await a send, and record its result."""
+    async def _attempt(self, records: Sequence[Sent], send: Awaitable[object]) -> bool:
+        """Await a send, record its result, and return whether it has succeeded."""
         error, begin_s = None, self._journal.now()
         try:
             await send
@@ -177,6 +181,7 @@ class Senders:
             record_result(self._cluster, sent, error)
             if error is not None:
                 sent.failures.append(Failure(begin_s, sent.end_s, sent.error))
+        return error is None
 
     async def _send_single(self, sent: Sent, message: Message, options: dict[str, Any]) -> None:
         await self._attempt([sent], self._producer.send(message, **options))
@@ -191,6 +196,15 @@ class Senders:
         await self._attempt([sent], self._producer.send(message, dedup_id=sent.id, **options))
         await asyncio.sleep(self._random(sent).uniform(0.0, 3.0))
         await self._attempt([sent], self._producer.send(message, dedup_id=sent.id, **options))
+
+    async def _send_runs(
+        self, records: list[Sent], messages: list[Message], options: dict[str, Any]
+    ) -> None:
+        async def send(index: int, dedup_id: str) -> bool:
+            sending = self._producer.send(messages[index], dedup_id=dedup_id, **options)
+            return await self._attempt([records[index]], sending)
+
+        await run_schedulers(records[0].id, len(records), send, self._random(records[0]))
 
     def _random(self, sent: Sent) -> Random:
         return Random(f"sender/{self._cluster.scenario.seed}/{sent.id}")

@@ -405,7 +405,7 @@ async def test_tasks_for_which_a_worker_has_no_room_still_expire(cluster):
 
 
 async def test_one_crash_dead_letters_no_task_even_without_retries(cluster, monkeypatch):
-    monkeypatch.setattr("dledger.taskiq._CLOSE_S", 0)
+    monkeypatch.setattr("dledger.taskiq.broker._CLOSE_S", 0)
     idle, _, ran = recording(cluster, "fragile")
     async with filled_worker(cluster, "fragile") as (broker, started, admin):
         connection = await broker._connection()

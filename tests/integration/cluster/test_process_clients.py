@@ -325,21 +325,3 @@ def test_a_follower_responds_promptly_when_the_leader_is_suspended(cluster: Loca
             await client.close()
 
     asyncio.run(scenario())
-
-
-# --- documentation examples ---------------------------------------------------------------------
-
-
-def python_blocks(page: str) -> list[str]:
-    text = (Path(__file__).resolve().parents[3] / page).read_text()
-    return [block.split("```", 1)[0] for block in text.split("```python\n")[1:]]
-
-
-def test_the_example_of_the_readme_runs(
-    cluster: LocalCluster, capsys: pytest.CaptureFixture
-) -> None:
-    with Admin(nameserver=cluster.nameserver) as admin:
-        admin.create_topic("hello")
-    (example,) = python_blocks("README.md")
-    exec(example.replace("127.0.0.1:9876", cluster.nameserver), {})
-    assert capsys.readouterr().out == "b'from Python'\n"

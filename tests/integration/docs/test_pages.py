@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dledger.testing import LocalCluster
-from tests.support.pages import follow, steps
+from tests.support.pages import README_OUTPUT, follow, steps
 from tests.support.ports import free_port_base
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -35,6 +35,12 @@ def test_the_tutorial(tmp_path):
     finally:
         if (tmp_path / "dledger-data").exists():
             subprocess.run([sys.executable, "-m", "dledger", "down"], cwd=tmp_path, check=True)
+
+
+def test_the_python_example_of_the_readme(tmp_path):
+    text = (DOCS.parent / "README.md").read_text()
+    with LocalCluster() as cluster:
+        follow(text[text.index("```python") :] + README_OUTPUT, tmp_path, cluster.nameserver)
 
 
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.stem)

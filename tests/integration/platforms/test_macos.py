@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from cli.cluster.processes import servers_in
-from tests.support.pages import follow, steps
+from tests.support.pages import README_OUTPUT, follow, steps
 from tests.support.ports import free_port_base
 from tests.support.programs import run_alone
 
@@ -59,9 +59,8 @@ def test_the_quick_start(project):
     text = (ROOT / "README.md").read_text(encoding="utf-8")
     text = re.sub(r"(?m)^(python3 -m venv|pip install) .*\n", "", text)
     text = text.replace("dledger up --detach", f"dledger up --detach --port-base {port}")
-    follow(text, project, f"127.0.0.1:{port}")
+    follow(text + README_OUTPUT, project, f"127.0.0.1:{port}")
     assert "world" in (project / "step-0.log").read_text().splitlines()
-    assert (project / "step-1.log").read_text() == "b'from Python'\n"
     assert dledger(project, "down").count(" stopped") == 4
     assert list(servers_in(project / "dledger-data")) == []
 

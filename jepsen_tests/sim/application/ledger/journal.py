@@ -100,6 +100,7 @@ class Sent:
     tag: str = ""
     labels: Labels | None = None
     is_task: bool = False
+    is_scheduled: bool = False
     delay_s: float = 0.0
     ttl_s: float = 0.0
     sequence: str = ""

@@ -1,18 +1,4 @@
-"""A Taskiq broker backed by dledger. Install `dledger-mq[taskiq]`.
-
-    from dledger.taskiq import DLedgerBroker
-
-    broker = DLedgerBroker("127.0.0.1:9876")
-
-    @broker.task(retry_on_error=True)
-    async def resize(name: str) -> None: ...
-
-    await resize.kicker().with_labels(delay=3600).kiq("cat.png")  # waits in the broker
-
-A worker renews its lease on a task for as long as the task runs. If the worker dies, the lease
-expires and another worker receives the task. Confirmed sends and acknowledgements are on the disks
-of a majority of replicas.
-"""
+"""The Taskiq broker, and the leases of its workers."""
 
 from __future__ import annotations
 
@@ -46,6 +32,7 @@ from dledger.client.leasing.capacity import WorkerCapacity
 from dledger.client.leasing.leases import Disposition, Lease, LeaseManager
 from dledger.client.leasing.prefetcher import DELIVERY_LIMIT, Prefetcher
 from dledger.client.leasing.receiver import Receiver
+from dledger.client.schedules.runs import Run
 from dledger.client.workqueue import PRIORITY_MAX, WorkQueueClient, is_invalid
 from dledger.codes import TASK_PROPERTY
 from dledger.errors import ConfigError, DLedgerError, InvalidParameterError, PermissionDeniedError
@@ -63,6 +50,8 @@ _CLOSE_S: Final = 10.0
 _ACK_WAIT_S: Final = 5.0  # then a finished task gives up its place, and its ack continues alone
 _CALL_DELAY: Final = "dledger_call_delay"  # a label: the caller has set `delay`, not the task
 _current_run: Final[ContextVar[_Run | None]] = ContextVar("dledger_taskiq_run", default=None)
+# The task id and the run that a scheduler is sending.
+SCHEDULED_RUN: Final[ContextVar[tuple[str, Run] | None]] = ContextVar("dledger_run", default=None)
 # Of the brokers that were started as workers. Their tasks may send through any other broker.
 _worker_connections: Final[weakref.WeakSet[_Connection]] = weakref.WeakSet()
 
@@ -211,9 +200,13 @@ class DLedgerBroker(AsyncBroker):
         # The task id becomes a key, so `dledger message` can find the task. Keys cannot contain
         # spaces.
         keys = [message.task_id] if message.task_id and " " not in message.task_id else []
+        task_id, run = SCHEDULED_RUN.get() or ("", None)
+        run = run if task_id == message.task_id else None  # a middleware may send other tasks
         await client.producer.select(is_output=is_output).send(
             Message(queue, message.message, keys=keys, properties={TASK_PROPERTY: "1"}),
-            delay=delay_s or None,
+            delay=None if run else delay_s or None,
+            deliver_at=run.due_ms / 1000 + delay_s if run else None,
+            dedup_id=run.dedup_id if run else None,
             priority=min(int(level), PRIORITY_MAX) if has_priority else None,
         )
 
