@@ -24,8 +24,9 @@ from dledger.attribute_types import (
     Switch,
     Text,
 )
-from dledger.codes import MESSAGE_BODY_BYTES_MAX
+from dledger.codes import MESSAGE_BODY_BYTES_MAX, Refusal
 from dledger.errors import InvalidParameterError
+from dledger.model import TopicConfig
 
 RETENTION_MS: Final = "retention.ms"  # Kafka's name
 RESERVE_HOURS: Final = "reserve.time"  # RocketMQ's name
@@ -36,6 +37,7 @@ TTL_MS: Final = "message.ttl.ms"
 DEAD_LETTER_EXPIRED: Final = "message.ttl.dead.letter"
 DEDUP_WINDOW_MS: Final = "dedup.window.ms"
 MESSAGE_BYTES_MAX: Final = "message.bytes.max"
+PROTECTED: Final = "protected"
 MESSAGE_TYPE: Final = "message.type"
 QUOTA_MESSAGES: Final = "quota.messages_per_second"
 QUOTA_BYTES: Final = "quota.bytes_per_second"
@@ -113,6 +115,7 @@ class TopicOptions(TypedDict, total=False):
     message_bytes_max: int | None
     lite_expiration_s: float | None
     wait_only_for_subscribers: bool | None
+    protected: bool | None
 
 
 _TABLE: Final = (
@@ -231,6 +234,16 @@ _TABLE: Final = (
         label="Wait only for subscribers",
     ),
     Attribute(
+        PROTECTED,
+        Switch(),
+        "Refuse to delete or purge the topic, or to give up its unconsumed messages sooner.",
+        default="Off",
+        level=5,
+        argument="protected",
+        option="protected",
+        label="Protection",
+    ),
+    Attribute(
         MESSAGE_TYPE,
         Text(),
         "`PRIORITY` makes each queue a priority, and `LITE` makes a parent of lite topics. "
@@ -331,6 +344,15 @@ def value_of(attributes: Mapping[str, str], name: str, default: Any = None) -> A
     except ValueError:
         return default
     return default if value is None else value
+
+
+def check_unprotected(topic: TopicConfig | None, action: str) -> None:
+    """Raise `InvalidParameterError` if a topic is protected. `action` is a verb, as in "purge"."""
+    if topic is not None and value_of(topic.attributes, PROTECTED):
+        raise InvalidParameterError(
+            f"cannot {action} topic {topic.name}, because it is protected: if you mean it, first "
+            f"run `dledger topic update {topic.name} --no-protected`"
+        ).because(Refusal.PROTECTED)
 
 
 def claiming(stored: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str | None]:

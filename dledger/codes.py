@@ -302,6 +302,7 @@ class Refusal(StrEnum):
     TEAM_COUNT = "team-count"  # the quota of topics or groups, not a missing permission
     BOUND_QUEUE_FULL = "bound-queue-full"  # the exchange still takes messages for other queues
     RETIRED = "retired"  # the broker group stores no new messages
+    PROTECTED = "protected"  # the topic may not be deleted or purged
 
 
 # dledger's extension fields, which other implementations ignore.

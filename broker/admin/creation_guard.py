@@ -11,7 +11,7 @@ request also announces the topic, so the guard sends it to all other leaders tha
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Set
+from collections.abc import Callable
 from typing import Final
 
 from broker.admin.own_creations import OwnCreations
@@ -19,6 +19,7 @@ from broker.admin.peer_reports import fetch_report
 from broker.context import BrokerContext
 from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailableError
 from broker.replicated.feature_levels import Level
+from broker.replicated.topic_generations import generation_of
 from broker.task_health import FATAL_ERRORS
 from broker.topics.queue_changes import split_parent_error
 from broker.topics.topic_handlers import Clearance
@@ -34,7 +35,7 @@ TASK: Final = "check-new-topic"
 OWNER_TIMEOUT_S: Final = 2.0
 ANNOUNCE_TIMEOUT_S: Final = 0.5
 
-Checked = Callable[[Set[str], DLedgerError | None], None]
+Checked = Callable[[Clearance, DLedgerError | None], None]
 
 
 class TopicElsewhereError(RequestError):
@@ -69,7 +70,7 @@ class CreationGuard:
             DLedgerError: As for `RaftNode.submit`.
         """
         if not self._needs_check(name, is_lite):
-            return Clearance()
+            return self._own_clearance(name)
         with self._own.checking(name, is_lite):
             return await self._check(name, is_lite, force)
 
@@ -92,7 +93,16 @@ class CreationGuard:
         groups = {group for topic in found.values() for group in topic.groups}
         groups.update(*(report.waiting_groups for report in reports.values()))
         groups.update(self._owners.former_groups(name, ignored=reports))
-        return Clearance(groups, silent)
+        own = generation_of(self._context.store.rows, name)
+        if not (own.topic_id or any(report.was_deleted for report in reports.values())):
+            return Clearance(groups, silent)
+        known = [reports[owner].settings for owner in sorted(found or reports)]
+        if not found:  # a copy that exists again is newer than any record of a deletion
+            known.insert(0, own.settings)
+        return Clearance(groups, silent, next(filter(None, known), None))
+
+    def _own_clearance(self, name: str) -> Clearance:
+        return Clearance(settings=generation_of(self._context.store.rows, name).settings)
 
     def check_for_send(self, name: str, then: Checked) -> None:
         """Pass the result or the error of `check` to `then`. A topic's sends keep their order."""
@@ -102,13 +112,13 @@ class CreationGuard:
             self._waiting[name] = [then]
             self._context.tasks.spawn(self._check_and_continue(name), TASK)
         else:
-            then(set(), None)
+            then(self._own_clearance(name), None)
 
     async def _check_and_continue(self, name: str) -> None:
-        groups: Set[str] = set()
+        clearance = Clearance()
         refusal: DLedgerError | None = None
         try:
-            groups = (await self.check(name)).groups
+            clearance = await self.check(name)
         except FATAL_ERRORS:
             raise
         except InvalidParameterError as error:
@@ -118,7 +128,7 @@ class CreationGuard:
         finally:
             waiting = self._waiting.pop(name)
         for then in waiting:
-            then(groups, refusal)
+            then(clearance, refusal)
 
     async def _announce(self, topic: str, is_lite: bool) -> tuple[dict[str, TopicReport], set[str]]:
         """Announce a topic. Return the reports, and the possible owners that are silent."""

@@ -11,6 +11,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.replicated import commands
 from broker.replicated.forced_switch import epoch_of_switch
 from broker.topics.history_recorder import HistoryRecorder
+from dledger.attributes import check_unprotected
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
 from dledger.remoting.admin_headers import DeleteDeadLettersHeader
@@ -35,6 +36,7 @@ class DeadLetterHandlers:
         context, header = self._context, command.header(DeleteDeadLettersHeader)
         name = system_topics.dead_letter_topic(header.group)
         topic = context.existing_topic(name)
+        check_unprotected(topic, "purge")
         if not 0 <= header.queue_id < topic.read_queue_count:
             raise InvalidParameterError(
                 f"invalid queueId {header.queue_id}: expected 0 to {topic.read_queue_count - 1}"

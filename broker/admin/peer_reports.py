@@ -7,12 +7,14 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
 from broker.admin.own_creations import OwnCreations
 from broker.context import BrokerContext
 from broker.messages.retention_policy import policy_of, protections
 from broker.other_groups import OlderVersionError, OtherGroups
 from broker.replicated import bindings, filter_table, topic_groups
-from broker.replicated.topic_generations import former_groups, generation_of
+from broker.replicated.topic_generations import former_groups, generation_of, settings_of
 from broker.topics.consumption import Consumption, groups_for_copy, implicit_groups
 from dledger.codes import RETRY_PREFIX, RequestCode
 from dledger.message.binding_rules import BindingRule
@@ -40,26 +42,31 @@ async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreati
             context, consumption, set(query.topics), {query.source, *query.peers}
         )
     store, former, is_contended = context.store, list[str](), False
+    settings, was_deleted = None, False
     for name in query.topics if query.is_creating else ():
-        groups = groups_for_copy(context, name)
+        groups, generation = groups_for_copy(context, name), generation_of(store.rows, name)
+        was_deleted = bool(generation.topic_id)
         if (topic := store.topic(name)) is None:
-            former = sorted({*groups, *generation_of(store.rows, name).groups})
+            former, settings = sorted({*groups, *generation.groups}), generation.settings
             is_contended = own.conflicts_with(name, query.is_lite)
         else:
-            is_kept = policy_of(topic).keep_until_consumed
+            is_kept, settings = policy_of(topic).keep_until_consumed, settings_of(topic)
             filters = dict(filter_table.of_topic(store.rows, name))
             answer[name] = TopicGroups(
                 is_kept, sorted(groups), is_lite=topic.is_lite, filters=filters
             )
+    report = TopicReport(
+        answer, frozenset(), former, is_contended, settings=settings, was_deleted=was_deleted
+    )
     if query.is_narrow:
-        return TopicReport(answer, frozenset(), former, is_contended)
+        return report
     deleted = {
         name: groups for name, groups in former_groups(store.rows).items() if not store.topic(name)
     }
     names = frozenset(store.topics)
     subscribers = await _subscribers(context, consumption, query, names, deleted)
     released = context.releases.pairs(context.clock.monotonic())
-    return TopicReport(answer, names, former, is_contended, deleted, subscribers, released)
+    return replace(report, names=names, deleted=deleted, subscribers=subscribers, released=released)
 
 
 async def _subscribers(

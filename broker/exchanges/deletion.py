@@ -24,6 +24,7 @@ from broker.replicated.topic_groups import topics_of
 from broker.topics.attributes import authorize_deletion
 from broker.topics.automatic_attributes import changing_topics, latest_group
 from broker.topics.consumption import awaited_groups
+from dledger.attributes import check_unprotected
 from dledger.codes import RequestCode as Code
 from dledger.codes import ResponseCode
 from dledger.errors import InvalidParameterError
@@ -66,6 +67,8 @@ class QueueDeletionHandlers:
             connection.reply(command, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
             return
         context.gate.check()
+        for topic in (name, system_topics.retry_topic(name)):
+            check_unprotected(context.store.topic(topic), "delete")
         authorize_deletion(context, command, context.store.topic(name))
         authorize_deletion(context, command, latest_group(context, name))
         is_needed = (header.if_unused and context.clients.client_ids(name)) or (

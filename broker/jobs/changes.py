@@ -24,6 +24,7 @@ from broker.replicated.pop_commands import Change, ChangeVisibility
 from broker.replicated.pop_discards import DiscardJobs
 from broker.replicated.pop_table import RunKey
 from broker.runtime.message_reader import MessageReader
+from dledger.attributes import check_unprotected
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
 from dledger.jobs import Ending
@@ -184,6 +185,8 @@ class JobChangeHandlers:
     async def _discard(
         self, group: str, queue: JobQueue, offsets: list[int], change: JobChange
     ) -> int:
+        if change.action == "purge":
+            check_unprotected(queue.topic, "purge")
         now_ms, detail = self._context.clock.wall_ms(), _DETAILS[change.action]
         command = DiscardJobs(group, queue.topic.name, queue.queue_id, offsets, now_ms, detail)
         return cast("int", await self._submit(queue, command)) if offsets else 0

@@ -12,6 +12,7 @@ from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.replicated.lite_commands import SweepLite
 from broker.replicated.lite_table import QUEUE_ID, LiteTable
+from dledger.attributes import check_unprotected
 from dledger.codes import RequestCode as Code
 from dledger.errors import InvalidParameterError
 from dledger.lite import check_lite_name
@@ -38,6 +39,7 @@ class LitePurgeHandlers:
         parent, name = context.existing_topic(header.topic), check_lite_name(header.lite_topic)
         if not parent.is_lite:
             raise InvalidParameterError(str(not_a_parent(parent.name)))
+        check_unprotected(parent, "purge")
         if context.store.level < Level.DATA_IN_LOG:
             raise LevelTooLowError("purging a lite topic", Level.DATA_IN_LOG, context.store.level)
         low, high = context.store.queue_bounds(parent.topic_id, QUEUE_ID)

@@ -13,7 +13,10 @@ from dledger.attributes import (
     BACKLOG_MESSAGES_MAX,
     DEAD_LETTER_EXPIRED,
     DEDUP_WINDOW_MS,
+    PROTECTED,
     RETENTION_MS,
+    check_unprotected,
+    value_of,
 )
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.model import TopicConfig
@@ -26,15 +29,27 @@ from dledger.retention import (
     parse_policy,
 )
 
-__all__ = ["RetentionPolicy", "attributes_to_adopt", "keeps_less", "policy_of", "protections"]
+__all__ = [
+    "RetentionPolicy",
+    "attributes_to_adopt",
+    "check_change",
+    "keeps_less",
+    "policy_of",
+    "protections",
+]
 
 _DEFAULTS: Final = {
     BACKLOG_MESSAGES_MAX: DEAD_LETTERS_MAX,
     BACKLOG_BYTES_MAX: DEAD_LETTER_BYTES_MAX,
     DEAD_LETTER_EXPIRED: 0,
     DEDUP_WINDOW_MS: DEFAULT_DEDUP_WINDOW_MS,
+    PROTECTED: 0,
 }
-_SPELLINGS: Final = {(RETENTION_MS, FOREVER_MS): "-1", (DEAD_LETTER_EXPIRED, 1): "true"}
+_SPELLINGS: Final = {
+    (RETENTION_MS, FOREVER_MS): "-1",
+    (DEAD_LETTER_EXPIRED, 1): "true",
+    (PROTECTED, 1): "true",
+}
 
 
 def policy_of(topic: TopicConfig) -> RetentionPolicy:
@@ -52,6 +67,7 @@ def protections(topic: TopicConfig) -> dict[str, int]:
     values = {
         DEAD_LETTER_EXPIRED: int(policy.dead_letter_expired),
         DEDUP_WINDOW_MS: policy.dedup_window_ms,
+        PROTECTED: int(value_of(topic.attributes, PROTECTED, 0)),
     }
     if topic.name.startswith(DEAD_LETTER_PREFIX):
         values[BACKLOG_MESSAGES_MAX] = policy.backlog_messages_max or 0
@@ -86,6 +102,13 @@ def keeps_less(
         return True
     is_shorter = (own.retention_ms or default_ms) < (other.retention_ms or their_default_ms)
     return not own.keep_until_consumed and (other.keep_until_consumed or is_shorter)
+
+
+def check_change(before: TopicConfig, after: TopicConfig, default_ms: float) -> None:
+    """Raise `InvalidParameterError` if a topic that stays protected would keep less."""
+    is_protected = value_of(after.attributes, PROTECTED)
+    if is_protected and keeps_less(after, default_ms, before, default_ms):
+        check_unprotected(before, "shorten the retention or time to live of")
 
 
 @functools.lru_cache(maxsize=4096)

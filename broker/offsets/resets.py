@@ -10,6 +10,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.replicated.commands import encode_entry
+from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import Key, PendingResets, ResetOffsets, ResetsFollowed
 from broker.replicated.pop_commands import Ack, Acked, AckMessages
@@ -113,7 +114,8 @@ class ResetHandlers:
         if skips and explicit:
             await self._skip(command, header.group, topic, queue_ids[0], explicit - 1)
         else:
-            await self._propose(command, header.group, topic.name, targets)
+            provisional = bool(header.provisional)
+            await self._propose(command, header.group, topic.name, targets, provisional=provisional)
             if explicit is not None:
                 self._check_still_stored(topic, queue_ids[0], explicit)
         name = self._context.config.broker_name
@@ -268,9 +270,13 @@ class ResetHandlers:
         topic: str,
         targets: list[tuple[int, int]],
         skip: OffsetEvent | None = None,
+        *,
+        provisional: bool = False,
     ) -> None:
         self._context.gate.check()
-        self._catalog.ensure_group_soon(group)
+        provisional = provisional and self._context.store.level >= Level.GROUP_FILTERS
+        if not provisional:
+            self._catalog.ensure_group_soon(group)
         self._commits.flush()  # earlier commits must not undo the reset
         events = []
         for queue_id, offset in targets if self._history.is_enabled else ():
@@ -281,7 +287,8 @@ class ResetHandlers:
             f"queue{at}={self._commits.latest(store, group, topic, at)}->{offset}"
             for at, offset in targets
         )
-        await self._context.raft.submit(encode_entry(ResetOffsets(group, topic, targets, events)))
+        reset = ResetOffsets(group, topic, targets, events, provisional)
+        await self._context.raft.submit(encode_entry(reset))
         self._context.audit(
             command, f"moved the offsets of group {group} in topic {topic}: {moves}"
         )

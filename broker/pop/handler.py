@@ -81,6 +81,7 @@ from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import HistoryRecorder
 from dledger.access.audit import EXT_OPERATION, Operation
+from dledger.attributes import check_unprotected
 from dledger.codes import (
     EXT_ACKS,
     EXT_CRASHES,
@@ -419,6 +420,8 @@ class PopHandlers(Service):
             raise TopicNotFoundError(f"topic {request.topic.name} was deleted during the request")
         request.topic = topic
         is_purge = request.command.ext.get(EXT_OPERATION) == Operation.PURGE
+        if is_purge:
+            check_unprotected(topic, "purge")
         if is_routed(context.store.rows, topic.topic_id, criteria.group) or (
             is_paused(context, criteria.group) and not is_purge
         ):

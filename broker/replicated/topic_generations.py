@@ -3,7 +3,8 @@
 Consumers, receipt handles and externally stored offsets may still point into the deleted topic. The
 new generation's queues therefore continue after the old offsets, at the next chunk boundary. An old
 offset is then below the queue's minimum, as it would be after retention, and a consumer that
-resumes from it reads the whole new topic.
+resumes from it reads the whole new topic. A send that creates the topic again restores its
+settings.
 
 Row in `topic_lives`: topic name -> msgpack `TopicGeneration`. The newest `GENERATIONS_MAX` rows are
 kept.
@@ -17,6 +18,7 @@ import msgspec
 
 from broker.replicated import bindings, filter_table, topic_groups
 from broker.replicated.feature_levels import Level
+from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_DOUBTED
 from dledger.model import TopicConfig
 from store.state.feature_tables import TOPIC_GENERATIONS, RowChanges, RowReader
 from store.state.keys import QUEUE_START_ALIGNMENT
@@ -24,8 +26,7 @@ from store.state.write_batch import WriteBatch
 
 GENERATIONS_MAX: Final = 1000
 GROUPS_MAX: Final = 1000
-
-_encode = msgspec.msgpack.Encoder().encode
+_TRANSIENT: Final = (EXCHANGE_AWAITS, EXCHANGE_DOUBTED)
 
 
 class TopicGeneration(msgspec.Struct, frozen=True, array_like=True):
@@ -38,18 +39,27 @@ class TopicGeneration(msgspec.Struct, frozen=True, array_like=True):
         starts: Each queue's first offset in the latest generation or, if that was deleted, in the
             next generation.
         groups: The consumer groups that the topic waited for when it was last deleted.
+        settings: Those of the deleted topic, unless they were the defaults. None while it exists,
+            and below `Level.GROUP_FILTERS`.
     """
 
     topic_id: int
     starts: list[int]
     groups: list[str] = []
+    settings: TopicConfig | None = None
 
 
 _decode = msgspec.msgpack.Decoder(TopicGeneration).decode
 
 
+def _encode(generation: TopicGeneration) -> bytes:
+    """Without settings, a row is byte for byte that of older replicas."""
+    fields = msgspec.structs.astuple(generation)
+    return msgspec.msgpack.encode(fields if generation.settings else fields[:-1])
+
+
 def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
-    """Record the end offsets and consumer groups of a topic that is about to be deleted.
+    """Record the end offsets, consumer groups and settings of a topic that is about to be deleted.
 
     Its delayed messages end with it, so that they do not arrive in the next generation.
     """
@@ -67,13 +77,27 @@ def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
     else:
         groups = batch.groups_in(topic.topic_id)
     groups = groups[:GROUPS_MAX]
-    if not starts and not groups:
+    settings = settings_of(topic) if batch.level >= Level.GROUP_FILTERS else None
+    if not (starts or groups or settings):
         return
     listed = [starts.get(queue_id, 0) for queue_id in range(max(starts, default=-1) + 1)]
-    rows.put(TOPIC_GENERATIONS, name, _encode(TopicGeneration(topic.topic_id, listed, groups)))
+    generation = TopicGeneration(topic.topic_id, listed, groups, settings)
+    rows.put(TOPIC_GENERATIONS, name, _encode(generation))
     stored = rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX + 1)
     if len(stored) > GENERATIONS_MAX:
         rows.delete(TOPIC_GENERATIONS, min(stored, key=lambda row: _decode(row[1]).topic_id)[0])
+
+
+def settings_of(topic: TopicConfig) -> TopicConfig | None:
+    """Return a topic's configuration without its transient state; None if all is the default."""
+    settings = msgspec.structs.replace(
+        topic,
+        topic_id=0,
+        read_queue_count=topic.read_queue_goal or topic.read_queue_count,
+        read_queue_goal=0,
+        attributes={key: text for key, text in topic.attributes.items() if key not in _TRANSIENT},
+    )
+    return None if settings == TopicConfig(name=topic.name) else settings
 
 
 def begin_generation(batch: WriteBatch, topic: TopicConfig) -> None:

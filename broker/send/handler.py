@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from msgspec import field
@@ -37,6 +37,7 @@ from broker.send.deduplicated import DeduplicatedSends, Send, take_ids
 from broker.send.encoding import EncodedSend, Origin, SendEncoder
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
 from broker.topics.catalog import Catalog, definite_failure
+from broker.topics.topic_handlers import Clearance
 from broker.transactions.service import TransactionService, half_topic_config
 from dledger.codes import (
     DEAD_LETTER_PREFIX,
@@ -166,7 +167,7 @@ class SendHandlers:
         id_admission: Admission,
         reader: MessageReader,
         *,
-        check_creation: Callable[[str, Callable[[Set[str], DLedgerError | None], None]], None],
+        check_creation: Callable[[str, Callable[[Clearance, DLedgerError | None], None]], None],
         store_host: bytes,
         redirect: Callable[[Connection, Command], None],
     ) -> None:
@@ -260,13 +261,14 @@ class SendHandlers:
             except DLedgerError as refused:
                 self._fail(connection, command, refused)
 
-        def checked(groups: Set[str], refusal: DLedgerError | None) -> None:
+        def checked(clearance: Clearance, refusal: DLedgerError | None) -> None:
             if refusal is not None:
                 created(None, refusal)
                 return
             try:
                 self._context.team_usage.check_creation(Quota.TOPICS, [name], is_output=is_output)
-                self._catalog.ensure_topic(config, created, groups)
+                restored = self._restored(command, config, clearance.settings)
+                self._catalog.ensure_topic(restored, created, clearance.groups)
             except InvariantError:
                 raise
             except DLedgerError as refused:
@@ -274,6 +276,23 @@ class SendHandlers:
 
         config = self._new_topic(header, _batch_of(command, header))
         self._check_creation(name, checked)
+
+    def _restored(
+        self, command: Command, new: TopicConfig, former: TopicConfig | None
+    ) -> TopicConfig:
+        """Return the settings of a deleted topic in place of a new one's, and report its return.
+
+        Raises:
+            TopicNotFoundError: It was read-only, or a parent of lite topics, which must be unique.
+        """
+        context, name = self._context, new.name
+        if former is None or context.store.topic(name) or self._catalog.is_creating(name):
+            return new
+        if former.is_lite or not former.permission & Permission.WRITE:
+            raise TopicNotFoundError(f"topic {name} was deleted: stop its producers, or create it")
+        context.audit(command, f"a send creates deleted topic {name} again, with its settings")
+        logger.warning("a send creates a deleted topic again, with its settings: topic=%s", name)
+        return former
 
     def _append(
         self, connection: Connection, command: Command, header: _Header, topic: TopicConfig

@@ -183,6 +183,10 @@ class Catalog:
             self._propose(command, config.name, self._topics, TopicConfig)
             self._commit_initial_offsets(config, groups)
 
+    def is_creating(self, topic: str) -> bool:
+        """Return whether the creation of a topic has been proposed and is not applied yet."""
+        return topic in self._topics.waiting
+
     def group_refusal(self, name: str) -> DLedgerError | None:
         """Return why a missing consumer group may not be created on first use, or None."""
         if name in self._store.groups or names.is_system_group(name):

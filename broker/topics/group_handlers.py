@@ -41,7 +41,7 @@ from broker.topics.automatic_attributes import latest_group
 from broker.topics.catalog import check_capacity
 from broker.topics.initial_offsets import delete_topic
 from dledger.access.policies import Kind, RequiredPermission
-from dledger.attributes import Owner
+from dledger.attributes import Owner, check_unprotected
 from dledger.codes import EXT_COPY, EXT_OUTPUT, LANGUAGE
 from dledger.codes import RequestCode as Code
 from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
@@ -117,7 +117,7 @@ class GroupHandlers:
         Its dead letters stay. Succeed if the group does not exist.
         """
         header = command.header(DeleteGroupHeader)
-        _check_deletable(header.group)
+        self._check_deletable(header.group)
         await self._delete(command, header.group, with_offsets=header.clean_offset)
         await self._context.raft.apply_barrier()
         connection.reply(command)
@@ -129,13 +129,20 @@ class GroupHandlers:
         """Delete several consumer groups. If any name is invalid, delete none."""
         groups, with_offsets = decode_deleted_groups(command.body)
         for name in groups:
-            _check_deletable(name)
+            self._check_deletable(name)
         await change_each(
             dict.fromkeys(groups),
             lambda name: self._delete(command, name, with_offsets=with_offsets),
         )
         await self._context.raft.apply_barrier()
         connection.reply(command)
+
+    def _check_deletable(self, name: str) -> None:
+        if not name:
+            raise InvalidParameterError("the group name is empty")
+        if system_topics.is_system_group(name):
+            raise InvalidParameterError(f"the group[{name}] is a system group")
+        check_unprotected(self._context.store.topic(system_topics.retry_topic(name)), "delete")
 
     async def _delete(self, command: Command, name: str, *, with_offsets: bool) -> None:
         self._context.gate.check()
@@ -239,13 +246,6 @@ class GroupHandlers:
         if not (EXT_COPY in command.ext and self._context.may(command, ADMINISTER)):
             is_output = EXT_OUTPUT in command.ext and len(wanted) == 1
             self._context.team_usage.check_creation(Quota.GROUPS, wanted, is_output=is_output)
-
-
-def _check_deletable(name: str) -> None:
-    if not name:
-        raise InvalidParameterError("the group name is empty")
-    if system_topics.is_system_group(name):
-        raise InvalidParameterError(f"the group[{name}] is a system group")
 
 
 def _check_settings(group: GroupConfig) -> None:

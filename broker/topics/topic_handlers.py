@@ -29,6 +29,7 @@ from broker.access.permissions import (
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import check_parent
+from broker.messages.retention_policy import check_change
 from broker.replicated.bindings import has_bindings, is_routed
 from broker.replicated.feature_levels import LevelTooLowError
 from broker.runtime.bulk_changes import change_each
@@ -48,7 +49,7 @@ from broker.topics.queue_changes import TopicChanges
 from broker.topics.topic_owners import TopicOwners
 from dledger import lite
 from dledger.access.policies import Kind, RequiredPermission
-from dledger.attributes import MESSAGE_TYPE, Owner
+from dledger.attributes import MESSAGE_TYPE, Owner, check_unprotected
 from dledger.codes import (
     BINDINGS_UNKNOWN,
     EXCHANGE_AWAITS,
@@ -105,10 +106,12 @@ class Clearance(NamedTuple):
     Attributes:
         groups: Its consumer groups there, which get initial offsets.
         silent: The broker groups that may have it and did not respond.
+        settings: What a send creates it with, if it was deleted here or there.
     """
 
     groups: Set[str] = frozenset()
     silent: Set[str] = frozenset()
+    settings: TopicConfig | None = None
 
 
 class TopicHandlers:
@@ -166,8 +169,8 @@ class TopicHandlers:
     async def delete(self, connection: Connection, command: Command) -> None:
         """Delete a topic with its messages and offsets. Succeed if it does not exist."""
         name = command.header(DeleteTopicHeader).topic
-        self._check_deletable(name)
         async with self._turn({name}):
+            self._check_deletable(name)
             await self._delete(command, name)
         await self._context.raft.apply_barrier()
         connection.reply(command)
@@ -176,11 +179,11 @@ class TopicHandlers:
         Code.DELETE_TOPIC_IN_BROKER_LIST, at=HandledBy.LEADER, requires=[DELETED_TOPICS_IN_BODY]
     )
     async def delete_many(self, connection: Connection, command: Command) -> None:
-        """Delete several topics. If any name is invalid, delete none."""
+        """Delete several topics. If any is invalid or protected, delete none."""
         topics = decode_deleted_topics(command.body)
-        for name in topics:
-            self._check_deletable(name)
         async with self._turn(set(topics)):
+            for name in topics:
+                self._check_deletable(name)
             await change_each(dict.fromkeys(topics), lambda name: self._delete(command, name))
         await self._context.raft.apply_barrier()
         connection.reply(command)
@@ -190,6 +193,7 @@ class TopicHandlers:
             raise InvalidParameterError("the topic name is empty")
         if self._context.is_system_topic(name):
             raise InvalidParameterError(f"the topic[{name}] is a system topic")
+        check_unprotected(self._context.store.topic(name), "delete")
 
     async def _delete(self, command: Command, name: str) -> None:
         self._context.gate.check()
@@ -446,6 +450,8 @@ class TopicHandlers:
             attributes=attributes,
         )
         check_parent(existing, config, self._context.store.level)
+        if existing is not None:
+            check_change(existing, config, self._context.config.store.retention_hours * HOUR_MS)
         return config
 
 

@@ -45,6 +45,7 @@ from dledger.codes import (
     EXT_HAS_BINDINGS,
     EXT_HAS_HIDDEN_TOPICS,
     RETRY_PREFIX,
+    Refusal,
     RequestCode,
     ResponseCode,
 )
@@ -329,6 +330,7 @@ class WorkQueueClient:
                 return True
             if if_empty or if_unused:
                 return False
+        await self.admin.retention().check_unprotected(queue, "delete")
         await self._unbind(queue)
         if not if_empty:  # otherwise any task has arrived since the check
             # The consumer group stays: without its offsets, running workers would repeat old tasks.
@@ -539,7 +541,7 @@ async def _purge(popper: Popper, source: PopSource, leased: list[ReceivedMessage
     try:
         await change_jobs(popper.session, source.broker_name, popper.group, change)
     except BrokerResponseError as refusal:
-        if not is_permanent(refusal):
+        if not is_permanent(refusal) or refusal.refusal is Refusal.PROTECTED:
             raise
         for error in filter(None, await popper.ack_all(leased)):
             raise error from None

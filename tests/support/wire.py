@@ -12,7 +12,6 @@ from dledger.errors import RemoteProtocolError
 from dledger.remoting.bodies.admin import BrokerStatistics, DirectResult
 from dledger.remoting.bodies.codec import decode_json
 from dledger.remoting.bodies.pop import Assignments
-from dledger.remoting.bodies.queue_stats import TopicStats, _keys_from_wire, _TopicStatsWire
 from dledger.remoting.bodies.routes import BrokerData, _MemberGroupWire
 from dledger.remoting.commands import (
     _BINARY_HEAD,
@@ -97,12 +96,6 @@ def decode_direct_result(data: bytes) -> DirectResult:
 def decode_assignments(data: bytes) -> Assignments:
     """Decode the response body of QUERY_ASSIGNMENT."""
     return decode_json(data, Assignments)
-
-
-def decode_topic_stats(data: bytes) -> TopicStats:
-    """Decode the response body of GET_TOPIC_STATS_INFO."""
-    wire = decode_json(data, _TopicStatsWire)
-    return TopicStats(offsets=_keys_from_wire(wire.offsets), put_tps=wire.put_tps)
 
 
 def decode_broker_member_group(data: bytes) -> BrokerData | None:

@@ -42,6 +42,7 @@ from dledger.remoting.bodies.backlogs import (
 from dledger.remoting.bodies.clients import ConnectionList
 from dledger.remoting.bodies.codec import decode_json
 from dledger.remoting.bodies.lite_reports import FindLiteTopicHeader, LiteTopicStatus
+from dledger.remoting.bodies.queue_stats import TopicStats, decode_topic_stats
 from dledger.remoting.commands import Command, Ext
 from dledger.remoting.headers import to_ext
 
@@ -113,6 +114,11 @@ class Waiting:
         return await query_leaders(
             self._session, RequestCode.GET_BACKLOG, to_ext(header), decode_backlog
         )
+
+    async def stats(self, topic: str) -> Parts[TopicStats]:
+        """Return the offset ranges of all queues of a topic, even of unreadable ones."""
+        code = RequestCode.GET_TOPIC_STATS_INFO
+        return await query_leaders(self._session, code, {"topic": topic}, decode_topic_stats)
 
     async def timers(
         self, topic: str = "", *, unique_key: str = "", key: str = "", count_max: int = 100

@@ -156,9 +156,10 @@ class AsyncAdmin(AsyncLifetime):
     ) -> None:
         """Validate the arguments without connecting. They are the same as for `AsyncProducer`."""
         self.config = config or AdminConfig()
+        self.nameservers = nameserver_addresses(nameserver)
         self._session = self._session_type(
             self.config.session,
-            nameserver_addresses(nameserver),
+            self.nameservers,
             clock or SystemClock(),
             tls=client_tls(tls),
             credentials=client_credentials(access_key, secret_key),
@@ -663,6 +664,7 @@ class AsyncAdmin(AsyncLifetime):
         to: ConsumeFrom | int | str,
         *,
         queue: MessageQueue | None = None,
+        provisional: bool = False,
     ) -> dict[MessageQueue, int]:
         """Reset a consumer group's offsets in all queues of a topic, or in one queue.
 
@@ -672,6 +674,8 @@ class AsyncAdmin(AsyncLifetime):
             to: `EARLIEST`, `LATEST`, or a time in ms since the epoch. A time selects the first
                 message stored at or after it.
             queue: Reset only this queue.
+            provisional: Only store the offsets for the group's first start. Do not create it, and
+                do not have the topic begin to wait for it. Ignored below feature level 5.
 
         Returns:
             The next offset to consume, by queue.
@@ -697,11 +701,13 @@ class AsyncAdmin(AsyncLifetime):
             raise InvalidParameterError(
                 f"invalid reset time {to}: expected ms since the epoch, 0 or more"
             )
-        return await self._resets.reset(group, topic, to, queue)
+        return await self._resets.reset(group, topic, to, queue, provisional=provisional)
 
-    async def move_offset(self, group: str, queue: MessageQueue, offset: int) -> None:
+    async def move_offset(
+        self, group: str, queue: MessageQueue, offset: int, *, provisional: bool = False
+    ) -> None:
         """Reset a consumer group to an exact offset in one queue. See `reset_offsets`."""
-        await self._resets.reset(group, queue.topic, 0, queue, offset)
+        await self._resets.reset(group, queue.topic, 0, queue, offset, provisional=provisional)
 
     async def clone_offsets(
         self, source: str, target: str, topic: str = "", *, offline: bool = True

@@ -133,6 +133,11 @@ class PartialAdmin(AsyncAdmin):
     _session: PartialSession
     _session_type = PartialSession
 
+    @property
+    def unavailable(self) -> Mapping[str, str]:
+        """The latest result of `find_unavailable`."""
+        return self._session.missing
+
     async def find_unavailable(self) -> Mapping[str, str]:
         """Find the unavailable broker groups and skip them in later calls.
 

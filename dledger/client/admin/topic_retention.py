@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from dledger import retention
@@ -10,12 +11,15 @@ from dledger.attributes import (
     ATTRIBUTES,
     TopicOptions,
     changes_for,
+    check_unprotected,
 )
+from dledger.client.admin.backlogs import query_leaders
 from dledger.client.admin.topology import Topology
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import EXT_DEFAULT_RETENTION_MS, RequestCode, ResponseCode
 from dledger.errors import BrokerResponseError, InvalidParameterError, TopicNotFoundError
+from dledger.remoting.bodies.config_tables import decode_topic_config
 from dledger.remoting.bodies.lists import decode_group_list
 from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
 from dledger.remoting.headers import GetTopicConfigHeader, QueryTopicConsumersHeader
@@ -179,6 +183,14 @@ class TopicRetention:
             return response.ext.get(EXT_RELEASED) == "1"
 
         return any((await self._session.change_groups(release)).values())
+
+    async def check_unprotected(self, topic: str, action: str) -> None:
+        """Raise `InvalidParameterError` if a broker group that responds protects a topic."""
+        code, header = RequestCode.GET_TOPIC_CONFIG, {"topic": topic}
+        with suppress(BrokerResponseError):
+            parts = await query_leaders(self._session, code, header, decode_topic_config)
+            for config in parts.found.values():
+                check_unprotected(config, action)
 
     async def _knows(self, broker_name: str, code: RequestCode, topic: str) -> bool:
         try:

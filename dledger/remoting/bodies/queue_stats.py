@@ -94,6 +94,12 @@ def encode_topic_stats(stats: TopicStats) -> bytes:
     return msgspec.json.encode({"offsetTable": table, "topicPutTps": stats.put_tps})
 
 
+def decode_topic_stats(data: bytes) -> TopicStats:
+    """Decode the response body of GET_TOPIC_STATS_INFO."""
+    wire = decode_json(data, _TopicStatsWire)
+    return TopicStats(offsets=_keys_from_wire(wire.offsets), put_tps=wire.put_tps)
+
+
 def encode_offset_table(offsets: Mapping[MessageQueue, int]) -> bytes:
     """Encode the response body of INVOKE_BROKER_TO_RESET_OFFSET."""
     return msgspec.json.encode({"offsetTable": encode_by_queue(offsets)})

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from dledger.message.binding_rules import BindingRule
+from dledger.model import TopicConfig
 
 EXT_RELEASED: Final = "released"  # in the response of RELEASE_TOPIC: "1" if the topic was waiting
 ALL_TOPICS: Final = ""  # in `TopicReport.released`: the consumer group was deleted
@@ -123,6 +124,8 @@ class TopicReport(Struct, frozen=True):
         subscribers: Like `waiting_groups`, for each wanted topic that it lacks. For an adoption,
             for every topic that it lacks.
         released: The (topic, consumer group) pairs that a command has recently removed there.
+        settings: Those that the topic which is being created has there, or had at its deletion.
+        was_deleted: Whether it has ever deleted that topic.
     """
 
     topics: dict[str, TopicGroups]
@@ -132,6 +135,8 @@ class TopicReport(Struct, frozen=True):
     deleted: dict[str, list[str]] = {}
     subscribers: dict[str, list[str]] = {}
     released: frozenset[tuple[str, str]] = frozenset()
+    settings: TopicConfig | None = None
+    was_deleted: bool = False
 
     def states_release(self, topic: str, group: str) -> bool:
         """Return whether a command explains why one of `topics` omits a consumer group."""

@@ -277,6 +277,11 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "lite-topics offline-members",
         (lite_commands, "_remove_messages", lambda *_: 0),
     ),
+    "protected-topic-deleted": application_fault(
+        "a broker deletes a protected topic",
+        "protection",
+        (topic_handlers, "check_unprotected", lambda *_: None),
+    ),
     "task-queue-never-recognized": application_fault(
         "a topic that began with other messages is never found to be a task queue",
         "task-queue offline-members",

@@ -378,6 +378,16 @@ def _recreated_topic(draft: Draft) -> None:
     _forget_filters(draft, lambda group: topic in group.topics)
 
 
+def _protection(draft: Draft) -> None:
+    """Protect the topics whose messages the operator does not give up on purpose."""
+    deliberate = steps.SetPolicy, steps.RecreateTopic, steps.PurgeLiteTopic
+    changed = {step.topic for step in draft.steps if isinstance(step, deliberate)}
+    for at, topic in enumerate(draft.topics):
+        if topic.name not in changed:
+            draft.topics[at] = replace(topic, policy={**topic.policy, "protected": True})
+            draft.add(steps.DeleteByMistake, at_s=draft.late_s(), topic=topic.name)
+
+
 def _forget_filters(draft: Draft, is_affected: Callable[[Group], bool]) -> None:
     """End the rollbacks of groups that lose their filter: an old version would state its own."""
     draft.groups = [
@@ -624,6 +634,7 @@ FEATURES: Final = (
     ),
     Feature("bulk-traffic", _bulk_traffic),
     Feature("lite-purges", _lite_purges),
+    Feature("protection", _protection, evidence.done(steps.DeleteByMistake)),
     Feature("forced-switch", site_features.draw_forced, evidence.operated("force-switch"), 0.7),
     Feature("planned-switch", site_features.draw_planned, evidence.operated("switch"), 0.5),
 )
@@ -639,6 +650,8 @@ REFUSED_PAIRS: Final = frozenset(
         ("lite-topics", "expired-dead-letters"),
         ("lite-topics", "message-ttl"),
         ("lite-topics", "retire-broker-group"),
+        ("policy-change", "protection"),
+        ("recreate-topic", "protection"),
     }
 )
 

@@ -160,12 +160,22 @@ class Operator:
     @_run.register
     async def _recreate_topic(self, step: steps.RecreateTopic) -> None:
         journal, topic = self._journal, self._scenario.topic(step.topic)
-        earlier = journal.restore_defaults(topic.name)
+        journal.restore_defaults(topic.name)  # or a send restores the earlier values
         await self._operate(
             "delete-topic", lambda: self.admin.delete_topic(topic.name), topic=topic.name
         )
-        journal.end(earlier)
         await self._create_topic(topic)
+
+    @_run.register
+    async def _delete_by_mistake(self, step: steps.DeleteByMistake) -> None:
+        topic, operation = step.topic, self._begin("mistake", topic=step.topic)
+        for key in steps.KEYS if self._scenario.topic(topic).kind == "lite" else ():
+            with contextlib.suppress(DLedgerError):
+                if await self.admin.purge_lite_topic(topic, key):
+                    operation.done_s = self._journal.now()
+        with contextlib.suppress(DLedgerError):
+            await self.admin.delete_topic(topic)
+            operation.done_s = self._journal.now()
 
     @_run.register
     async def _purge(self, step: steps.PurgeLiteTopic) -> None:

@@ -262,6 +262,13 @@ class RecreateTopic(OperatorStep):
 
 
 @dataclass(frozen=True, kw_only=True)
+class DeleteByMistake(OperatorStep):
+    """Try once to purge the lite topics of a protected topic, and to delete it."""
+
+    topic: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class RecreateGroup(OperatorStep):
     """Stop a consumer group's members, delete the group, and create it again."""
 

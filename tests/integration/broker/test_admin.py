@@ -23,12 +23,11 @@ from dledger.remoting.bodies.lists import (
     decode_kv_table,
     decode_topic_list,
 )
-from dledger.remoting.bodies.queue_stats import decode_consume_stats
+from dledger.remoting.bodies.queue_stats import decode_consume_stats, decode_topic_stats
 from dledger.remoting.headers import PullMessageHeader
 from tests.support.brokers import TestClient, single_broker
 from tests.support.foreign_client import call_as
 from tests.support.waiting import until
-from tests.support.wire import decode_topic_stats
 
 pytestmark = pytest.mark.virtual_time
 

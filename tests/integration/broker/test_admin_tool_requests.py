@@ -14,12 +14,12 @@ from dledger.model import GroupConfig, MessageQueue
 from dledger.remoting.bodies.admin import decode_differences, encode_client_offsets
 from dledger.remoting.bodies.config_tables import encode_group_config
 from dledger.remoting.bodies.lists import decode_kv_table, decode_topic_list
-from dledger.remoting.bodies.queue_stats import decode_consume_stats
+from dledger.remoting.bodies.queue_stats import decode_consume_stats, decode_topic_stats
 from dledger.remoting.lenient_json import parse_lenient_json
 from tests.support.brokers import TestClient, broker_group, serving_leader, single_broker
 from tests.support.clocks import FreezableClock
 from tests.support.waiting import until
-from tests.support.wire import decode_broker_statistics, decode_topic_stats
+from tests.support.wire import decode_broker_statistics
 
 pytestmark = pytest.mark.virtual_time
 

@@ -11,7 +11,7 @@ from kombu import Exchange, Queue
 
 from broker.replicated.feature_levels import Level
 from dledger.client.workqueue import WorkQueueClient
-from dledger.errors import InvalidParameterError
+from dledger.errors import DLedgerError, InvalidParameterError
 from tests.support.waiting import wait_until
 
 LATER = {"id": "later", "task": "job", "eta": "2999-01-01T00:00:00+00:00"}
@@ -178,3 +178,17 @@ def test_below_the_feature_level_only_a_deletion_if_empty_is_refused(site, queue
         assert site.prefix + queue.name in admin.topics()
         queue.delete()
         wait_until(lambda: site.prefix + queue.name not in admin.topics())
+
+
+@pytest.mark.parametrize("is_exchange", [False, True])
+def test_a_protected_queue_is_neither_deleted_nor_purged(site, queue, other, is_exchange):
+    if is_exchange:
+        Queue(f"{queue.name}-copy", Exchange(queue.name, "topic"), "key")(other).declare()
+    other.Producer().publish({"n": 1}, routing_key=queue.name)
+    with site.admin() as admin:
+        admin.create_topic(site.prefix + queue.name, protected=True)
+    for mistake in (queue.purge, queue.delete):
+        with pytest.raises(DLedgerError, match="because it is protected"):
+            mistake()
+    other.Producer().publish({"n": 2}, exchange=queue.exchange, routing_key="key")
+    assert sorted(take(queue)["n"] for _ in range(2)) == [1, 2]

@@ -1,5 +1,6 @@
 """Tests for topic generations: queue offsets continue when a topic is re-created."""
 
+import msgspec
 import pytest
 
 from broker.replicated import topic_generations
@@ -11,6 +12,7 @@ from broker.replicated.commands import (
 )
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part
 from dledger.model import TopicConfig
+from store.state.feature_tables import TOPIC_GENERATIONS
 from tests.support.state_machine import Machine
 
 
@@ -105,3 +107,17 @@ def test_deleted_topics_are_evicted_before_recreated_topics(machine, monkeypatch
     machine.apply(encode_delete_topic("gone"), encode_delete_topic("last"))
     starts = [topic_generations.first_offset(machine.store.rows, name, 0) for name in names]
     assert starts == [32, 0, 32]
+
+
+@pytest.mark.parametrize(("level", "field_count"), [(4, 3), (5, 4)])
+def test_only_the_newest_level_records_the_settings_of_a_deleted_topic(
+    tmp_path, level, field_count
+):
+    machine = Machine(tmp_path, level=level)
+    machine.apply(topic(attributes={"retention.ms": "-1", "exchange.awaits": "broker-b"}))
+    machine.apply(messages(machine, 0, 1))
+    machine.apply(encode_delete_topic("t"))
+    row = msgspec.msgpack.decode(machine.store.rows.get(TOPIC_GENERATIONS, b"t"))
+    assert len(row) == field_count
+    assert all(settings["attributes"] == {"retention.ms": "-1"} for settings in row[3:])
+    machine.store.close()

@@ -43,6 +43,13 @@ def topic_deletions(journal: Journal) -> Iterator[str]:
                     yield f"{sent.id} at {copy.position} outlived the deletion of its topic"
 
 
+def protections(journal: Journal) -> Iterator[str]:
+    """No deletion or purge of a protected topic succeeds. `retention` covers those that fail."""
+    for each in journal.find("mistake", during=ALWAYS):
+        if each.done_s < math.inf:
+            yield f"{each.topic} is protected, but was deleted or purged at {each.done_s:.2f} s"
+
+
 def purges(journal: Journal) -> Iterator[str]:
     """No receive that begins after a purge gets an earlier message of that lite topic."""
     for (name, message_id), deliveries in journal.deliveries.items():

@@ -29,6 +29,7 @@ Action = Literal[
     "replay-topic",
     "delete-letters",
     "purge",
+    "mistake",
     "retry",
     "snooze",
     "cancel",
@@ -385,14 +386,11 @@ class Journal:
             (topic, name), [Setting(value=self.default(topic, name), begin_s=-math.inf)]
         )
 
-    def restore_defaults(self, topic: str) -> list[Setting]:
-        """Record that a topic's policy may be the default from now on. Return its other values."""
-        earlier = []
+    def restore_defaults(self, topic: str) -> None:
+        """Record that a topic's policy may be the default from now on."""
         for (owner, name), history in self._settings.items():
             if owner == topic:
-                earlier += history
                 history.append(Setting(value=self.default(topic, name), begin_s=self.now()))
-        return earlier
 
     def end(self, settings: Iterable[Setting]) -> None:
         """Record that other values have replaced these."""

@@ -290,6 +290,7 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "refused": refused,
     "accepted": accepted,
     "same-id": same_id,
+    "protection": commands.protections,
     "retention": retention,
     "stored": stored,
     "exported": switches.exports,

@@ -1,0 +1,181 @@
+"""A protected topic survives every deletion and purge. A deleted one returns with its settings."""
+
+import asyncio
+import itertools
+import json
+
+import pytest
+
+from dledger import Admin, AsyncAdmin, GroupConfig, Message, Producer
+from dledger.client.workqueue import WorkQueueClient
+from dledger.codes import Refusal, RequestCode
+from dledger.errors import BrokerResponseError, DLedgerError, TopicNotFoundError
+from dledger.testing import LocalCluster
+from tests.support.brokers import single_broker
+from tests.support.waiting import wait_until
+
+NUMBERS = itertools.count()
+REFUSED = "because it is protected.*--no-protected"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=1, groups=2) as running:
+        yield running
+
+
+@pytest.fixture
+def admin(cluster):
+    with Admin(nameserver=cluster.nameserver) as started:
+        yield started
+
+
+@pytest.fixture
+def producer(cluster):
+    with Producer(nameserver=cluster.nameserver) as started:
+        yield started
+
+
+@pytest.fixture
+def topic():
+    return f"t{next(NUMBERS)}"
+
+
+def stored(admin, topic):
+    return sum(each.offset_max - each.offset_min for each in admin.bounds(topic))
+
+
+def test_a_topic_is_deleted_only_after_its_protection_has_ended(admin, topic, producer):
+    admin.create_topic(topic, protected=True)
+    producer.send(Message(topic, b"x"))
+    with pytest.raises(BrokerResponseError, match=REFUSED) as refusal:
+        admin.delete_topic(topic)
+    assert refusal.value.definite
+    assert refusal.value.refusal is Refusal.PROTECTED
+    assert stored(admin, topic) == 1
+    admin.create_topic(topic, protected=False)
+    admin.delete_topic(topic)
+    assert topic not in admin.topics()
+
+
+@pytest.mark.virtual_time
+async def test_a_list_with_a_protected_topic_deletes_none(tmp_path):
+    async with single_broker(tmp_path) as (broker, client):
+        await client.create_topic("plain")
+        await client.create_topic("safe", attributes="+protected=true")
+        body = json.dumps({"topicList": ["plain", "safe"]}).encode()
+        answer = await client.call(RequestCode.DELETE_TOPIC_IN_BROKER_LIST, {}, body)
+        assert "protected" in answer.remark
+        assert {"plain", "safe"} <= broker.store.topics.keys()
+
+
+@pytest.mark.parametrize(
+    "change", [{"retention_s": 60}, {"retention_s": 0}, {"ttl_s": 60}], ids=str
+)
+def test_a_protected_topic_is_not_purged_by_its_settings(admin, topic, change):
+    admin.create_topic(topic, protected=True, retention_s=30 * 86_400)
+    with pytest.raises(BrokerResponseError, match=REFUSED):
+        admin.create_topic(topic, **change)
+    admin.create_topic(topic, retention_s=60 * 86_400, backlog_messages_max=5)
+    admin.create_topic(topic, protected=False, **change)
+
+
+def test_fewer_queues_hide_no_unconsumed_message_of_a_protected_topic(admin, topic, producer):
+    admin.create_topic(topic, protected=True)
+    for queue in admin.queues(topic):
+        producer.send(Message(topic, b"x"), queue=queue)
+    admin.create_topic(topic, queue_count=1)
+    assert stored(admin, topic) == 8
+
+
+def test_a_lite_topic_of_a_protected_parent_is_not_purged(admin, producer):
+    admin.create_topic("chats", lite=True, protected=True)
+    producer.send(Message("chats", b"x").with_lite_topic("ann"))
+    with pytest.raises(BrokerResponseError, match=REFUSED):
+        admin.purge_lite_topic("chats", "ann")
+    assert (admin.lite_topic("chats", "ann")).topic.messages == 1
+
+
+def test_the_topics_of_a_consumer_group_can_be_protected(cluster, admin):
+    async def delete_dead_letters():
+        async with AsyncAdmin(nameserver=cluster.nameserver) as other:
+            await other.dead_letters().delete((await other.dead_letters().queues("g"))[0], 0)
+
+    admin.create_group(GroupConfig(name="g"))
+    for topic in ("%RETRY%g", "%DLQ%g"):
+        admin.create_topic(topic, queue_count=1, protected=True)
+    with pytest.raises(BrokerResponseError, match=REFUSED):
+        admin.delete_group("g")
+    with pytest.raises(BrokerResponseError, match=REFUSED):
+        asyncio.run(delete_dead_letters())
+
+
+def test_a_purge_that_began_before_the_protection_acknowledges_nothing(cluster, admin, producer):
+    admin.create_topic("q", queue_count=1, broker_names=["broker-a"])
+    admin.set_committed("q", admin.queues("q")[0], 0)
+    producer.send(Message("q", b"x"))
+
+    async def purge():
+        client = WorkQueueClient({"nameserver": cluster.nameserver}, "app")
+        await client.start()
+        receiver = client.receiver("q")
+
+        async def lease_and_protect(request, lease=receiver.lease):
+            found = await lease(request)
+            await client.admin.retention().set_options("q", {"protected": True})
+            return found
+
+        receiver.lease = lease_and_protect
+        try:
+            await client.purge(receiver)
+        finally:
+            await client.close()
+
+    with pytest.raises(BrokerResponseError, match=REFUSED):
+        asyncio.run(purge())
+    assert [each.lag for each in admin.consumer_progress("q")] == [1]
+
+
+def test_other_broker_groups_adopt_the_protection(cluster, admin):
+    admin.create_topic("half")
+    admin.create_topic("half", protected=True, broker_names=["broker-a"])
+    host = cluster._hosts["broker-b-0"]
+    host._loop.run(host._broker._services.peer_groups.ask())
+    wait_until(lambda: admin.topic("half")["broker-b"].attributes == {"protected": "true"})
+
+
+@pytest.mark.parametrize("queue_count", [1, 16])
+@pytest.mark.parametrize("holders", [["broker-a"], ["broker-b"], None])
+def test_a_send_restores_the_settings_of_a_deleted_topic(
+    cluster, admin, topic, producer, caplog, holders, queue_count
+):
+    options = {"retention_s": 30 * 86_400, "backlog_messages_max": 500}
+    admin.create_topic(topic, queue_count=queue_count, broker_names=holders, **options)
+    before = next(iter((admin.topic(topic)).values()))
+    producer.send(Message(topic, b"old"))
+    admin.delete_topic(topic)
+    with Producer(nameserver=cluster.nameserver) as without_route:
+        for sender in (without_route, producer) * 8:
+            sender.send(Message(topic, b"new"))
+    for after in (admin.topic(topic)).values():
+        assert (after.write_queue_count, after.attributes) == (queue_count, before.attributes)
+    assert f"a send creates a deleted topic again, with its settings: topic={topic}" in caplog.text
+
+
+def test_an_explicit_creation_starts_from_the_defaults(admin, topic, producer):
+    admin.create_topic(topic, ttl_s=5)
+    admin.delete_topic(topic)
+    admin.create_topic(topic)
+    admin.delete_topic(topic)
+    producer.send(Message(topic, b"x"))
+    assert not any(each.attributes for each in (admin.topic(topic)).values())
+
+
+@pytest.mark.parametrize("options", [{"lite": True}, {"permission": 4}], ids=str)
+def test_no_send_restores_a_parent_or_a_read_only_topic(admin, topic, producer, options):
+    admin.create_topic(topic, **options)
+    admin.delete_topic(topic)
+    with pytest.raises(DLedgerError, match=f"topic {topic} was deleted"):
+        producer.send(Message(topic, b"x"))
+    with pytest.raises(TopicNotFoundError):
+        admin.topic(topic)
