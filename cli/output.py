@@ -10,8 +10,6 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-import typer
-
 from dledger.escaping import escape_json, escape_line, escape_text
 from dledger.units import format_duration
 
@@ -138,16 +136,6 @@ def confirm(prompt: str, *, needs_answer: bool = False) -> bool:
         print_notice(f"no input to read a confirmation from: {outcome}")
         return not needs_answer
     return answer.strip().lower() in ("y", "yes")
-
-
-def confirm_losses(losses: Sequence[str]) -> None:
-    """Print what a change would lose. At a terminal, abort unless the user confirms it."""
-    for loss in losses:
-        print_notice(loss)
-    is_attended = sys.stdin is not None and sys.stdin.isatty()  # released scripts pass no --yes
-    if losses and is_attended and not confirm("Make the change nevertheless?"):
-        print_notice("nothing was changed")
-        raise typer.Abort
 
 
 def is_interactive() -> bool:

@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from cli.acl_roles import ROLES, rules_of
+from cli.commands.confirmation import show_loss
 from cli.commands.user import Name, change, find_user, print_rules, read_users, user_fields
 from cli.errors import UsageError
+from cli.operations import losses
 from cli.options import DEFAULT_DATA, JsonOption, NameserverOption, find_plan, read_plan
 from cli.output import print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
@@ -267,6 +269,7 @@ def revoke(
     """Remove a user's rules on a resource."""
     if (resource is None) != everything:
         raise UsageError("name one RESOURCE, or give --all")
+    show_loss(nameserver, lambda admin: losses.of_rules(admin, name, resource))
     change(nameserver, lambda users: users.revoke(name, resource))
     if json_output:
         print_json({"user": name, "revoked": resource or "*"})

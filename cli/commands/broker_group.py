@@ -17,6 +17,7 @@ from cli.cluster.layout import find_group
 from cli.cluster.local_files import load_layout
 from cli.cluster.status import discover, query_cluster
 from cli.commands.cluster import PlanOption
+from cli.commands.confirmation import confirm_or_abort, print_loss
 from cli.commands.replica import CatchUp, join_planned, rejoin
 from cli.errors import CommandError, UsageError
 from cli.operations.extend import copy_users, join
@@ -32,7 +33,7 @@ from cli.options import (
     nameservers,
     selected_layout,
 )
-from cli.output import confirm, print_json, print_line, print_notice, print_table
+from cli.output import print_json, print_line, print_notice, print_table
 from cli.path_options import file_option
 from cli.runner import run_admin
 from cli.shell_quoting import command_line
@@ -41,6 +42,7 @@ from dledger.errors import DLedgerError
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.partial_cluster import PartialAdmin
+    from dledger.remoting.bodies.dedup import BlockedOutputs
 
 TRANSFER_TIMEOUT_S, TRANSFER_RETRY_S = 10.0, 0.5
 REGISTRATION_POLL_S = 0.2
@@ -213,6 +215,7 @@ def retire(
 
     async def drain() -> Moved:
         async with PartialAdmin(nameserver=addresses) as admin:
+            await print_loss(admin, f"Consumed messages in {group} are not moved.")
             retirement = Retirement(admin, group, print_notice, successor=to)
             return await retirement.run(grace_s=grace, timeout_s=timeout)
 
@@ -259,6 +262,7 @@ def forget(
         reason = "" if group in await admin.migration().retired() else f"{group} was not retired"
         if group in await admin.migration().fenced():
             reason = f"{group} may not have been retired since its return"
+        await print_loss(admin, *[f"Messages that are left in {group}: unknown."] * bool(reason))
         await admin.forget(group)
         await ensure_tombstones(nameserver_list(nameserver), group)
         order_topics = await admin.migration().order_topics()
@@ -314,15 +318,19 @@ def drop_outputs(
     json_output: JsonOption = False,
 ) -> None:
     """Delete blocked outputs of ack-and-send for good. Their input stays acknowledged."""
-    found = run_admin(nameserver, lambda admin: admin.migration().blocked_outputs(group), needs=())
+
+    async def look_up(admin: PartialAdmin) -> list[BlockedOutputs]:
+        await print_loss(admin)
+        return await admin.migration().blocked_outputs(group)
+
+    found = run_admin(nameserver, look_up, needs=())
     blocked = next((each for each in found if each.number == number), None)
     if blocked is None:
         listing = command_line("broker-group blocked-outputs", group)
         raise CommandError(f"{group} has no blocked outputs with number {number}: see `{listing}`")
     what = f"{len(blocked.unique_keys)} outputs of {blocked.group} for topic {blocked.topic}"
-    if not yes and not confirm(f"Delete {what}?", needs_answer=True):
-        print_notice("no output was deleted")
-        raise typer.Abort
+    if not yes:
+        confirm_or_abort(f"Delete {what}?", "no output was deleted", needs_answer=True)
     is_dropped = run_admin(
         nameserver,
         lambda admin: admin.migration().drop_blocked_outputs(
@@ -477,6 +485,7 @@ def remove_replica(
     from cli.cluster.membership import GroupMembers, LocalMembers
     from dledger.client.sync.admin import Admin
 
+    run_admin(nameservers(nameserver, data), print_loss, needs=())
     if selected_layout(nameserver, data) is not None:
         cluster = LocalCluster(data)
         if cluster.group_of(replica) != group:

@@ -12,10 +12,11 @@ import typer
 
 from cli.cluster import probe
 from cli.commands.cluster import PlanOption, load
+from cli.commands.confirmation import confirm_losses
 from cli.errors import CommandError, ExitCode, UsageError
 from cli.operations.retention_change import losses_by_default
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption
-from cli.output import confirm_losses, print_json, print_line, print_table
+from cli.output import print_json, print_line, print_table
 from cli.path_options import file_option
 from cli.runner import run_admin
 from dledger.codes import RequestCode, ResponseCode
@@ -231,7 +232,7 @@ def _leaders(
     """Return the leaders' addresses, after the user has confirmed the losses of a new retention."""
     if retention_ms:
         losses = partial(losses_by_default, retention_ms=retention_ms, broker_name=group)
-        confirm_losses(run_admin(nameserver, losses, needs=()))
+        confirm_losses(nameserver, losses)
     needs = None if group is None else [group]
     info = run_admin(nameserver, lambda admin: admin.cluster(), changes=changes, needs=needs)
     found = [

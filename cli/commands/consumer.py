@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import re
 import time
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
 import typer
 
+from cli.commands.confirmation import confirm_or_abort, print_loss, show_loss
 from cli.errors import CommandError, UsageError
+from cli.operations import losses
+from cli.operations.reset import Target, UnknownGroup, check_group, describe_undo, plan_reset
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOption
-from cli.output import confirm, duration, print_json, print_line, print_notice, print_table
+from cli.output import duration, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin, warn_of_omissions
 from cli.unreachable import covered
-from dledger.errors import DLedgerError, GroupNotFoundError, InvalidParameterError
+from dledger.errors import DLedgerError, InvalidParameterError, PermissionDeniedError
+from dledger.model import ConsumeFrom, MessageQueue
 from dledger.units import parse_time_ms
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.results import QueueProgress
-    from dledger.model import ConsumeFrom, MessageQueue
+
+_QUEUE_OFFSET: Final = re.compile(r"\s*([^\s:]+):(\d{1,9})=(\d{1,18})\s*", re.ASCII)
 
 app = typer.Typer(help="Inspect consumer groups and manage their offsets.", no_args_is_help=True)
 
@@ -67,6 +74,8 @@ def progress(
             return None
         if not found:
             await require_group(admin, group)
+            if topic and topic not in await admin.topics():
+                print_notice(f"warning: no nameserver lists a topic {topic}")
         await warn_of_omissions(admin, group)
         return found
 
@@ -131,7 +140,7 @@ To = Annotated[
         help=(
             "The new position. TIME is like 2026-01-31T12:00 (local unless it has a "
             "zone), or milliseconds since the epoch with the suffix 'ms'. OFFSET is a "
-            "number and needs --queue."
+            "number and needs --queue, or a list such as broker-a:0=17,broker-a:1=5."
         ),
     ),
 ]
@@ -150,37 +159,55 @@ def reset(
         int | None, typer.Option("--queue", help="Reset only the queue with this ID.")
     ] = None,
     broker_group: BrokerGroup = None,
+    create: Annotated[
+        bool,
+        typer.Option("--create", help="Have the topic wait for a new consumer group."),
+    ] = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
-    """Move a consumer group to another offset or time, even while its members are running."""
-    target = parse_target(to, has_queue=queue is not None)
+    """Move a consumer group to another offset or time, even while its members are running.
+
+    It prints the command that undoes the reset.
+    """
+    if "=" in to and (queue is not None or broker_group is not None):
+        raise UsageError("a list of offsets names its queues: omit --queue and --broker-group")
+    parsed = (
+        _parse_offsets(topic, to) if "=" in to else parse_target(to, has_queue=queue is not None)
+    )
 
     async def operation(admin: AsyncAdmin) -> dict[MessageQueue, int]:
-
-        chosen = None
-        if queue is not None:
-            found = [
-                each
-                for each in await admin.queues(topic)
-                if each.queue_id == queue and broker_group in (None, each.broker_name)
-            ]
-            if len(found) != 1:
-                text = f"{len(found)} queues of {topic} have id {queue}; see --broker-group"
-                raise InvalidParameterError(text)
-            chosen = found[0]
-        if isinstance(target, Offset) and chosen is not None:
-            await admin.move_offset(group, chosen, target.value)
-            return {chosen: target.value}
-        where: ConsumeFrom | int = 0 if isinstance(target, Offset) else target
-        if chosen is not None or broker_group is None:
-            return await admin.reset_offsets(group, topic, where, queue=chosen)
-        queues = [each for each in await admin.queues(topic) if each.broker_name == broker_group]
-        if not queues:
+        queues = await admin.queues(topic)
+        chosen = [
+            each
+            for each in queues
+            if queue in (None, each.queue_id) and broker_group in (None, each.broker_name)
+        ]
+        if queue is not None and len(chosen) != 1:
+            text = f"{len(chosen)} queues of {topic} have id {queue}; see --broker-group"
+            raise InvalidParameterError(text)
+        if broker_group is not None and not chosen:
             raise InvalidParameterError(f"{topic} has no queues in broker group {broker_group}")
+        target = {chosen[0]: parsed.value} if isinstance(parsed, Offset) else parsed
+        if isinstance(target, dict):
+            chosen = sorted(target)
+            for _, name, queue_id in sorted(target.keys() - queues):
+                raise InvalidParameterError(f"{topic} has no available queue {name}:{queue_id}")
+        await print_loss(admin)
+        provisional = not create and await _warn_if_unknown(admin, group, topic)
+        await _print_effects(admin, group, topic, target, chosen.__contains__, nameserver)
+        if isinstance(target, dict):
+            from dledger.client.cluster.fan_out import fan_out
+
+            named = {f"{each.broker_name}:{each.queue_id}": (each, target[each]) for each in chosen}
+            move = partial(admin.move_offset, group, provisional=provisional)
+            await fan_out(named, lambda name: move(*named[name]))
+            return target
         offsets: dict[MessageQueue, int] = {}
-        for each in queues:
-            offsets |= await admin.reset_offsets(group, topic, where, queue=each)
+        for one in [None] if queue is None and broker_group is None else chosen:
+            offsets |= await admin.reset_offsets(
+                group, topic, target, queue=one, provisional=provisional
+            )
         return offsets
 
     needs = None if broker_group is None else [broker_group]
@@ -220,11 +247,18 @@ def clone(
     """Copy the offsets of one consumer group to another. Pending retries are not copied."""
 
     async def operation(admin: AsyncAdmin) -> None:
-        if not await admin.consumer_progress(source, topic):
+        offsets = {
+            it.queue: it.consumer_offset for it in await admin.consumer_progress(source, topic)
+        }
+        if not offsets:
             await require_group(admin, source)
             raise CommandError(
                 f"consumer group {source} has no offsets {f'of {topic} ' if topic else ''}to copy"
             )
+        await print_loss(admin)
+        await _warn_if_unknown(admin, target)
+        for name in sorted({queue.topic for queue in offsets}):
+            await _print_effects(admin, target, name, offsets, offsets.__contains__, nameserver)
         await admin.clone_offsets(source, target, topic)
 
     run_admin(nameserver, operation, changes=True)
@@ -242,16 +276,12 @@ def delete(
     json_output: JsonOption = False,
 ) -> None:
     """Delete a consumer group, its offsets and its pending retries. Its dead letters are kept."""
-    if not yes and not confirm(f"Delete {group} with all its offsets and pending retries?"):
-        print_notice(f"{group} was not deleted")
-        raise typer.Abort
+    show_loss(nameserver, lambda admin: losses.of_group(admin, group))
+    if not yes:
+        question = f"Delete {group} with all its offsets and pending retries?"
+        confirm_or_abort(question, f"{group} was not deleted")
 
     async def operation(admin: AsyncAdmin) -> int:
-        try:
-            await require_group(admin, group)
-        except GroupNotFoundError:
-            if not await admin.consumer_progress(group):  # a topic waits for offsets alone
-                raise
         online = await admin.consumer_connections(group)
         await admin.delete_group(group)
         return len(online.connections) if online else 0
@@ -288,6 +318,7 @@ def filter_(
     async def operation(admin: AsyncAdmin) -> list[str | Sql]:
         await require_group(admin, group)
         if expression is not None:
+            await print_loss(admin, f"From now on, {group} skips what the filter rejects.")
             await admin.set_group_filter(group, topic, Sql(expression) if sql else expression)
         return await admin.group_filter(group, topic)
 
@@ -310,10 +341,10 @@ def release(
     json_output: JsonOption = False,
 ) -> None:
     """Stop keeping a topic's messages for a consumer group, until it uses the topic again."""
-    prompt = f"Let retention delete what {group} has not consumed of {topic}?"
-    if not yes and not confirm(prompt, needs_answer=True):
-        print_notice(f"{topic} was not released")
-        raise typer.Abort
+    show_loss(nameserver, lambda admin: losses.of_release(admin, topic, group))
+    if not yes:
+        question = f"Let retention delete what {group} has not consumed of {topic}?"
+        confirm_or_abort(question, f"{topic} was not released", needs_answer=True)
     was_waiting = run_admin(
         nameserver, lambda admin: admin.retention().release(topic, group), changes=True
     )
@@ -325,6 +356,42 @@ def release(
         print_line(f"{topic} no longer waits for {group}")
     else:
         print_line(f"{topic} was not waiting for {group}")
+
+
+async def _warn_if_unknown(admin: AsyncAdmin, group: str, topic: str = "") -> bool:
+    """Warn of a consumer group that does not exist. Return whether its reset is provisional."""
+    try:
+        unknown = await check_group(admin, group, topic)
+    except PermissionDeniedError:  # a reset needs no permission to see the group
+        unknown = UnknownGroup()
+    if unknown.warning:
+        print_notice(f"warning: {unknown.warning}")
+    return unknown.is_provisional
+
+
+async def _print_effects(
+    admin: AsyncAdmin,
+    group: str,
+    topic: str,
+    target: Target,
+    includes: Callable[[MessageQueue], bool],
+    nameserver: str | None,
+) -> None:
+    """Print what a reset does and how to undo it. That comes first, as it may fail halfway."""
+    try:
+        moves, lines = await plan_reset(admin, group, topic, target, includes)
+        lines += describe_undo(group, topic, moves, nameserver or "")
+    except DLedgerError as error:
+        lines = [f"What {group} skips in {topic}, and how to undo that, is unknown: {error}"]
+    for line in lines:
+        print_notice(line)
+
+
+def _parse_offsets(topic: str, text: str) -> dict[MessageQueue, int]:
+    found = [_QUEUE_OFFSET.fullmatch(part) for part in text.split(",")]
+    if not all(found):
+        raise UsageError(f"--to {text[:80]} is invalid: list BROKER_GROUP:QUEUE=OFFSET with commas")
+    return {MessageQueue(topic, it[1], int(it[2])): int(it[3]) for it in found if it}
 
 
 class Offset(NamedTuple):
@@ -339,8 +406,6 @@ def parse_target(text: str, *, has_queue: bool) -> ConsumeFrom | int | Offset:
     Raises:
         typer.BadParameter: The text is invalid, or is an offset without `--queue`.
     """
-    from dledger.model import ConsumeFrom
-
     positions = {"earliest": ConsumeFrom.EARLIEST, "latest": ConsumeFrom.LATEST}
     if text in positions:
         return positions[text]

@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cli.commands.confirmation import confirm_or_abort, print_loss
 from cli.errors import UsageError
+from cli.operations.losses import Count
 from cli.operations.replay import ReplayJob, ReplayResult, dead_letter_queues, replay_letters
 from cli.options import JsonOption, NameserverOption, YesOption
-from cli.output import confirm, print_json, print_line, print_notice, print_table
+from cli.output import print_json, print_line, print_notice, print_table
 from cli.runner import check_retry_topic, run_admin, unseen_consumers_notice
 from dledger.codes import DEAD_LETTER_PREFIX
 from dledger.escaping import escape_line
@@ -19,6 +21,7 @@ from dledger.message.json_format import message_to_json
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue
+    from dledger.client.admin.partial_cluster import PartialAdmin
 
 app = typer.Typer(help="Show, replay and delete dead letters.", no_args_is_help=True)
 
@@ -209,15 +212,20 @@ def delete(
     json_output: JsonOption = False,
 ) -> None:
     """Delete a consumer group's dead letters. Those that arrive meanwhile stay."""
-    queues = run_admin(nameserver, lambda admin: dead_letter_queues(admin, group))
     counts: dict[DeadLetterQueue, int] = {}
-    for queue in queues:
-        wanted = queue.count - queue.waiting if replayed else queue.count
-        counts[queue] = wanted if count is None else min(wanted, count - sum(counts.values()))
+
+    async def select(admin: PartialAdmin) -> None:
+        for queue in await dead_letter_queues(admin, group):
+            wanted = queue.count - queue.waiting if replayed else queue.count
+            counts[queue] = wanted if count is None else min(wanted, count - sum(counts.values()))
+        lost = sum(max(0, number - it.count + it.waiting) for it, number in counts.items())
+        unreplayed = Count(lost, frozenset(admin.unavailable))
+        await print_loss(admin, f"Dead letters that are deleted without a replay: {unreplayed}.")
+
+    run_admin(nameserver, select)
     total = sum(counts.values())
-    if total and not yes and not confirm(f"Delete {total:,} dead letters of {group}?"):
-        print_notice("no dead letter was deleted")
-        raise typer.Abort
+    if total and not yes:
+        confirm_or_abort(f"Delete {total:,} dead letters of {group}?", "no dead letter was deleted")
 
     async def operation(admin: AsyncAdmin) -> None:
         for queue, number in counts.items():

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import msgspec
 import typer
 
+from cli.commands.confirmation import confirm_or_abort, print_loss
 from cli.diagnosis.causes import moment, plural
 from cli.errors import UsageError
 from cli.operations.jobs import (
@@ -20,8 +21,9 @@ from cli.operations.jobs import (
     list_jobs,
     parse_snooze_s,
 )
+from cli.operations.losses import Count
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption
-from cli.output import confirm, print_json, print_line, print_notice, print_table
+from cli.output import print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin, warn_of_omissions
 from cli.unreachable import covered
 from dledger.errors import InvalidParameterError
@@ -196,14 +198,24 @@ def _change(
     if sum(map(bool, which)) != 1:
         raise UsageError("name the jobs with exactly one of ID, --error and --all")
     message_id, error = which[0] or "", which[1]
-    if not message_id:
-        found = run_admin(nameserver, lambda admin: list_jobs(admin, group))
-        if found.scheduled:
+
+    async def describe(admin: AsyncAdmin) -> int:
+        found = None if message_id else await list_jobs(admin, group)
+        if found and found.scheduled:
             print_notice(SCHEDULED)
-        jobs = f"{'up to ' * bool(topic)}{plural(found.changeable(error), 'waiting job')}"
-        if asks and not confirm(f"Cancel {jobs} of {group} for good?", needs_answer=True):
-            print_notice("no job was cancelled")
-            raise typer.Abort
+        if found and topic and topic not in await admin.topics():
+            print_notice(f"warning: no nameserver lists a topic {topic}")
+        jobs = Count(found.changeable(error), frozenset(found.missing)) if found else Count(1)
+        if verb == "cancel":
+            await print_loss(admin, f"Jobs that are dropped: {'up to ' * bool(topic)}{jobs}.")
+        return jobs.known
+
+    waiting = run_admin(nameserver, describe, needs=() if message_id else None)
+    if asks and not message_id:
+        question = (
+            f"Cancel {'up to ' * bool(topic)}{plural(waiting, 'waiting job')} of {group} for good?"
+        )
+        confirm_or_abort(question, "no job was cancelled", needs_answer=True)
     count = run_admin(
         nameserver,
         lambda admin: change_jobs(

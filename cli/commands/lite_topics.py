@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
+from cli.commands.confirmation import confirm_or_abort, show_loss
 from cli.diagnosis.causes import moment
 from cli.errors import UsageError
+from cli.operations import losses
 from cli.options import JsonOption, NameserverOption, YesOption
-from cli.output import confirm, print_json, print_line, print_notice, print_table
+from cli.output import print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from dledger.errors import InvalidParameterError
 from dledger.lite import check_lite_name
@@ -102,9 +104,10 @@ def purge(
         check_lite_name(name)
     except InvalidParameterError as error:
         raise UsageError(str(error)) from error
-    if not yes and not confirm(f"Remove all messages of lite topic {name} in {parent}?"):
-        print_notice(f"{name} was not purged")
-        raise typer.Abort
+    show_loss(nameserver, lambda admin: losses.of_lite_topic(admin, parent, name))
+    if not yes:
+        question = f"Remove all messages of lite topic {name} in {parent}?"
+        confirm_or_abort(question, f"{name} was not purged")
     count = run_admin(nameserver, lambda admin: admin.purge_lite_topic(parent, name), changes=True)
     if json_output:
         print_json({"topic": parent, "lite_topic": name, "purged": count})

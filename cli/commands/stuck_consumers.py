@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
+from cli.commands.confirmation import print_loss
 from cli.diagnosis.causes import Reason, moment
 from cli.diagnosis.group_report import GroupReport, QueueRow, explain_group
 from cli.errors import CommandError
@@ -207,7 +208,9 @@ def _do(
     action: Callable[[Interventions, ReceivedMessage], Awaitable[None]],
 ) -> None:
     async def operation(admin: AsyncAdmin) -> None:
-        await action(admin.interventions(), await admin.message(message_id, topic))
+        message = await admin.message(message_id, topic)
+        await print_loss(admin)
+        await action(admin.interventions(), message)
 
     run_admin(nameserver, operation, changes=True, needs=())
 

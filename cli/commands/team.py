@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 import typer
 
+from cli.commands.confirmation import print_loss
 from cli.errors import UsageError
 from cli.options import JsonOption, NameserverOption
 from cli.output import print_json, print_line, print_notice, print_table
@@ -130,7 +131,9 @@ def delete_team(
     """Delete a team and its quotas. Its topics and consumer groups stay."""
 
     async def operation(admin: AsyncAdmin) -> None:
-        await admin.teams().get(name)
+        quotas = (await admin.teams().get(name)).quotas
+        lifted = ", ".join(f"{quota} = {limit}" for quota, limit in quotas.items())
+        await print_loss(admin, f"Quotas of {name} that are lifted: {lifted or 'none'}.")
         await admin.teams().delete(name)
 
     run_admin(nameserver, operation, changes=True)

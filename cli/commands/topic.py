@@ -12,12 +12,14 @@ import typer
 from broker.messages.lite_rules import expiration_ms
 from broker.messages.retention_policy import policy_of
 from broker.system_topics import is_system_topic
+from cli.commands.confirmation import confirm_losses, confirm_or_abort, show_loss
 from cli.errors import CommandError, UsageError
+from cli.operations import losses
 from cli.operations.extend import extend_topics
-from cli.operations.retention_change import losses_by_options
+from cli.operations.retention_change import losses_by_attributes
 from cli.operations.retire import move_delayed
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOption
-from cli.output import confirm, confirm_losses, print_json, print_line, print_notice, print_table
+from cli.output import print_json, print_line, print_notice, print_table
 from cli.runner import run_admin
 from cli.topic_options import (
     describe_parent,
@@ -27,7 +29,7 @@ from cli.topic_options import (
     with_attribute_options,
 )
 from cli.unreachable import covered
-from dledger.attributes import TOPIC_OPTIONS, Owner, check_owner
+from dledger.attributes import TOPIC_OPTIONS, Owner, changes_for, check_owner
 from dledger.client.cluster.routes import parse_order
 from dledger.errors import InvalidParameterError, RemoteProtocolError, TopicNotFoundError
 
@@ -100,8 +102,8 @@ def create(
     """Create a topic, or change the given settings of an existing one.
 
     If the topic becomes read-only in some broker groups only, its delayed messages move from there
-    to one of the others. A change that would at once delete or skip messages that a consumer group
-    has not consumed needs a confirmation.
+    to one of the others. A change that would at once delete or skip messages needs a confirmation
+    at a terminal.
     """
     if permission is not None and permission not in PERMISSIONS:
         raise UsageError(f"--permission must be rw, r or w, not {permission}")
@@ -118,17 +120,20 @@ def create(
         if value:
             given[option] = Owner.ORDINARY_TOPIC
 
-    async def operation(admin: AsyncAdmin) -> dict[str, TopicConfig] | list[str]:
-        targets = groups
+    async def describe(admin: AsyncAdmin) -> losses.Loss:
         if context.info_name == "update":
-            existing = await admin.topic(name)
-            targets = groups or list(existing)
+            await admin.topic(name)
         is_parent = lite or await _is_parent(admin, name)
         with _as_usage_error():
             for option, owner in given.items():
                 check_owner(option, owner, is_parent=is_parent)
-        if not yes and (losses := await losses_by_options(admin, name, options, targets)):
-            return losses
+        return await losses_by_attributes(admin, name, changes_for(options), groups)
+
+    async def operation(admin: AsyncAdmin) -> dict[str, TopicConfig]:
+        targets = groups
+        if context.info_name == "update":
+            existing = await admin.topic(name)
+            targets = groups or list(existing)
         await admin.create_topic(
             name,
             queue_count=queues,
@@ -144,9 +149,9 @@ def create(
             await move_delayed(admin, name, configs, groups, print_notice)
         return configs
 
-    while isinstance(found := run_admin(nameserver, operation, changes=True, needs=groups), list):
-        confirm_losses(found)
-        yes = True
+    if options or given:
+        confirm_losses(nameserver, describe, yes=yes)
+    found = run_admin(nameserver, operation, changes=True, needs=groups)
     if queues is not None and any(config.has_priorities for config in found.values()):
         print_notice(f"warning: each queue is a priority, so {name} now has {queues} priorities")
     if json_output:
@@ -313,9 +318,9 @@ def delete(
 ) -> None:
     """Delete a topic with all its messages."""
     where = "" if group is None else f" in {group}"
-    if not yes and not confirm(f"Delete {name} with all its messages{where}?"):
-        print_notice(f"{name} was not deleted")
-        raise typer.Abort
+    show_loss(nameserver, lambda admin: losses.of_topic(admin, name, group))
+    if not yes:
+        confirm_or_abort(f"Delete {name} with all its messages{where}?", f"{name} was not deleted")
 
     async def operation(admin: AsyncAdmin) -> None:
         holders = await admin.topic(name)
@@ -404,6 +409,8 @@ def order(
 
     async def operation(admin: AsyncAdmin) -> dict[str, int]:
         topology = admin.topology()
+        if name not in await admin.topics():
+            print_notice(f"warning: no nameserver lists a topic {name}")
         if none or queues is not None:
             await topology.set_order(name, wanted)
         return await topology.order(name)

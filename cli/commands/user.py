@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from cli.commands.confirmation import show_loss
 from cli.errors import CommandError, UsageError
+from cli.operations import losses
 from cli.options import JsonOption, NameserverOption
 from cli.output import print_json, print_line, print_notice, print_table
 from cli.path_options import file_option
@@ -168,6 +170,7 @@ def delete_user(
     name: Name, nameserver: NameserverOption = None, json_output: JsonOption = False
 ) -> None:
     """Delete a user and the user's rules."""
+    show_loss(nameserver, lambda admin: losses.of_rules(admin, name))
     change(nameserver, lambda users: users.delete(name))
     if json_output:
         print_json({"user": name, "deleted": True})

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from cli.diagnosis.causes import plural
+from cli.operations import losses
 from cli.operations.replay import ReplayJob, replay_letters
+from cli.operations.reset import Move, check_group, describe_undo, plan_reset
 from cli.runner import check_retry_topic, unseen_consumers_notice
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, to_group
@@ -29,15 +31,6 @@ _TARGETS: Final = (
 )
 
 
-class _Move(NamedTuple):
-    """The previewed reset of one queue. `at` is None if the group has no offset there."""
-
-    broker_name: str
-    queue_id: int
-    at: int | None
-    to: int
-
-
 def _target(values: Values) -> ConsumeFrom | int:
     if values["to"] == "time":
         at_ms = moment_ms(values.get("at", ""))
@@ -49,37 +42,10 @@ def _target(values: Values) -> ConsumeFrom | int:
 
 async def _preview_reset(admin: AsyncAdmin, values: Values) -> Preview:
     group, topic, target = values["group"], values["topic"], _target(values)
-    backlogs = (await admin.waiting().backlog(group)).found
-    moves = []
-    skipped = repeated = 0
-    bound = ""  # "up to " if a count may be too high
-    for bounds in await admin.bounds(topic):
-        _, name, queue_id = queue = bounds.queue
-        ends = {ConsumeFrom.EARLIEST: bounds.offset_min, ConsumeFrom.LATEST: bounds.offset_max}
-        to = (
-            ends[target]
-            if isinstance(target, ConsumeFrom)
-            else await admin.offset_at(queue, target)
-        )
-        committed = await admin.committed(group, queue)
-        at = max(committed or 0, bounds.offset_min)
-        progress = backlogs[name].queue(topic, queue_id) if name in backlogs else None
-        acked = 0 if progress is None else progress.acked  # by pops, above the offset
-        moves.append(_Move(name, queue_id, None if committed is None else at, to))
-        passed = 0 if progress is None else progress.acked_before(to)
-        if passed is None:
-            passed, bound = 0, "up to "
-        skipped += max(0, to - at - passed)
-        repeated += max(0, at - to) + acked - passed
-    effects = [
-        f"{group} skips {bound}{plural(skipped, 'unconsumed message')} of {topic}."
-        if skipped
-        else f"No message of {topic} is skipped.",
-        f"It gets {bound}{plural(repeated, 'message')} again, and any that it processes meanwhile."
-        if repeated
-        else "Only messages whose offset is not committed yet can be delivered again.",
-        "Messages that arrive after this preview are not skipped.",
-    ]
+    moves, effects = await plan_reset(admin, group, topic, target)
+    unknown = await check_group(admin, group, topic)
+    effects = [*filter(None, [unknown.warning]), *effects]
+    effects.append("Messages that arrive after this preview are not skipped.")
     to_text = f"{target}ms" if isinstance(target, int) else values["to"]
     return Preview(
         effects=effects,
@@ -97,8 +63,8 @@ async def _reset(admin: AsyncAdmin, values: Values) -> str:
     """
     group, topic = values["group"], values["topic"]
     lowest = {each.queue: each.offset_min for each in await admin.bounds(topic)}
-    targets = {}
-    for move in map(_Move._make, json.loads(values["moves"])):
+    targets, made = {}, []
+    for move in map(Move._make, json.loads(values["moves"])):
         queue = MessageQueue(topic, move.broker_name, move.queue_id)
         at, low = await admin.committed(group, queue), lowest.get(queue, 0)
         if move.at is not None and max(at or 0, low) < min(move.at, move.to):
@@ -108,8 +74,13 @@ async def _reset(admin: AsyncAdmin, values: Values) -> str:
         has_passed = move.at is not None and at is not None and move.at < move.to <= at
         if not has_passed:  # moving it back would deliver messages again
             targets[queue] = max(move.to, low)
-    await asyncio.gather(*(admin.move_offset(group, *target) for target in targets.items()))
-    return f"The offsets of {group} were reset in {plural(len(targets), 'queue')} of {topic}"
+            made.append(move._replace(at=None if at is None else max(at, low)))
+    provisional = (await check_group(admin, group, topic)).is_provisional
+    await asyncio.gather(
+        *(admin.move_offset(group, *target, provisional=provisional) for target in targets.items())
+    )
+    done = f"The offsets of {group} were reset in {plural(len(targets), 'queue')} of {topic}."
+    return " ".join([done, *describe_undo(group, topic, made)])
 
 
 RESET: Final = Action(
@@ -128,23 +99,9 @@ RESET: Final = Action(
 
 async def _preview_delete(admin: AsyncAdmin, values: Values) -> Preview:
     group = values["group"]
-    await admin.inspector().group(group)
-    progress, online = await asyncio.gather(
-        admin.consumer_progress(group), admin.consumer_connections(group)
-    )
-    behind = sum(each.lag for each in progress)
-    effects = [
-        "Its offsets are deleted: a new group with this name starts from scratch.",
-        f"Its retries are deleted. Other messages stay; not consumed yet: {behind:,}.",
-        "Its dead letters stay, too.",
-    ]
-    if online and online.connections:
-        count = len(online.connections)
-        effects.insert(
-            0, f"{plural(count, 'online consumer')} will recreate the group unless stopped."
-        )
+    loss, online = await losses.of_group(admin, group), await admin.consumer_connections(group)
     command = command_line("consumer delete", group=group, yes=True)
-    return Preview(effects=effects, command=command, confirm=group, basis=[str(bool(online))])
+    return Preview(effects=loss.lines, command=command, confirm=group, basis=[str(bool(online))])
 
 
 async def _delete(admin: AsyncAdmin, values: Values) -> str:

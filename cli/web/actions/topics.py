@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from broker.messages.retention_policy import policy_of
 from cli.diagnosis.causes import plural
-from cli.operations.retention_change import losses_by_options
+from cli.operations import losses
+from cli.operations.retention_change import losses_by_attributes
 from cli.shell_quoting import command_line
 from cli.topic_options import parse_options, typed_value
 from cli.web.actions.base import Action, Field, Preview, Values, parse_count, to_group
 from cli.web.formatting import link
 from dledger.attribute_types import Switch
-from dledger.attributes import QUOTA_BYTES, QUOTA_MESSAGES, TOPIC_OPTIONS, Owner, TopicOptions
+from dledger.attributes import (
+    QUOTA_BYTES,
+    QUOTA_MESSAGES,
+    TOPIC_OPTIONS,
+    Owner,
+    TopicOptions,
+    changes_for,
+)
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
@@ -81,16 +88,12 @@ async def _set_settings(admin: AsyncAdmin, values: Values) -> str:
 
 async def _preview_delete_topic(admin: AsyncAdmin, values: Values) -> Preview:
     name = values["name"]
-    bounds, groups = await asyncio.gather(admin.bounds(name), admin.topic_consumers(name))
-    count = sum(each.offset_max - each.offset_min for each in bounds)
-    effects = [f"All its messages are deleted for good: {count:,} at present."]
-    if groups:
-        effects.append(f"These groups consume it: {', '.join(groups)}.")
+    loss = await losses.of_topic(admin, name)
     return Preview(
-        effects=effects,
+        effects=loss.lines,
         command=command_line("topic delete", name, yes=True),
         confirm=name,
-        basis=[*groups, "not empty" if count else "empty"],
+        basis=[*await admin.topic_consumers(name), "empty" if loss.is_empty else "not empty"],
     )
 
 
@@ -166,7 +169,7 @@ async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
         for field, text in texts.items()
         if text != current[field]
     ]
-    losses = await losses_by_options(admin, values["topic"], changes)
+    loss = await losses_by_attributes(admin, values["topic"], changes_for(changes))
     command = command_line(
         "topic update",
         values["topic"],
@@ -175,14 +178,14 @@ async def _preview_retention(admin: AsyncAdmin, values: Values) -> Preview:
         no_keep_until_consumed=keeps is False,
         dead_letter_expired=dead_letters is True,
         no_dead_letter_expired=dead_letters is False,
-        yes=bool(losses),
+        yes=not loss.is_empty,
         **texts,
     )
     return Preview(
-        effects=[*effects, *losses],
+        effects=[*effects, *loss.lines],
         command=command,
-        confirm=values["topic"] if losses else "",
-        basis=[*effects, "losses" if losses else "no losses"],
+        confirm="" if loss.is_empty else values["topic"],
+        basis=[*effects, "no losses" if loss.is_empty else "losses"],
     )
 
 

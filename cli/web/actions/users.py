@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from cli.operations import losses
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values
 from dledger.access.credentials import make_secret
@@ -60,12 +61,8 @@ async def _switch_user(admin: AsyncAdmin, values: Values) -> str:
 async def _preview_delete_user(admin: AsyncAdmin, values: Values) -> Preview:
     name = values["name"]
     await get_user(admin, name)
-    effects = [
-        (
-            f"{name} and all of the user's rules are deleted. The user's clients lose access "
-            "immediately."
-        )
-    ]
+    effects = [f"{name} is deleted. The user's clients lose access immediately."]
+    effects += (await losses.of_rules(admin, name)).lines
     return Preview(effects=effects, command=command_line("user delete", name), confirm=name)
 
 

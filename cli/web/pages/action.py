@@ -9,6 +9,7 @@ from dataclasses import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
+from cli.operations.losses import name_cluster
 from cli.web.actions import ACTIONS
 from cli.web.actions.base import Preview, Values
 from cli.web.context import Console, form
@@ -38,6 +39,7 @@ async def do(console: Console, request: Request, session: Session) -> Response:
             generations = await admin.sites().generations()  # first, so that they cover the rest
             preview = _with_warning(await action.preview(admin, values), skipped)
             preview = _with_generations(preview, generations)
+            preview = replace(preview, effects=[*preview.effects, await name_cluster(admin)])
         if preview is not None and is_post and "preview" not in fields:
             previewed = session.previews.pop(fields.get("form", ""), None)
             pinned = _check(previewed, _hash(name, values), preview, fields.get("confirm", ""))

@@ -31,6 +31,6 @@ def test_a_drop_whose_question_outlasts_a_forced_switch_deletes_no_other_outputs
 
         with losing("request", lost.far), losing("request", new.far):
             number = block(lost)
-            with mock.patch("cli.commands.broker_group.confirm", answer):
+            with mock.patch("cli.commands.confirmation.confirm", answer):
                 assert command(lost, "broker-group", "drop-outputs", "broker-a", str(number)) == 1
         wait_until(lambda: new.outputs(new.far) == [b"output"])

@@ -18,6 +18,7 @@ from cli.main import run
 )
 def test_empty_input_changes_nothing(monkeypatch, capsys, module, words, reads):
     monkeypatch.setattr(sys, "stdin", io.StringIO())
+    monkeypatch.setattr("cli.commands.consumer.show_loss", mock.Mock())
     blocked = [mock.Mock(number=7, unique_keys=["a"])]
     with mock.patch(f"cli.commands.{module}.run_admin", return_value=blocked) as run_admin:
         assert run(words.split()) == 130

@@ -1,0 +1,270 @@
+"""Destructive commands and forms say what they lose, and resets survive typos and can be undone."""
+
+import asyncio
+import shlex
+
+import pytest
+
+from cli.web.actions import ACTIONS
+from dledger import (
+    Admin,
+    AsyncAdmin,
+    GroupConfig,
+    Message,
+    Producer,
+    TransactionProducer,
+    TransactionState,
+)
+from dledger.testing import LocalCluster
+from tests.support.commands import run_command
+from tests.support.failed_jobs import fail_jobs
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(replicas=1, groups=2) as running:
+        yield running
+
+
+@pytest.fixture
+def admin(cluster):
+    with Admin(nameserver=cluster.nameserver) as started:
+        yield started
+
+
+@pytest.fixture
+def producer(cluster):
+    with Producer(nameserver=cluster.nameserver) as started:
+        yield started
+
+
+def notices(cluster, line, code=0, stdin=b""):
+    """Run a command without a terminal, and return its standard error."""
+    words = shlex.split(line.removeprefix("dledger "))
+    return run_command(
+        *words, nameserver=cluster.nameserver, code=code, stdin=stdin
+    ).stderr.decode()
+
+
+def declined(cluster, line):
+    return notices(cluster, line, 130, b"n\n")
+
+
+def in_console(cluster, action, *, applies=False, **values):
+    """Return the lines of an action's preview, and then its result."""
+
+    async def run():
+        async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
+            preview = await ACTIONS[action].preview(admin, values)
+            done = applies and await ACTIONS[action].apply(admin, {**values, **preview.pinned})
+            return [*preview.effects, *filter(None, [done])]
+
+    return asyncio.run(run())
+
+
+def fill(admin, producer, topic, count=3, **options):
+    admin.create_topic(topic, queue_count=2, **options)
+    for queue in admin.queues(topic):
+        for _ in range(count):
+            producer.send(Message(topic, b"x"), queue=queue)
+    return admin.queues(topic)
+
+
+def waiting_for(cluster, topic):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        return set().union(*admin.retention().waiting_for(topic).values())
+
+
+def test_the_command_and_the_form_count_all_that_goes_with_a_topic(cluster, admin, producer):
+    queues = fill(admin, producer, "reminders")
+    admin.set_committed("billing", queues[0], 2)
+    for _ in range(37):
+        producer.send(Message("reminders", b"please pay"), delay=86_400)
+    unknown = lambda *_: TransactionState.UNKNOWN  # noqa: E731
+    with TransactionProducer("shop", checker=unknown, nameserver=cluster.nameserver) as opener:
+        opener.send(Message("reminders", b"x"), unknown)
+    admin.create_topic("reminders", permission=2)  # its route now lists no readable queue
+    effects = in_console(cluster, "delete-topic", name="reminders")
+    assert effects[1:5] == [
+        "Stored messages: 12.",
+        "Delayed messages: 37.",
+        "Open transactions: 1.",
+        "Not consumed by billing: 10.",
+    ]
+    printed = notices(cluster, "topic delete reminders").splitlines()
+    assert printed[: len(effects) + 1] == [
+        f"Cluster: DefaultCluster, at {cluster.nameserver}.",
+        *effects,
+    ]
+
+
+def test_retries_and_dead_letters_are_counted(cluster):
+    cluster.create_topic("mails")
+    fail_jobs(cluster, "mails", ["refused"] * 3)
+    assert "waiting for a retry by mails: 3." in declined(cluster, "topic delete mails")
+    printed = declined(cluster, "consumer delete --group mails")
+    assert "Waiting retries, which are deleted: 3." in printed
+    assert set(in_console(cluster, "delete-group", group="mails")) <= set(printed.splitlines())
+    assert "dropped: 3." in declined(cluster, "job cancel --group mails --all")
+    assert "of mails: 3." in declined(cluster, "consumer release --group mails --topic mails")
+
+
+def test_dead_letters_and_scheduled_retries_of_a_group_are_counted(cluster, admin, producer):
+    admin.create_group(GroupConfig(name="push"))
+    for topic in ("%DLQ%push", "%RETRY%push"):
+        admin.create_topic(topic, queue_count=1)
+        producer.send(Message(topic, b"x"))
+    producer.send(Message("%RETRY%push", b"x"), delay=3600)
+    printed = declined(cluster, "consumer delete --group push")
+    assert "Waiting retries, which are deleted: 2." in printed
+    assert "not replayed, which stay: 1." in printed
+    assert "deleted without a replay: 1." in declined(cluster, "dlq delete push")
+    assert "deleted without a replay: 0." in notices(cluster, "dlq delete push --replayed")
+
+
+def test_a_purge_counts_the_messages_of_its_lite_topic(cluster, admin, producer):
+    admin.create_topic("chats", lite=True)
+    for name in ("ann", "ann", "bob"):
+        producer.send(Message("chats", b"x").with_lite_topic(name))
+    assert "Stored messages of ann: 2." in declined(cluster, "topic purge chats --lite-topic ann")
+    assert "has no lite topic anm" in notices(cluster, "topic purge chats --lite-topic anm")
+
+
+def test_a_protected_topic_is_refused_before_any_question(cluster, admin):
+    notices(cluster, "topic create vault --protected")
+    for line in ("topic delete vault", "topic update vault --retention 1h"):
+        printed = notices(cluster, line, 1)
+        assert "because it is protected" in printed
+        assert "[y/N]" not in printed
+    notices(cluster, "topic update vault --no-protected")
+    notices(cluster, "topic delete vault")
+
+
+def test_a_broker_group_that_is_down_makes_counts_unknown():
+    with LocalCluster(replicas=1, groups=2) as cluster:
+        with (
+            Admin(nameserver=cluster.nameserver) as admin,
+            Producer(nameserver=cluster.nameserver) as producer,
+        ):
+            admin.set_committed("g", fill(admin, producer, "t")[0], 0)
+        cluster.stop(cluster.replicas("broker-b")[0])
+        printed = declined(cluster, "topic delete t")
+        assert "Stored messages: at least 6 (unknown in broker-b)." in printed
+        assert "Delayed messages: unknown in broker-b." in printed
+        for line in ("consumer delete --group g", "consumer release --group g --topic t"):
+            printed += declined(cluster, line)
+        printed += notices(cluster, "topic update t --retention 1h", 3)
+        assert "Deleted at once: unknown in broker-b." in printed
+        assert ": 0." not in printed
+
+
+@pytest.mark.parametrize(
+    ("setup", "line"),
+    [
+        ("team set shop --topics 5", "team delete shop"),
+        ("topic create t --queues 1", "consumer reset --group t --topic t --to latest"),
+        ("broker-group list", "broker-group forget broker-z"),
+    ],
+)
+def test_other_destructive_commands_name_the_cluster(cluster, setup, line):
+    notices(cluster, setup, None)
+    assert f"Cluster: DefaultCluster, at {cluster.nameserver}." in notices(cluster, line)
+
+
+@pytest.mark.parametrize(
+    "where", ["--to latest", "--to 3 --queue 1 --broker-group broker-b", "--to earliest"]
+)
+def test_a_reset_prints_the_command_that_undoes_it(cluster, admin, producer, where):
+    before = dict(zip(fill(admin, producer, "journal"), (1, 0, 3, 2), strict=True))
+    for queue, offset in before.items():
+        admin.move_offset("indexer", queue, offset)
+    printed = notices(cluster, f"consumer reset --group indexer --topic journal {where}")
+    assert {queue: admin.committed("indexer", queue) for queue in before} != before
+    notices(cluster, printed.splitlines()[-1])
+    assert {queue: admin.committed("indexer", queue) for queue in before} == before
+
+
+def test_so_do_a_clone_and_the_form(cluster, admin, producer):
+    queues = fill(admin, producer, "events")
+    for queue in queues:
+        admin.move_offset("ahead", queue, 3)
+        admin.move_offset("behind", queue, 1)
+    printed = notices(cluster, "consumer clone --from-group ahead --to-group behind")
+    assert "behind skips 8 unconsumed messages of events." in printed
+    notices(cluster, printed.splitlines()[-1])
+    done = in_console(cluster, "reset", applies=True, group="behind", topic="events", to="latest")
+    notices(cluster, done[-1].partition("To undo it: ")[2])
+    assert [admin.committed("behind", queue) for queue in queues] == [1] * 4
+    printed = notices(cluster, "consumer clone --from-group ahead --to-group behnid")
+    assert "behnid does not exist. Did you mean behind? It is created" in printed
+
+
+@pytest.mark.parametrize(
+    ("topic", "options"),
+    [("orders", {"keep_until_consumed": True}), ("limited", {"backlog_messages_max": 99})],
+)
+def test_no_topic_waits_for_a_misspelled_group(cluster, admin, producer, topic, options):
+    queues = fill(admin, producer, topic, **options)
+    admin.create_group(GroupConfig(name="shipping"))
+    admin.set_committed("shipping", queues[0], 1)
+    for where in ("--to earliest", "--to latest --broker-group broker-a", "--to broker-b:1=2"):
+        printed = notices(cluster, f"consumer reset --group shiping --topic {topic} {where}")
+        assert "warning: Consumer group shiping does not exist. Did you mean shipping?" in printed
+    shown = in_console(cluster, "reset", applies=True, group="shiping", topic=topic, to="latest")
+    assert "does not exist" in shown[0]
+    assert waiting_for(cluster, topic) == {"shipping"}
+    notices(cluster, "consumer delete --group shiping")
+    assert admin.committed("shiping", queues[0]) is None
+
+
+def test_a_new_group_starts_where_it_was_reset_to(cluster, admin, producer):
+    fill(admin, producer, "audits", keep_until_consumed=True)
+    notices(cluster, "consumer reset --group first --topic audits --to earliest")
+    notices(cluster, "consume audits --group first --from latest --count 12")
+    assert "warning" not in notices(
+        cluster, "consumer reset --group second --topic audits --to earliest --create"
+    )
+    assert waiting_for(cluster, "audits") == {"first", "second"}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "consumer pause --group wokrers",
+        "consumer resume --group wokrers",
+        "consumer retries --group wokrers --max 3",
+        "consumer quota --group wokrers --messages 5",
+        "consumer guard --group wokrers warn",
+        "consumer filter --group wokrers --topic names red",
+        "consumer filter --group workers --topic naems red",
+        "consumer delete --group wokrers",
+        "consumer clone --from-group wokrers --to-group other",
+        "consumer reset --group workers --topic naems --to latest",
+        "consumer release --group wokrers --topic names --yes",
+        "consumer release --group workers --topic naems --yes",
+        "consumer progress --group workers --topic naems",
+        "message retry {id} --group wokrers",
+        "message skip {id} --group wokrers",
+        "message give-up {id} --group wokrers",
+        "job cancel {id} --group wokrers",
+        "job retry --all --group wokrers",
+        "job cancel --all --group workers --topic naems --yes",
+        "dlq replay wokrers",
+        "dlq delete wokrers",
+        "topic update naems --retention 1h",
+        "topic quota naems --messages 5",
+        "topic delete naems",
+        "topic purge naems --lite-topic a",
+        "topic order naems",
+    ],
+)
+def test_a_misspelled_name_is_reported_and_creates_nothing(cluster, admin, producer, line):
+    admin.create_topic("names", keep_until_consumed=True)
+    admin.create_group(GroupConfig(name="workers"))
+    admin.set_committed("workers", admin.queues("names")[0], 0)
+    sent = producer.send(Message("names", b"x"))
+    printed = notices(cluster, line.format(id=sent.offset_message_id), None)
+    assert "wokrers" in printed or "naems" in printed
+    assert waiting_for(cluster, "names") == {"workers"}
+    names = [*admin.topics(), *(group.name for group in admin.groups())]
+    assert not [name for name in names if "wokrers" in name or "naems" in name]
