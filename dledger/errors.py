@@ -334,6 +334,14 @@ class InvalidParameterError(RequestError):
     response_code = ResponseCode.INVALID_PARAMETER
 
 
+class ArgumentTypeError(InvalidParameterError, ConfigError, TypeError):
+    """An argument or a setting has the wrong type."""
+
+    def __init__(self, field: str, value: object, rule: str) -> None:
+        super().__init__(field, value, rule)
+        self.args = (f"invalid {field}: {rule}",)  # without the value, which may be a secret
+
+
 class NotFoundError(RequestError):
     """The requested item does not exist."""
 

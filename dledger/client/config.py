@@ -7,9 +7,11 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from pathlib import Path
 from typing import Literal
 
 from dledger.allocation import STRATEGIES, VIRTUAL_NODES
+from dledger.arguments import check_fields
 from dledger.codes import FRAME_BYTES_MAX, MESSAGE_BODY_BYTES_MAX
 from dledger.errors import ConfigError
 from dledger.model import MessageQueue
@@ -41,9 +43,8 @@ def nameserver_addresses(given: str | Sequence[str] | None = None) -> tuple[str,
     for address in addresses:
         host_port = split_address(address)
         if host_port is None or host_port[1] == 0:
-            raise ConfigError(
-                "nameserver", address, ("must be host:port with a port from 1 to 65535")
-            )
+            detail = ", not a URL" if "://" in address else " with a port from 1 to 65535"
+            raise ConfigError("nameserver", address, f"must be host:port{detail}")
     return addresses
 
 
@@ -77,6 +78,7 @@ class SessionConfig:
     client_id: str = ""
 
     def __post_init__(self) -> None:
+        check_fields(self)
         for name in (
             "connect_timeout_s",
             "request_timeout_s",
@@ -144,6 +146,7 @@ class ProducerConfig:
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def __post_init__(self) -> None:
+        check_fields(self)
         for name in (
             "send_timeout_s",
             "attempt_timeout_s",
@@ -192,6 +195,7 @@ class PullConsumerConfig:
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def __post_init__(self) -> None:
+        check_fields(self)
         _check_pull(self.pull_count_max, self.pull_bytes_max)
         _require(
             "pull_timeout_s",
@@ -239,6 +243,7 @@ class SimpleConsumerConfig:
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def __post_init__(self) -> None:
+        check_fields(self)
         for name in (
             "poll_s",
             "leader_wait_s",
@@ -313,12 +318,13 @@ class PushConsumerConfig:
     strategy_rooms: Sequence[str] = ()
     strategy_queues: Sequence[MessageQueue] = ()
     consume_timestamp_ms: int = 0
-    offset_directory: str = ""
+    offset_directory: str | Path = ""
     lock_renew_s: float = 20.0
     lock_valid_s: float = 30.0
     session: SessionConfig = field(default_factory=SessionConfig)
 
     def __post_init__(self) -> None:
+        check_fields(self)
         _check_pull(self.pull_count_max, self.pull_bytes_max)
         _check_handler_timeout(self.handler_timeout_s)
         for name in (
@@ -384,6 +390,9 @@ class AdminConfig:
     """
 
     session: SessionConfig = field(default_factory=SessionConfig)
+
+    def __post_init__(self) -> None:
+        check_fields(self)
 
 
 def _check_pull(count_max: int, bytes_max: int) -> None:

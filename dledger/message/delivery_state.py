@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary, ref
 
 import msgspec
 
+from dledger.arguments import checked
 from dledger.errors import InvalidParameterError
 from dledger.jobs import Ending
 
@@ -89,6 +90,7 @@ class Rejection(msgspec.Struct, frozen=True, kw_only=True):
     traceback: str = ""
 
     @classmethod
+    @checked
     def of(
         cls, delay: float | datetime.timedelta | None, reason: object, dead_letter: bool
     ) -> Rejection:

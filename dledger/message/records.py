@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Self
 
 import msgspec
 
+from dledger.arguments import checked
 from dledger.checksum import crc32
 from dledger.codes import DEDUP_ID_PROPERTY, PROPERTIES_BYTES_MAX, TTL_PROPERTY, MessageFlag
 from dledger.dedup import check_dedup_id
@@ -139,6 +140,7 @@ class Message(msgspec.Struct):
             flag: int = 0,
         ) -> None: ...
 
+    @checked
     def with_ttl(self, ttl: float | datetime.timedelta) -> Message:
         """Return a copy that consumers skip unless they receive it within `ttl` seconds.
 
@@ -201,6 +203,7 @@ class Message(msgspec.Struct):
             raise InvalidParameterError("give a priority or a shard key, not both")
         return self._with(Property.PRIORITY, str(priority))
 
+    @checked
     def with_delay(self, delay: float | datetime.timedelta) -> Message:
         """Return a copy that is delivered `delay` seconds after the broker has stored it.
 

@@ -19,10 +19,17 @@ from typing import Any, Final
 
 import msgspec
 
+from dledger.arguments import checked
 from dledger.client.config import ProducerConfig
 from dledger.client.hooks import EVERYWHERE, SendHook, SendHookRunner
 from dledger.client.ignored_options import IgnoredOptions
-from dledger.client.producer.encoding import MessageEncoder, delayed, prioritized, split_dedup_id
+from dledger.client.producer.encoding import (
+    MessageEncoder,
+    check_messages,
+    delayed,
+    prioritized,
+    split_dedup_id,
+)
 from dledger.client.producer.placement import SHARD_KEY_LENGTH_MAX, placement, stored_shard_key
 from dledger.codes import GROUP_TOPIC_PREFIXES, PROPERTIES_BYTES_MAX
 from dledger.dedup import UNIQUE_KEY_BYTES_MAX, check_dedup_id
@@ -82,6 +89,7 @@ class NewRow:
         return encode(stamped, needs_new_relay=self.needs_new_relay)
 
 
+@checked
 def prepare_row(
     message: Message,
     *,
@@ -99,6 +107,7 @@ def prepare_row(
     Raises:
         InvalidParameterError, MessageRejectedError: The message or an argument is invalid.
     """
+    check_messages([message])
     if delay is not None:
         delayed(message, delay, deliver_at)  # validates both
         seconds = delay.total_seconds() if isinstance(delay, datetime.timedelta) else delay
@@ -220,8 +229,6 @@ def _check_target(topic: str, queue: object, shard_key: object) -> None:
         raise InvalidParameterError(
             f"invalid queue {queue!r:.200}: expected a queue of topic {topic}, or its id"
         )
-    if not isinstance(shard_key, str | None):
-        raise InvalidParameterError(f"invalid shard key {shard_key!r:.40}: pass a string")
 
 
 def _check_as_broker(envelope: Envelope, stored_key: str) -> None:

@@ -12,6 +12,7 @@ import inspect
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
+from dledger.arguments import checked_methods
 from dledger.client.sync.background_loop import BlockingClient
 from dledger.errors import ClientClosedError, ConfigError, InvariantError
 from dledger.outbox.dispatcher import Dispatcher
@@ -74,6 +75,7 @@ class _Parts:
         await self.dispatcher.close()
 
 
+@checked_methods
 class Relay(BlockingClient[_Parts]):
     """A blocking client that sends the rows of an outbox. Any number of relays may run.
 
@@ -163,6 +165,7 @@ class Relay(BlockingClient[_Parts]):
         return self._loop.run(work)
 
 
+@checked_methods
 class AsyncRelay(AsyncLifetime):
     """The asyncio form of `Relay`, for the store of an `AsyncEngine`.
 

@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.mysql import MEDIUMBLOB
 from sqlalchemy.schema import conv
 
+from dledger.arguments import checked_methods
 from dledger.client.config import ProducerConfig
 from dledger.client.hooks import SendHook
 from dledger.message import Message
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 _MESSAGE_TYPE = sa.LargeBinary(8 << 20).with_variant(MEDIUMBLOB(), "mysql", "mariadb")
 
 
+@checked_methods
 class Outbox:
     """An outbox table.
 

@@ -29,7 +29,7 @@ class AsyncLocalCluster(AsyncLifetime):
         *,
         directory: str | Path | None = None,
         settings: Mapping[str, Any] | None = None,
-        sites: Sequence[str] = (),
+        sites: str | Sequence[str] = (),
     ) -> None:
         """Validate the arguments without starting any server."""
         self.cluster = LocalCluster(

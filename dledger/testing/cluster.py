@@ -28,6 +28,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from dledger.access.credentials import read_credentials
+from dledger.arguments import checked_methods
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.sites import SwitchResult
 from dledger.clock import SystemClock
@@ -110,6 +111,7 @@ class SkippingClock(SystemClock):
         return super().wall_ms() + self.skipped_ms
 
 
+@checked_methods
 class LocalCluster(Lifetime):
     """A nameserver and broker groups in this process, with fault injection.
 
@@ -124,7 +126,7 @@ class LocalCluster(Lifetime):
         *,
         directory: str | Path | None = None,
         settings: Mapping[str, Any] | None = None,
-        sites: Sequence[str] = (),
+        sites: str | Sequence[str] = (),
     ) -> None:
         """Validate the arguments without starting any server.
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from dledger.arguments import check_fields
 from dledger.errors import ConfigError
 
 Mode = Literal["disabled", "permissive", "enforcing"]
@@ -98,6 +99,7 @@ class TlsConfig:
     plain_too: bool = False
 
     def __post_init__(self) -> None:
+        check_fields(self)
         if self.key is not None and self.certificate is None:
             raise ConfigError("key", str(self.key), "needs the certificate that it belongs to")
         if self.ca is not None and not self.verify:

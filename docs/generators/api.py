@@ -278,6 +278,8 @@ def _signature(name: str, function: Any) -> str:
         start = f"{'async ' if is_async else ''}def {name}("
         # Private types in a result exist only for type checkers.
         end = f") -> {re.sub(r'^_[A-Za-z]+ [|] ', '', str(signature.return_annotation))}"
+        if is_async:  # a plain function that is marked as a coroutine function
+            end = re.sub(r"Coroutine\[Any, Any, (.*)\]$|asyncio\.Future\[(.*)\]$", r"\1\2", end)
     line = start + ", ".join(parts) + end
     if len(line) <= _LINE_LENGTH:
         return line

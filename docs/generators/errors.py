@@ -54,7 +54,7 @@ def _exception(kind: type[errors.DLedgerError]) -> str:
         f"Definite: {'depends' if varies else _yes_or_no(kind.definite)}.",
         f"Retryable: {_yes_or_no(kind.retryable)}.",
     ]
-    bases = [base.__name__ for base in kind.__bases__ if base is not Exception]
+    bases = [base.__name__ for base in kind.__bases__ if issubclass(base, errors.DLedgerError)]
     if bases:
         facts.append(f"Derives from {' and '.join(f'[`{b}`](#{anchor(b)})' for b in bases)}.")
     attributes = ((f"`{name}`", text) for name, text in docstring.attributes().items())

@@ -10,6 +10,7 @@ from typing import ClassVar, Unpack
 
 import msgspec
 
+from dledger.arguments import checked_methods
 from dledger.attributes import (
     CEILINGS,
     MESSAGE_TYPE,
@@ -127,6 +128,7 @@ _VISIBLE_TIMEOUT_S = 5.0  # how long to wait for a new topic to appear in the na
 logger = logging.getLogger(__name__)
 
 
+@checked_methods
 class AsyncAdmin(AsyncLifetime):
     """Asyncio client that manages topics, consumer groups, offsets and replicas.
 

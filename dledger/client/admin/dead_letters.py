@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from dledger.access.audit import Operation
+from dledger.arguments import checked_methods
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import one_of
 from dledger.client.consumer.filters import subscribe
@@ -136,6 +137,7 @@ class DeadLetter(msgspec.Struct, frozen=True):
         return error_id(self.reason)
 
 
+@checked_methods
 class DeadLetters:
     """Interface for reading and replaying dead letters, from `AsyncAdmin.dead_letters`.
 

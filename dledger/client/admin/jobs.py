@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from dledger.arguments import checked_methods
 from dledger.attributes import PAUSED
 from dledger.client.admin.backlogs import Parts, query_leaders
 from dledger.client.admin.group_config import change_group
@@ -20,6 +21,7 @@ from dledger.remoting.bodies.jobs import PAGE_MAX, JobChange, JobReport, JobsCha
 Delay = float | datetime.timedelta
 
 
+@checked_methods
 class Jobs:
     """Interface to the jobs of consumer groups, from `AsyncAdmin.jobs`.
 

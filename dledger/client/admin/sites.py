@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, S
 from dataclasses import dataclass
 from typing import Final
 
+from dledger.arguments import checked_methods
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import EXT_GENERATIONS, EXT_NO_FORWARD, RequestCode, ResponseCode
 from dledger.errors import (
@@ -107,6 +108,7 @@ def _unfollowed(states: Collection[ReplicaState]) -> str | None:
     return None
 
 
+@checked_methods
 class Sites:
     """Interface for switching broker groups between sites, from `AsyncAdmin.sites`."""
 

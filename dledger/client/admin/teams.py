@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Unpack, cast
 
+from dledger.arguments import checked_methods
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode as Code
@@ -45,6 +46,7 @@ class TeamDescription:
         return max(found, key=lambda usage: (usage.is_reached, usage.used))
 
 
+@checked_methods
 class Teams:
     """Interface for managing teams and their quotas, from `AsyncAdmin.teams`.
 
@@ -56,7 +58,11 @@ class Teams:
         self._session = session
 
     async def set(
-        self, name: str, *, prefixes: Sequence[str] | None = None, **quotas: Unpack[QuotaOptions]
+        self,
+        name: str,
+        *,
+        prefixes: str | Sequence[str] | None = None,
+        **quotas: Unpack[QuotaOptions],
     ) -> None:
         """Create or change a team. What is not passed stays unchanged.
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from dledger import retention
+from dledger.arguments import checked_methods
 from dledger.attributes import (
     ATTRIBUTES,
     TopicOptions,
@@ -36,6 +37,7 @@ _PROBES: Final = {
 }
 
 
+@checked_methods
 class TopicRetention:
     """Interface to the retention policies of topics, from `AsyncAdmin.retention`.
 

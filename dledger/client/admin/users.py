@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dledger.access.policies import Rule, make_rule
+from dledger.arguments import checked_methods
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import RequestCode as Code
@@ -85,6 +86,7 @@ def merged_rules(held: Sequence[UserRule], added: Sequence[UserRule]) -> Sequenc
     ]
 
 
+@checked_methods
 class Users:
     """Interface for managing users and their rules, from `AsyncAdmin.users`.
 

@@ -103,6 +103,11 @@ class Heartbeats:
                 )
             )
 
+    def subscriber_of(self, topic: str) -> str | None:
+        """Return a consumer group of this client that reads a topic, unless it is a retry topic."""
+        groups = (group for group, member in self._members.items() if topic in member.topics)
+        return None if topic.startswith(RETRY_PREFIX) else next(groups, None)
+
     def soon(self) -> None:
         """Wake the background task to send heartbeats now."""
         self._wake.set()

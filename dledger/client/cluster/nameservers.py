@@ -29,6 +29,8 @@ logger = logging.getLogger(__name__)
 
 _ROUNDS_MAX = 5
 _LISTS_GROUPS = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
+_OF_ANY_VERSION = (*_LISTS_GROUPS, RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER)
+_CHECK_PORT = "check that `nameserver` has a nameserver's port (9876 by default), not a broker's"
 _UNREACHABLE = (ConnectFailedError, ConnectionLostError, RequestTimeoutError)
 # The addresses that all clients of this process ask in place of others. Only the pytest fixture
 # sets any, because an application may have read its address before the test's cluster existed.
@@ -55,6 +57,7 @@ class Nameservers:
         self._at = 0
         self._generations: dict[str, Generation] = {}  # the greatest, by broker group
         self._behind: dict[str, set[str]] = {}  # the nameservers that have listed a lower one since
+        self._has_responded = False
         self.is_unreachable = False
 
     def __repr__(self) -> str:
@@ -85,7 +88,15 @@ class Nameservers:
         order = addresses[self._at :] + addresses[: self._at]
 
         async def request(address: str) -> Command:
-            return await self._remoting.request(address, code, ext, body)
+            try:
+                response = await self._remoting.request(address, code, ext, body)
+            except (ConnectionLostError, RequestTimeoutError) as error:
+                if self._has_responded:
+                    raise
+                raise type(error)(f"{error}; {_CHECK_PORT}") from error  # another protocol, perhaps
+            if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED and code in _OF_ANY_VERSION:
+                raise ConnectFailedError(f"{address} is not a nameserver; {_CHECK_PORT}")
+            return response
 
         for _ in range(_ROUNDS_MAX):
             async with ask_in_turn(order, request, CLIENT_SILENCE_S) as outcomes:
@@ -170,6 +181,7 @@ class Nameservers:
         return outdated
 
     def _record_reachable(self) -> None:
+        self._has_responded = True
         if self.is_unreachable:
             self.is_unreachable = False
             logger.warning(

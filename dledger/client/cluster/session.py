@@ -52,6 +52,7 @@ from dledger.errors import (
     ConnectFailedError,
     ConnectionLostError,
     DLedgerError,
+    LocalProtocolError,
     RequestTimeoutError,
     RouteNotFoundError,
 )
@@ -78,6 +79,10 @@ _DISCOVERY_INTERVAL_MS = 5000  # minimum interval between checks for new broker 
 _UNLISTED_POLLS = 10  # poll intervals after which an unlisted and unused route expires
 _LISTING_PAUSES_S = (0.02, 0.08, 0.4)  # the nameservers learn of a topic after its broker
 _GUESS_REFRESH_S = 1.0  # refresh interval of a guessed route
+OTHER_LOOP = (
+    "an asyncio client works only on the event loop that started it: create a client for each "
+    "loop, or use the blocking client, which any thread can call"
+)
 
 
 def make_client_id() -> str:
@@ -142,7 +147,11 @@ class ClientSession:
         self._loop_end: LoopEnd | None = None
         self._started = False
         self._closed = False
-        self._closed_reason = "the client is closed or was not started"
+        self._closed_reason = (
+            "the client is closed or was not started: use it inside its `async with` block"
+        )
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._missing_topics: set[str] = set()  # those that have been logged
 
     def __repr__(self) -> str:
         return f"<ClientSession {self.client_id} {self.routes!r}>"
@@ -163,8 +172,9 @@ class ClientSession:
         """
         if self._closed:
             raise ClientClosedError(self._closed_reason)
+        self.check_loop()
         if not self._started:
-            self._started = True
+            self._started, self._loop = True, asyncio.get_running_loop()
             self.client_id = self._heartbeats.client_id = self.client_id or make_client_id()
             forks.register_fork_handler(self)
             self._loop_end = LoopEnd(end or self.close)
@@ -180,6 +190,7 @@ class ClientSession:
         """
         if self._closed:
             return
+        self.check_loop()
         self._closed = True
         if self._loop_end is not None:
             await self._loop_end.disarm()
@@ -201,9 +212,24 @@ class ClientSession:
         await self.tasks.close()
 
     def check_open(self) -> None:
-        """Raise `ClientClosedError` unless the session was started in this process and is open."""
+        """Raise `ClientClosedError` unless the session is open here. See also `check_loop`."""
         if self._closed or not self._started:
             raise ClientClosedError(self._closed_reason)
+        if asyncio._get_running_loop() is not self._loop:
+            self.check_loop()
+
+    def check_loop(self) -> None:
+        """Raise `LocalProtocolError` if the caller is in another thread or event loop."""
+        if asyncio._get_running_loop() is not self._loop and self.is_elsewhere:
+            raise LocalProtocolError(OTHER_LOOP)
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether the session is open, and runs in another thread or event loop than the caller."""
+        own, running = self._loop, asyncio._get_running_loop()
+        if own is None or own is running or self._closed:
+            return False
+        return running is not None or own.is_running()
 
     def forked(self) -> None:
         """Disable the session in a forked child, leaving its connections to the parent."""
@@ -285,6 +311,7 @@ class ClientSession:
         """
         if self._closed:
             raise ClientClosedError(self._closed_reason)
+        self.check_loop()
         return await self._nameservers.request_any(code, ext, body)
 
     async def request_all_nameservers(
@@ -295,6 +322,7 @@ class ClientSession:
         Raises:
             PartlyDoneError, DLedgerError: As for `fan_out`.
         """
+        self.check_loop()
         await self._nameservers.request_all(code, ext, body)
 
     async def broker_names(self) -> list[str]:
@@ -707,6 +735,7 @@ class ClientSession:
             if error.code != ResponseCode.TOPIC_NOT_EXIST:
                 raise
             self.routes.record_unlisted(topic, self.now_ms())
+            self._report_missing(topic)
             if known is not None and not known.guessed:
                 return known  # keep the cached route; see `routes`
             if not guess_queues:
@@ -717,11 +746,22 @@ class ClientSession:
             if known is not None:
                 return known
             raise
+        self._missing_topics.discard(topic)
         if self.routes.update(route, self.now_ms()):
             self._heartbeats.soon()
             for listener in self._route_listeners:
                 listener(topic)
         return route
+
+    def _report_missing(self, topic: str) -> None:
+        """Warn once that a subscribed topic does not exist. Its consumer would only be idle."""
+        if topic not in self._missing_topics and (group := self._heartbeats.subscriber_of(topic)):
+            self._missing_topics.add(topic)
+            logger.warning(
+                "waiting for a topic that no running broker has; check its name with `dledger "
+                "topic list`: group=%s topic=%s",
+                *(group, topic),
+            )
 
     async def _request_route(self, topic: str, route_topic: str, queues_max: int = 0) -> TopicRoute:
         header = GetRouteHeader(

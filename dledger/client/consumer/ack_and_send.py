@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from dledger.arguments import check_types
 from dledger.client.cluster.routes import RouteCache, TopicRoute
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import ProducerConfig
@@ -34,6 +35,7 @@ from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.accumulator import Pending, Priority, TopicAccumulator
 from dledger.client.producer.encoding import (
     MessageEncoder,
+    check_messages,
     delayed,
     prioritized,
     snapshot,
@@ -130,6 +132,8 @@ class Call:
         delay: Delay,
         priority: int | None,
     ) -> None:
+        if type(message) is not ReceivedMessage:
+            check_types(message=(message, ReceivedMessage))
         self.state = message.delivery_state = message.delivery_state or DeliveryState()
         self.is_repeated = self.state.awaits_outputs
         before = self.state.outputs or OutputState(OutputPhase.INTERRUPTED, 0)
@@ -188,13 +192,19 @@ class Call:
                 f"the outputs of a repeated call are a {type(outputs).__name__}, which the earlier "
                 "call may have used up: pass a list"
             )
-        messages = [outputs] if isinstance(outputs, Message) else list(outputs)
+        if not isinstance(outputs, Message):
+            check_types(outputs=(outputs, Outputs))
+        check_messages(messages := [outputs] if isinstance(outputs, Message) else list(outputs))
         if len(messages) > OUTPUTS_MAX:
             raise InvalidParameterError(
                 f"{len(messages)} outputs are too many: one input may have {OUTPUTS_MAX}"
             )
         return [
-            prioritized(delayed(each, self._delay, None), self._priority, self.shard_key)
+            prioritized(
+                each if self._delay is None else delayed(each, self._delay, None),
+                self._priority,
+                self.shard_key,
+            )
             for each in messages
         ]
 

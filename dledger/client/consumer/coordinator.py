@@ -143,7 +143,7 @@ class ConsumerCoordinator:
             unbalanced=self._unbalanced,
         )
         self._reporter = ProgressReporter(
-            self.deliveries, self._current_windows, lambda: self.last_error
+            group, self.deliveries, self._current_windows, lambda: self.last_error
         )
 
     def __repr__(self) -> str:
@@ -271,7 +271,7 @@ class ConsumerCoordinator:
         """Raise the prefetch limit of each queue to at least `messages_max`. Thread-safe."""
         self._queues.raise_prefetch_limit(messages_max)
 
-    async def wait_assigned(self, timeout_s: float) -> bool:
+    async def wait_assigned(self, timeout_s: float | None) -> bool:
         """Wait for the first rebalance; return `False` on timeout."""
         return await self._rebalance.wait_balanced(timeout_s)
 

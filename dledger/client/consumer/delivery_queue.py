@@ -299,6 +299,11 @@ class DeliveryQueue:
         """The number of deliveries that the application can take."""
         return len(self._ready)
 
+    @property
+    def unwanted(self) -> Delivery | None:
+        """The next delivery, unless the application is waiting for one or has paused delivery."""
+        return None if self._waiters or self._paused else next(self.ready(), None)
+
     def waiting(self) -> list[Delivery]:
         """Return the deliveries that the application has not taken yet."""
         buffered = [] if self._ordered_buffer is None else self._ordered_buffer.waiting()

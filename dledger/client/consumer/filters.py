@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from dledger.arguments import check_fields
 from dledger.errors import ConfigError
 from dledger.message import java_hash, trim, validate_topic
 
@@ -31,6 +32,9 @@ class Sql:
     """
 
     expression: str
+
+    def __post_init__(self) -> None:
+        check_fields(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +68,8 @@ def subscribe_all(subscriptions: Mapping[str, str | Sql], version: int) -> dict[
     """Parse the `subscriptions` argument of a consumer.
 
     Raises:
-        ConfigError: The argument is empty or not a mapping. See also `subscribe`.
+        ConfigError: The argument is empty. See also `subscribe`.
     """
-    if not isinstance(subscriptions, Mapping):
-        rule = "must map topics to tags, such as {'orders': '*'}"
-        raise ConfigError("subscriptions", subscriptions, rule)
     if not subscriptions:
         raise ConfigError("subscriptions", dict(subscriptions), "must name at least one topic")
     return {

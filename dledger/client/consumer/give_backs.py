@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, cast
 
+from dledger.arguments import checked
 from dledger.message import ReceivedMessage
 
 UNAWAITED_REASON: Final = "a call that gives it back has failed or was not awaited"
@@ -14,11 +15,12 @@ UNAWAITED_REASON: Final = "a call that gives it back has failed or was not await
 
 def gives_back[F: Callable[..., Coroutine[Any, Any, None]]](method: F) -> F:
     """Keep `run` and loops from acknowledging the message, even if the coroutine never starts."""
+    method = checked(method)
 
     @functools.wraps(method)
     def call(self: object, message: ReceivedMessage, *args: Any, **kwargs: Any) -> object:
-        if message.delivery_state is not None and not kwargs.get("extend"):
-            message.delivery_state.is_give_back_requested = True
+        if (state := getattr(message, "delivery_state", None)) and not kwargs.get("extend"):
+            state.is_give_back_requested = True
         return method(self, message, *args, **kwargs)
 
     return cast("F", inspect.markcoroutinefunction(call))

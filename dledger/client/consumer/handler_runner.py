@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar, copy_context
+from time import monotonic
 from types import CoroutineType
 from typing import Any
 
 from dledger.client.cluster.session import ClientSession
+from dledger.client.consumer.blocking_watch import BlockingWatch
 from dledger.client.consumer.delivery_source import (
     Delivered,
     DeliverySource,
@@ -139,6 +141,7 @@ class HandlerRunner:
         if concurrency < 1:
             raise ConfigError("concurrency", concurrency, "must be at least 1")
         handler = limited(handler, self._timeout_s, is_manual=self._deliveries.is_manual)
+        watch = BlockingWatch(handler, group)
         caller, loop = asyncio.current_task(), asyncio.get_running_loop()
         earlier = caller.cancelling() if caller else 0
 
@@ -152,10 +155,11 @@ class HandlerRunner:
             me, ending = asyncio.current_task(loop), None
             running[me] = delivery
             _WORK.set(delivery)
+            handle = handler if monotonic() < watch.due_s else watch
             try:
                 if hooked is not None:
-                    result = await hooked.await_call(handler, delivery)
-                elif isinstance(result := handler(delivery.message), CoroutineType):
+                    result = await hooked.await_call(handle, delivery)
+                elif isinstance(result := handle(delivery.message), CoroutineType):
                     result = await result
                     result = None if result is None else await completed(result, is_manual=manual)
                 elif result is not None:

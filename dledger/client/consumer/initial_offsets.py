@@ -45,6 +45,10 @@ _NOT_FIRST: Final = (
     "only the first group of a kept topic starts at its oldest message; choose a start with "
     "consume_from, or run `dledger consumer reset --to earliest`"
 )
+_NEW_GROUP: Final = (
+    "a new group starts at the end; pass consume_from='latest' to confirm that, or run `dledger "
+    "consumer reset --to earliest`"
+)
 _NOT_COMMITTED: Final = (
     "an earlier pull consumer of the group has committed no position; call commit() to continue "
     "where it stopped"
@@ -165,6 +169,8 @@ class InitialOffsets:
                 self._ends[queue] = first
                 first = await self._end_at_first_subscription(offsets, queue, first)
             await offsets.commit(self._group, queue, first, only=ONLY_FIRST)
+            if self._is_default and first and first > await offsets.minimum(queue):
+                self._warn_of_skip(queue.topic, _NEW_GROUP)
 
     async def begin(
         self, offsets: Offsets, queue: MessageQueue, *, claims: bool = False

@@ -12,6 +12,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self
 
+from dledger.arguments import checked_methods
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import INVISIBLE_MAX_S, SimpleConsumerConfig, nameserver_addresses
 from dledger.client.consumer.ack_and_send import (
@@ -94,6 +95,7 @@ def _unsent_error(message: ReceivedMessage) -> ReceiptHandleError:
     )
 
 
+@checked_methods
 class LeasingConsumer(AsyncLifetime):
     """The connection of a simple or lite consumer, and its operations on received messages."""
 
@@ -154,8 +156,15 @@ class LeasingConsumer(AsyncLifetime):
     # --- lifecycle ----------------------------------------------------------------------------
 
     def stop(self) -> None:
-        """End iteration and `run` after the current message. You must still call `close`."""
-        self.deliveries.stop()
+        """End iteration and `run` after the current message. You must still call `close`.
+
+        Any thread may call this method.
+        """
+        if self._session.is_elsewhere:
+            self.deliveries.request_stop()
+            self.deliveries.call_soon(self.stop)
+        else:
+            self.deliveries.stop()
 
     async def close(self) -> None:
         """Stop delivery, wait for running handlers and `with message:` blocks, and disconnect.
@@ -170,6 +179,7 @@ class LeasingConsumer(AsyncLifetime):
         the body of a `for` loop returns immediately. The consumer then closes when the loop ends,
         and at the latest with its `with` block or after `drain_timeout_s` (5 minutes if unset).
         """
+        self._session.check_loop()
         self.stop()
         if self._bodies.defer_close():
             self._limit_deferral(self.close)
@@ -339,6 +349,7 @@ class LeasingConsumer(AsyncLifetime):
         Durability:
             On return, a majority of replicas has the acknowledgement.
         """
+        self._session.check_loop()
         if refusal := self._refusal(message):
             raise refusal
         await self._popper.ack(message)
@@ -362,6 +373,7 @@ class LeasingConsumer(AsyncLifetime):
             InvalidParameterError: A message was not received by a simple consumer. Nothing is
                 acknowledged.
         """
+        self._session.check_loop()
         refusals = [self._refusal(each) for each in messages]
         allowed = [each for each, refusal in zip(messages, refusals, strict=True) if not refusal]
         outcomes = iter(await self._popper.ack_all(allowed, patience_s))
@@ -472,6 +484,7 @@ class LeasingConsumer(AsyncLifetime):
         The errors are those of `ack`. After an error with an unknown outcome, the handle may be
         stale.
         """
+        self._session.check_loop()
         duration_ms = lease_ms(seconds)
         if not (is_extension := extend and duration_ms):
             self._give_back(message)
@@ -481,7 +494,7 @@ class LeasingConsumer(AsyncLifetime):
         await self._popper.change(message, duration_ms, is_renewal=is_running, outcome=outcome)
 
     @gives_back
-    async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
+    async def reject(self, message: ReceivedMessage, reason: object = "") -> None:
         """Move a message to the group's dead-letter queue and acknowledge it.
 
         Args:
@@ -499,6 +512,7 @@ class LeasingConsumer(AsyncLifetime):
 
     def _give_back(self, message: ReceivedMessage) -> None:
         """Keep `run` and an inbox from completing a message. Call it before the request."""
+        self._session.check_loop()
         if message.delivery_state is not None:
             message.delivery_state.give_backs += 1
         self._outcomes.forget(message)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from dledger.arguments import checked_methods
 from dledger.client.config import SimpleConsumerConfig
 from dledger.client.consumer.filters import subscribe
 from dledger.client.consumer.give_backs import gives_back
@@ -61,6 +62,7 @@ class _LiteReceiver(Receiver):
         return found
 
 
+@checked_methods
 class AsyncLiteConsumer(LeasingConsumer):
     """A consumer of the lite topics below one parent topic.
 
@@ -138,11 +140,13 @@ class AsyncLiteConsumer(LeasingConsumer):
         return self._subscriptions.names
 
     async def start(self) -> None:
-        """Join the consumer group and subscribe. If this fails, the consumer is closed.
+        """Join the consumer group and subscribe. The brokers need not be running yet.
+
+        If this fails, the consumer is closed.
 
         Raises:
             ClientClosedError: The consumer has been closed.
-            DLedgerError: As for `subscribe`.
+            RouteNotFoundError, BrokerResponseError: As for `subscribe`.
         """
         if self._closed:
             raise ClientClosedError("a closed consumer cannot be started again; make a new one")
@@ -233,7 +237,7 @@ class AsyncLiteConsumer(LeasingConsumer):
         return await self._receive(max_messages, Terms(invisible_s, per_topic=per_topic), wait_s)
 
     @gives_back
-    async def reject(self, message: ReceivedMessage, reason: str = "") -> None:
+    async def reject(self, message: ReceivedMessage, reason: object = "") -> None:
         """Move a message to the group's dead-letter queue, so that its lite topic continues.
 
         Raises:

@@ -14,6 +14,7 @@ from typing import Final
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import one_of
 from dledger.client.leasing.pop_requests import PopSource
+from dledger.client.retry import Step, classify_error
 from dledger.clock import Clock
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import (
@@ -38,6 +39,7 @@ from dledger.runtime.lifecycle import start_task
 logger = logging.getLogger(__name__)
 
 RENEWAL_S: Final = 30.0
+_RETRY_S: Final = 1.0  # of the first subscription
 
 Start = ConsumeFrom | str | int | datetime.datetime
 
@@ -71,7 +73,7 @@ class LiteSubscriptions:
         self._changing = asyncio.Lock()
         self._instance = 0
         self._renewed_version = 0
-        self._is_active = False
+        self._is_active = self._has_subscribed = False
         self._renewal_due = asyncio.Event()
         self._renewal: asyncio.Task[None] | None = None
         self._unreported = OrderedDict[str, None]()
@@ -83,15 +85,37 @@ class LiteSubscriptions:
         return frozenset(self._names)
 
     async def start(self, clock: Clock) -> None:
-        """Subscribe to the initial names, and begin to renew."""
+        """Subscribe to the initial names, in an outage only later, and begin to renew."""
         async with self._changing:
             if self._is_active:
                 return
             self._instance = clock.wall_ms() + int(clock.monotonic() * 1e9)
-            evicted = await self._request("PARTIAL_ADD", self.names)
+            evicted = []
+            try:
+                evicted = await self._subscribe_initial()
+            except DLedgerError as error:
+                if not await self._is_outage(error):
+                    raise
+                text = "cannot subscribe to lite topics yet, will retry: group=%s error=%s"
+                logger.warning(text, self._group, error)
             self._is_active = True
             self._drop(evicted)
         self._renewal = start_task(self._renew_periodically())
+
+    async def _subscribe_initial(self) -> list[str]:
+        """Take the initial names over, which a renewal would not do."""
+        evicted = await self._request("PARTIAL_ADD", self.names)
+        self._has_subscribed = True
+        return evicted
+
+    async def _is_outage(self, error: DLedgerError) -> bool:
+        if not isinstance(error, RouteNotFoundError):
+            return classify_error(error).step in (Step.FIND_LEADER, Step.WAIT)
+        with suppress(DLedgerError):  # a topic is not listed while its broker group is down
+            brokers = (await self._session.cluster_info()).brokers
+            if brokers and all(0 in each.addresses for each in brokers.values()):
+                return bool(await self._session.missing_groups(brokers))
+        return True
 
     async def close(self, timeout_s: float, caller: asyncio.Task[object] | None) -> None:
         """End the subscriptions. If the broker does not respond in time, they expire there.
@@ -138,7 +162,9 @@ class LiteSubscriptions:
     async def renew(self, version: int) -> None:
         """Send all names to the broker, unless that was done after `version`."""
         async with self._changing:
-            if self._is_active and self._renewed_version <= version:
+            if self._is_active and not self._has_subscribed:
+                self._drop(await self._subscribe_initial())
+            elif self._is_active and self._renewed_version <= version:
                 await self._send_all()
 
     async def _send_all(self) -> None:
@@ -191,13 +217,14 @@ class LiteSubscriptions:
     async def _renew_periodically(self) -> None:
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(RENEWAL_S):
+                async with asyncio.timeout(RENEWAL_S if self._has_subscribed else _RETRY_S):
                     await self._renewal_due.wait()
             self._renewal_due.clear()
             try:
                 await self.renew(self.version + 1)  # a renewal in flight may be too early
             except DLedgerError as error:
-                logger.warning(
+                logger.log(
+                    logging.WARNING if self._has_subscribed else logging.DEBUG,
                     "cannot renew lite subscriptions, will retry: group=%s error=%s",
                     self._group,
                     error,

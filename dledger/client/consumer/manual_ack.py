@@ -92,7 +92,7 @@ class ManualAckQueue(DeliveryQueue):
         message: ReceivedMessage,
         delay: float | datetime.timedelta | None,
         *,
-        reason: str,
+        reason: object,
         dead_letter: bool,
     ) -> bool:
         """Reject an unacknowledged delivery of a message; return whether that counts."""

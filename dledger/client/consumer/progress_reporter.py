@@ -7,11 +7,12 @@ asked, so it knows for how long *at least* a message has been in progress.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from dledger.client.consumer.delivery_queue import DeliveryQueue
+from dledger.client.consumer.delivery_queue import Delivery, DeliveryQueue
 from dledger.client.consumer.process_queue import ProcessQueue
 from dledger.errors import DLedgerError
 from dledger.model import MessageQueue
@@ -23,7 +24,11 @@ from dledger.remoting.bodies.admin import (
     QueueReport,
 )
 
+logger = logging.getLogger(__name__)
+
 INTERVAL_S: Final = 1.0
+_UNREAD_IDLE_S: Final = 10.0
+_UNREAD_BUSY_S: Final = 300.0  # if the application has a message, on which it may be working
 _TEXT_MAX: Final = 512
 
 
@@ -37,11 +42,16 @@ class ProgressReporter:
 
     def __init__(
         self,
+        group: str,
         deliveries: DeliveryQueue,
         windows: Callable[[], Mapping[MessageQueue, ProcessQueue]],
         rebalance_error: Callable[[], DLedgerError | None],
     ) -> None:
+        self._group = group
         self._deliveries = deliveries
+        self._unread: Delivery | None = None
+        self._unread_s = 0.0
+        self._has_warned = False
         self._windows = windows
         self._rebalance_error = rebalance_error
         # The first unfinished offset of each queue, and since when it is known to be in progress.
@@ -51,11 +61,25 @@ class ProgressReporter:
         """Observe the queues until cancelled. Prefetched messages are scanned only in a stall."""
         while True:
             await asyncio.sleep(INTERVAL_S)
+            self._check_read()
             windows = [window for window in self._windows().values() if window.unfinished_count]
             if any(self._oldest.get(w) == (w.commit_offset, None) for w in windows):
                 self._observe(windows, self._waiting())
             else:
                 self._oldest = {window: self._known(window) for window in windows}
+
+    def _check_read(self) -> None:
+        """Warn once if the application has stopped taking messages, or has never begun."""
+        before, self._unread = self._unread, self._deliveries.unwanted
+        self._unread_s = self._unread_s + INTERVAL_S if before and before is self._unread else 0.0
+        limit_s = _UNREAD_IDLE_S if self._deliveries.is_idle else _UNREAD_BUSY_S
+        if self._unread_s >= limit_s and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "the application has taken no message for %d s from a consumer that holds queues; "
+                "call run(), iterate or poll, or close() it to release them: group=%s",
+                *(limit_s, self._group),
+            )
 
     def properties(self) -> dict[str, str]:
         """Return the entries for `RunningInfo.properties`."""

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from dledger.arguments import checked_methods
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PullConsumerConfig, nameserver_addresses, one_of
@@ -40,6 +41,7 @@ from dledger.tls.config import TlsConfig, client_tls
 _NO_GROUP: Final = "TOOLS_CONSUMER"  # built in: no topic waits for it
 
 
+@checked_methods
 class AsyncPullConsumer(AsyncLifetime):
     """A consumer that reads any queue from any offset.
 
@@ -151,6 +153,7 @@ class AsyncPullConsumer(AsyncLifetime):
 
     async def close(self) -> None:
         """Disconnect without committing; call `commit` first. Further calls do nothing."""
+        self._session.check_loop()
         has_only_looked = self._has_group and not (self._has_committed or self._closed)
         self._closed = True
         self._nacks.watch()
@@ -191,6 +194,7 @@ class AsyncPullConsumer(AsyncLifetime):
 
         The offset is not validated until the next `pull`.
         """
+        self._session.check_loop()
         self._positions[queue] = offset
         waiting = self._waiting.pop(queue, None)
         if waiting is not None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 
 from dledger.client.cluster.session import ClientSession
-from dledger.client.consumer.filters import Subscription
+from dledger.client.consumer.filters import MATCH_ALL, Subscription
 from dledger.client.results import PullResult
 from dledger.codes import EXT_UNFINISHED, PullFlag, RequestCode, ResponseCode
 from dledger.errors import (
@@ -23,6 +24,8 @@ from dledger.remoting.commands import Command
 from dledger.remoting.error_responses import response_error
 from dledger.remoting.headers import PullMessageHeader, PullMessageResponse, to_ext
 
+logger = logging.getLogger(__name__)
+
 _STATUS = {
     int(ResponseCode.SUCCESS): PullStatus.FOUND,
     int(ResponseCode.PULL_NOT_FOUND): PullStatus.NO_NEW_MESSAGE,
@@ -31,6 +34,7 @@ _STATUS = {
 }
 _FLAGS = int(PullFlag.SUSPEND | PullFlag.SUBSCRIPTION)
 _GRACE_S = 5.0  # added to the broker's long-poll timeout
+_MATCH_WAIT_S = 5.0  # for a filter's first match, which may be in another queue
 
 
 class ResetResult(PullResult, frozen=True):
@@ -56,6 +60,7 @@ class Puller:
         self._session = session
         self._group = group
         self._suggested: dict[MessageQueue, int] = {}
+        self._has_matched: dict[str, bool] = {}  # by topic, once a pull has passed any message
 
     async def pull(
         self,
@@ -154,6 +159,16 @@ class Puller:
                     f"pull of {queue} at offset {offset} returned messages but did "
                     f"not advance: next offset {bounds.next_begin_offset}"
                 )
+        if messages:
+            self._has_matched[queue.topic] = True
+        elif (
+            queue.topic not in self._has_matched
+            and subscription.expression != MATCH_ALL
+            and status is not PullStatus.OFFSET_ILLEGAL
+            and bounds.next_begin_offset > offset
+        ):
+            self._has_matched[queue.topic] = False
+            asyncio.get_running_loop().call_later(_MATCH_WAIT_S, self._check_filter, subscription)
         return _MOVES.get(response.remark, PullResult)(
             status,
             messages,
@@ -163,6 +178,14 @@ class Puller:
             bounds.suggest_which_broker_id,
             bool(packed),
         )
+
+    def _check_filter(self, subscription: Subscription) -> None:
+        if not self._has_matched[subscription.topic]:
+            logger.warning(
+                "the filter has skipped every message so far; check it, and join tags with ||: "
+                "group=%s topic=%s filter=%r",
+                *(self._group, subscription.topic, subscription.expression),
+            )
 
     async def _address(self, queue: MessageQueue) -> str:
         name = queue.broker_name

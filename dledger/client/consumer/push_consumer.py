@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mappi
 from types import TracebackType
 from typing import Any
 
+from dledger.arguments import checked, checked_methods
 from dledger.client.cluster.session import ClientSession
 from dledger.client.config import PushConsumerConfig, nameserver_addresses, one_of
 from dledger.client.consumer.ack_and_send import (
@@ -51,6 +52,7 @@ logger = logging.getLogger(__name__)
 type AsyncBatchHandler[P: Payload = Any] = ListHandler[P, Awaitable[object] | None]
 
 
+@checked_methods
 class AsyncPushConsumer(AsyncLifetime):
     """A consumer that prefetches messages from its share of the consumer group's queues.
 
@@ -207,8 +209,15 @@ class AsyncPushConsumer(AsyncLifetime):
         self._closed = True
 
     def stop(self) -> None:
-        """End iteration and `run` after the current message. You must still call `close`."""
-        self._deliveries.stop()
+        """End iteration and `run` after the current message. You must still call `close`.
+
+        Any thread may call this method.
+        """
+        if self._session.is_elsewhere:
+            self._deliveries.request_stop()
+            self._deliveries.call_soon(self.stop)
+        else:
+            self._deliveries.stop()
 
     async def close(self) -> None:
         """Stop delivery, wait for running handlers, commit offsets and leave the consumer group.
@@ -220,6 +229,7 @@ class AsyncPushConsumer(AsyncLifetime):
         closes the consumer after all handlers have returned. If the call is cancelled, closing
         continues in the background.
         """
+        self._session.check_loop()
         self._acks.on_closing()
         if self._handling.in_handler:
             self._closes_after_run = True
@@ -317,7 +327,9 @@ class AsyncPushConsumer(AsyncLifetime):
         refuse_time_limit(self.config.handler_timeout_s)
         return AsyncMessageIterator(self._acks, idle_timeout_s)
 
-    def poll(self, timeout_s: float) -> Coroutine[Any, Any, ReceivedMessage | None]:
+    @inspect.markcoroutinefunction
+    @checked
+    def poll(self, timeout_s: float | None) -> Coroutine[Any, Any, ReceivedMessage | None]:
         """Wait for the next message; return `None` on timeout or after `stop`.
 
         The call acknowledges the calling task's previous message. To have that message redelivered,
@@ -352,7 +364,7 @@ class AsyncPushConsumer(AsyncLifetime):
         message: ReceivedMessage,
         delay: float | datetime.timedelta | None = None,
         *,
-        reason: str = "",
+        reason: object = "",
         dead_letter: bool = False,
     ) -> bool:
         """Reject a message, so that it is redelivered. Requires `manual_ack`. Thread-safe.
@@ -441,6 +453,7 @@ class AsyncPushConsumer(AsyncLifetime):
         """Whether delivery is paused."""
         return self._deliveries.is_paused
 
+    @inspect.markcoroutinefunction
     def commit(self) -> Coroutine[Any, Any, bool]:
         """Acknowledge the calling task's messages and commit the offsets now.
 
@@ -561,7 +574,7 @@ class AsyncPushConsumer(AsyncLifetime):
         """The queues currently assigned to this consumer, sorted."""
         return self._reader.assignment
 
-    async def wait_assigned(self, timeout_s: float = 10.0) -> bool:
+    async def wait_assigned(self, timeout_s: float | None = 10.0) -> bool:
         """Wait for the first rebalance to complete; return `False` on timeout."""
         self._check_started()
         return await self._reader.wait_assigned(timeout_s)

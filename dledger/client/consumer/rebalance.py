@@ -69,7 +69,7 @@ class Rebalancer:
             configured=config.strategy_queues,
         )
 
-    async def wait_balanced(self, timeout_s: float) -> bool:
+    async def wait_balanced(self, timeout_s: float | None) -> bool:
         """Wait for the first rebalance; return `False` on timeout."""
         try:
             async with asyncio.timeout(timeout_s):

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Final
 
+from dledger.arguments import checked_methods
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import SimpleConsumerConfig, one_of
 from dledger.client.consumer.filters import MATCH_ALL, Sql, Subscription, subscribe, subscribe_all
@@ -123,6 +124,7 @@ class _FilteringReceiver(Receiver):
             logger.debug(text, message.message_id, error)
 
 
+@checked_methods
 class AsyncSimpleConsumer(LeasingConsumer):
     """A consumer that leases individual messages from any queue and acknowledges each one.
 
@@ -244,6 +246,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
             ConfigError, InvalidParameterError: The topic name or the filter is invalid.
             BrokerResponseError: A broker refuses the SQL filter, or it would narrow the group's.
         """
+        self._session.check_loop()
         subscription = subscribe(topic, expression, self._clock.wall_ms())
         await self._validate(subscription)
         if topic not in self._subscriptions:
@@ -254,6 +257,7 @@ class AsyncSimpleConsumer(LeasingConsumer):
 
     async def unsubscribe(self, topic: str) -> None:
         """Stop receiving from a topic. Messages already received can still be acknowledged."""
+        self._session.check_loop()
         self._subscriptions.pop(topic, None)
         self._receives.subscriptions_changed(topic)
         self._initial_offsets.unsubscribed(topic)

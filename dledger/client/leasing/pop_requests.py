@@ -307,7 +307,9 @@ class Popper:
                 errors[at] = error
         return errors
 
-    async def dead_letter(self, message: ReceivedMessage, reason: str, traceback: str = "") -> None:
+    async def dead_letter(
+        self, message: ReceivedMessage, reason: object, traceback: str = ""
+    ) -> None:
         """Store a message as a dead letter and acknowledge it. See `AsyncSimpleConsumer.reject`."""
         broker_name = self.source_of(message).broker_name
         timeout_s = self.session.config.operation_timeout_s

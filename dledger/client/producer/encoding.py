@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import datetime
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from copy import deepcopy
 from typing import Any
 
 import msgspec
 
+from dledger.arguments import check_types, checked
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.accumulator import (
     Pending,
@@ -67,6 +68,27 @@ _TIME_MIN_S = 365 * 86_400  # a smaller number was meant as a delay
 _PRIORITY_END = 2**31
 
 
+def check_messages(messages: Iterable[Message]) -> None:
+    """Raise `ArgumentTypeError` unless these are messages whose fields have the right types."""
+    for each in messages:
+        if (
+            type(each) is not Message
+            or not type(each.topic) is type(each.tags) is str
+            or type(each.keys) not in (tuple, list)
+            or type(each.properties) is not dict
+            or type(each.flag) is not int
+        ):
+            check_types(message=(each, Message))
+            check_types(
+                topic=(each.topic, str),
+                tags=(each.tags or "", str),
+                keys=(each.keys or (), Sequence[Any] | str),
+                properties=(each.properties, dict[str, str]),
+                flag=(each.flag, int),
+            )
+
+
+@checked
 def delayed(
     message: Message,
     delay: float | datetime.timedelta | None,
@@ -86,6 +108,7 @@ def delayed(
     """
     if delay is None and deliver_at is None:
         return message
+    check_messages([message])
     if delay is not None and deliver_at is not None:
         raise InvalidParameterError("pass delay or deliver_at, not both")
     if not DELAY_PROPERTIES.isdisjoint(message.properties):
@@ -123,6 +146,7 @@ def prioritized(message: Message, priority: int | None, *targets: object) -> Mes
     """
     if priority is None:
         return message
+    check_messages([message])
     if any(target is not None for target in targets):
         raise InvalidParameterError("give a priority, a queue or a shard key, not two of them")
     if type(priority) is not int or not 0 <= priority < _PRIORITY_END:
@@ -135,6 +159,8 @@ def prioritized(message: Message, priority: int | None, *targets: object) -> Mes
 
 def snapshot(message: Message) -> Message:
     """Return a copy that later changes to the message, its body or its properties do not affect."""
+    if message.properties and not isinstance(message.properties, dict | list):
+        check_messages([message])
     copy = msgspec.structs.replace(message, properties=dict(message.properties or ()))
     if isinstance(copy.body, (bytearray, memoryview)):
         copy.body = bytes(copy.body)
@@ -273,6 +299,8 @@ class MessageEncoder:
                 f"message body of {len(body)} bytes exceeds the limit of "
                 f"{self._config.message_bytes_max}"
             )
+        if type(message.flag) is not int:
+            check_messages([message])
         if not -_FLAG_MAX <= message.flag < _FLAG_MAX:
             raise MessageRejectedError(f"message flag {message.flag} does not fit 32 bits")
         return body

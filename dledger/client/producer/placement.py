@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dledger.arguments import check_types
 from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.accumulator import Priority, Target
 from dledger.message import Message, Property, records
@@ -50,6 +51,8 @@ def placement(
 def stored_shard_key(shard_key: str | None, ignored: IgnoredOptions) -> str:
     """Return the shard key to store, which 5.x consumers see as the message group, or ""."""
     if not isinstance(shard_key, str):
+        if shard_key is not None:
+            check_types(shard_key=(shard_key, str))
         return ""
     if 0 < len(shard_key) <= SHARD_KEY_LENGTH_MAX and shard_key.isprintable():
         return str.__str__(shard_key)  # of a `(str, Enum)`, the value

@@ -17,20 +17,23 @@ import asyncio
 import atexit
 import datetime
 import functools
+import inspect
 import math
 import weakref
 from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
+from dledger.arguments import check_types, checked_methods
 from dledger.client.cluster.routes import TopicRoute
-from dledger.client.cluster.session import ClientSession
+from dledger.client.cluster.session import OTHER_LOOP, ClientSession
 from dledger.client.config import ProducerConfig, nameserver_addresses
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import SendHook, SendHookRunner
 from dledger.client.ignored_options import IgnoredOptions
 from dledger.client.producer.accumulator import (
     Pending,
+    Priority,
     QueueBuffer,
     Target,
     TopicAccumulator,
@@ -43,9 +46,11 @@ from dledger.client.producer.accumulator import (
 from dledger.client.producer.batch_retries import fail
 from dledger.client.producer.encoding import (
     MessageEncoder,
+    check_messages,
     delayed,
     prioritized,
     refuse_dedup_id,
+    snapshot,
     split_dedup_id,
 )
 from dledger.client.producer.oneway import OnewaySender
@@ -73,6 +78,7 @@ from dledger.errors import (
     DLedgerError,
     FlowControlError,
     InvalidParameterError,
+    LocalProtocolError,
     NotAdmittedError,
     RequestTimeoutError,
     RouteNotFoundError,
@@ -134,12 +140,8 @@ class CoroutineSendFuture(SendFuture):
         """Close the coroutine. The message is still sent."""
 
 
-def _follower(watched: asyncio.Future[SendResult]) -> CoroutineSendFuture:
-    """Return a second future for the outcome of a send that hooks or the tracer watch.
-
-    They read its error, after which asyncio would not log an error that the application ignores.
-    """
-    follower = CoroutineSendFuture(loop=watched.get_loop())
+def _follow(watched: asyncio.Future[SendResult], follower: SendFuture) -> SendFuture:
+    """Pass the outcome of a send on to a second future, and return that."""
 
     def follow(_watched: object) -> None:
         if follower.cancelled():
@@ -155,8 +157,10 @@ def _follower(watched: asyncio.Future[SendResult]) -> CoroutineSendFuture:
 
 
 _NAMESERVER_RETRY_S = 3.0
+_LEAK_COUNT = 20
 
 
+@checked_methods
 class AsyncProducer(AsyncLifetime):
     """Asyncio client that sends messages.
 
@@ -234,7 +238,9 @@ class AsyncProducer(AsyncLifetime):
         self._closing = False
         self._closed_at = self._stored_at = 0.0  # on the loop's clock
         self._end: asyncio.Task[None] | None = None
-        self._closed_reason = "the producer is closed or was not started"
+        self._closed_reason = (
+            "the producer is closed or was not started: use it inside its `async with` block"
+        )
 
     def __repr__(self) -> str:
         return (
@@ -260,10 +266,18 @@ class AsyncProducer(AsyncLifetime):
             self._start_index = int(self._sender.producer_id, 16)
             forks.register_fork_handler(self)
             _started.add(self)
+            self._warn_of_leak()
             self._session.on_routes_polled(self._forget_topics)
             await self._session.start(self._loop_ends)
             if self._tracer is not None:
                 self._tracer.start()
+
+    def _warn_of_leak(self) -> None:
+        """Detect dropped producers by their number, because their tasks keep them alive."""
+        alike = [it for it in _started.copy() if it._loop is self._loop and it.group == self.group]
+        if sum(not each._closing for each in alike) == _LEAK_COUNT:
+            text = "%d producers of one group are open; share one, or close() each: group=%s"
+            logger.warning(text, _LEAK_COUNT, self.group)
 
     async def close(self) -> None:
         """Wait until every accepted message has a result, then disconnect.
@@ -272,6 +286,7 @@ class AsyncProducer(AsyncLifetime):
         or after the last successful send, whichever is later. A second call waits for the first to
         finish. Cancelling this call stops the wait, but the producer still closes.
         """
+        self._session.check_loop()
         if not self._closing:
             self._closing = True
             if self._loop is not None:
@@ -331,6 +346,7 @@ class AsyncProducer(AsyncLifetime):
 
     # --- sending ------------------------------------------------------------------------------
 
+    @inspect.markcoroutinefunction
     def send(
         self,
         message: Message,
@@ -375,6 +391,7 @@ class AsyncProducer(AsyncLifetime):
             ClientClosedError: The producer is closed or was not started. Nothing took effect.
             MessageRejectedError, InvalidParameterError: The message or an argument is invalid, or
                 the queue does not exist. Nothing took effect.
+            LocalProtocolError: The caller is on another event loop. Nothing took effect.
             FlowControlError: `waiting_max` messages are already waiting. Nothing took effect.
             RouteNotFoundError: No nameserver knows a broker for the topic. Nothing took effect.
             BrokerResponseError: The broker refused the message permanently; see `definite`.
@@ -384,10 +401,20 @@ class AsyncProducer(AsyncLifetime):
         Durability:
             A result means that the message is committed, on the disks of a majority of replicas.
         """
-        if self._loop is None or self._closing:
-            refused = CoroutineSendFuture(loop=asyncio.get_running_loop())
-            refused.set_exception(ClientClosedError(self._closed_reason))
-            return refused
+        if (
+            self._loop is None
+            or self._closing
+            or (asyncio._get_running_loop() is not self._loop and self._session.is_elsewhere)
+        ):
+            return self._send_from_outside(
+                message,
+                queue=queue,
+                shard_key=shard_key,
+                delay=delay,
+                deliver_at=deliver_at,
+                priority=priority,
+                dedup_id=dedup_id,
+            )
         future = CoroutineSendFuture(loop=self._loop)
         try:
             if delay is not None or deliver_at is not None:
@@ -409,8 +436,37 @@ class AsyncProducer(AsyncLifetime):
                 self._tracer.sending((message,), (pending.key,), future)
         except DLedgerError as error:
             future.set_exception(error)
-        return future if self._sends is None and self._tracer is None else _follower(future)
+        except AttributeError, TypeError, ValueError:
+            check_messages([message])  # only after a failure, to keep this path cheap
+            raise
+        if self._sends is None and self._tracer is None:
+            return future
+        # They read the error, after which asyncio would not log one that the application ignores.
+        return _follow(future, CoroutineSendFuture(loop=self._loop))
 
+    def _send_from_outside(self, message: Message, **options: Any) -> SendFuture:
+        """Refuse a send, unless a thread without an event loop makes it to an open producer.
+
+        That is the case with `asyncio.run_coroutine_threadsafe(producer.send(...), loop)`.
+        """
+        if (caller := asyncio._get_running_loop()) is not None:
+            refused = CoroutineSendFuture(loop=caller)
+            is_open = self._loop is not None and not self._closing
+            error = (
+                LocalProtocolError(OTHER_LOOP)
+                if is_open
+                else ClientClosedError(self._closed_reason)
+            )
+            refused.set_exception(error)
+            return refused
+        if self._loop is None or self._closing:
+            raise ClientClosedError(self._closed_reason)
+        check_messages([message])
+        future, message = CoroutineSendFuture(loop=self._loop), snapshot(message)
+        self._loop.call_soon_threadsafe(lambda: _follow(self.send(message, **options), future))
+        return future
+
+    @inspect.markcoroutinefunction
     def send_half(
         self,
         message: Message,
@@ -475,6 +531,7 @@ class AsyncProducer(AsyncLifetime):
             DLedgerError: As for `send`.
         """
         loop = self._check_open()
+        check_messages(messages)
         future: asyncio.Future[list[SendResult]] = loop.create_future()
         if priority is not None:
             messages = [prioritized(message, priority, queue, shard_key) for message in messages]
@@ -510,6 +567,7 @@ class AsyncProducer(AsyncLifetime):
                 message was not sent.
         """
         loop = self._check_open()
+        check_messages([message])
         future: asyncio.Future[SendResult] = loop.create_future()
         message = prioritized(delayed(message, delay, deliver_at), priority, queue, shard_key)
         unknown: asyncio.Future[list[SendResult]] = loop.create_future()
@@ -564,6 +622,7 @@ class AsyncProducer(AsyncLifetime):
             The request is stored like any other message. The reply is not stored.
         """
         self._check_open()
+        check_messages([message])
         refuse_dedup_id(message, "request")  # a duplicate would get no reply
         exchange = RequestExchange(self._session, message, timeout_s)
         send = functools.partial(self.send, queue=queue, shard_key=shard_key, priority=priority)
@@ -625,6 +684,7 @@ class AsyncProducer(AsyncLifetime):
         Call this before `send` to apply backpressure when you do not await each result.
         """
         while not self._has_capacity.is_set() and not self._closing:
+            self._session.check_loop()
             await self._has_capacity.wait()
 
     def flush(self) -> None:
@@ -632,6 +692,7 @@ class AsyncProducer(AsyncLifetime):
 
         This does not wait for the results; `wait_idle` does.
         """
+        self._session.check_loop()
         self._dirty |= self._held_back
         self._held_back.clear()
         for name in self._dirty:
@@ -640,6 +701,7 @@ class AsyncProducer(AsyncLifetime):
 
     async def wait_idle(self) -> None:
         """Wait until every accepted message has a result, including messages sent meanwhile."""
+        self._session.check_loop()
         await self._oneway.wait_idle()
         await self._idle.wait()
 
@@ -681,6 +743,7 @@ class AsyncProducer(AsyncLifetime):
     def _check_open(self) -> asyncio.AbstractEventLoop:
         if self._loop is None or self._closing:
             raise ClientClosedError(self._closed_reason)
+        self._session.check_loop()
         return self._loop
 
     def _hooked(
@@ -719,8 +782,11 @@ class AsyncProducer(AsyncLifetime):
 
     def _accept(self, name: str, pending: Pending, queue: Target, shard_key: str | None) -> None:
         topic = self._topics.get(name) or self._topic(name)
-        if queue is not None and shard_key is not None:
-            raise InvalidParameterError("give a queue or a shard key, not both")
+        if queue is not None:
+            if type(queue) not in (MessageQueue, int, Priority, float):
+                check_types(queue=(queue, MessageQueue | int))
+            if shard_key is not None:
+                raise InvalidParameterError("give a queue or a shard key, not both")
         if not self._full:
             self._admit(topic, pending, queue, shard_key)
             return

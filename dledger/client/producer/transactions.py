@@ -18,10 +18,12 @@ from enum import Enum
 
 import msgspec
 
+from dledger.arguments import checked_methods
 from dledger.client.config import ProducerConfig, one_of
+from dledger.client.handler_validation import check_handler
 from dledger.client.hooks import SendHook
 from dledger.client.producer.accumulator import Target
-from dledger.client.producer.encoding import prioritized, refuse_delay
+from dledger.client.producer.encoding import check_messages, prioritized, refuse_delay
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.results import SendResult
 from dledger.clock import Clock
@@ -84,6 +86,7 @@ AsyncLocalTransaction = Callable[
 AsyncChecker = Callable[[ReceivedMessage], TransactionState | Awaitable[TransactionState]]
 
 
+@checked_methods
 class AsyncTransactionProducer(AsyncLifetime):
     """Asyncio client that sends transactional messages.
 
@@ -122,6 +125,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         Raises:
             ConfigError, InvalidParameterError: An argument is invalid.
         """
+        check_handler(checker, "the checker", awaits=True)
         self._checker = checker
         self._producer = AsyncProducer(
             group,
@@ -163,6 +167,7 @@ class AsyncTransactionProducer(AsyncLifetime):
 
     async def close(self) -> None:
         """Wait briefly for running checker calls, then for sends in flight, and disconnect."""
+        self._session.check_loop()
         self._session.request_handlers.pop(RequestCode.CHECK_TRANSACTION_STATE, None)
         self._waiting_checks.clear()  # the broker will ask another producer
         if self._checks:
@@ -201,6 +206,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         Durability:
             If `is_ended` is true, a majority has committed the outcome.
         """
+        check_handler(local, "the local transaction", awaits=True)
         half = await self.prepare(
             message, queue=queue, shard_key=shard_key, priority=priority, immunity_s=immunity_s
         )
@@ -223,6 +229,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         """
         if immunity_s is not None and immunity_s < 0:
             raise InvalidParameterError("immunity_s must not be negative")
+        check_messages([message])
         refuse_delay(message)  # Apache RocketMQ would drop the delay
         message = prioritized(message, priority, queue, shard_key)
         extra = {Property.TRANSACTION_PREPARED: "true", Property.PRODUCER_GROUP: self.group}
@@ -236,6 +243,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         If the broker does not confirm the outcome, the result has `is_ended=False` and the broker
         sends a check later.
         """
+        self._session.check_loop()
         state = one_of(TransactionState, state, "state")
         if state is TransactionState.UNKNOWN:
             return TransactionResult(half, state, is_ended=False)

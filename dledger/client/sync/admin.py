@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from dledger.arguments import checked_methods
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.dead_letters import DeadLetter, DeadLetterQueue, DeadLetters
 from dledger.client.admin.jobs import Jobs
@@ -17,6 +18,7 @@ from dledger.client.sync.background_loop import BackgroundLoop, BlockingClient
 from dledger.client.sync.wrappers import arguments_of, blocking
 
 
+@checked_methods
 class Admin(BlockingClient[AsyncAdmin]):
     """A blocking client that administers a cluster. See `AsyncAdmin`.
 
@@ -64,27 +66,27 @@ class Admin(BlockingClient[AsyncAdmin]):
 
     def dead_letters(self) -> SyncDeadLetters:
         """Return the interface to the dead-letter queues of consumer groups."""
-        return SyncDeadLetters(self._loop, self._inner.dead_letters())
+        return self._owning(SyncDeadLetters(self._loop, self._inner.dead_letters()))
 
     def jobs(self) -> SyncJobs:
         """Return the interface to the states of jobs, and to the controls of consumer groups."""
-        return SyncJobs(self._loop, self._inner.jobs())
+        return self._owning(SyncJobs(self._loop, self._inner.jobs()))
 
     def retention(self) -> SyncTopicRetention:
         """Return the interface for a topic's retention, backlog limit and time to live."""
-        return SyncTopicRetention(self._loop, self._inner.retention())
+        return self._owning(SyncTopicRetention(self._loop, self._inner.retention()))
 
     def sites(self) -> SyncSites:
         """Return the interface for switching broker groups between sites."""
-        return SyncSites(self._loop, self._inner.sites())
+        return self._owning(SyncSites(self._loop, self._inner.sites()))
 
     def teams(self) -> SyncTeams:
         """Return the interface to the cluster's teams and their quotas."""
-        return SyncTeams(self._loop, self._inner.teams())
+        return self._owning(SyncTeams(self._loop, self._inner.teams()))
 
     def users(self) -> SyncUsers:
         """Return the interface to the cluster's users and their access rules."""
-        return SyncUsers(self._loop, self._inner.users())
+        return self._owning(SyncUsers(self._loop, self._inner.users()))
 
     def set_order(self, topic: str, queues: Mapping[str, int]) -> None:
         """Make a topic an order topic, with a fixed queue count per broker group.

@@ -111,7 +111,10 @@ class BackgroundLoop:
         self._lock = threading.RLock()  # reentrant: a signal handler may close during start
         self._calls: dict[_Call, None] = {}
         self._is_abandoned = False  # its start was interrupted
-        self._closed_reason = "the client is closed or was not started"
+        self._closed_reason = (
+            "the client is closed or was not started: use it inside its `with` block"
+        )
+        self.warns_of_blocking = False  # once, if a caller's own event loop has to wait
         self._start_error: BaseException | None = None
 
     @property
@@ -251,6 +254,14 @@ class BackgroundLoop:
         flush: Callable[[], object] | None = None,
     ) -> Any:
         """Schedule `call` on the loop and block until it ends."""
+        # A green thread yields to the loop, on which eventlet's asyncio hub runs it.
+        if self.warns_of_blocking and asyncio._get_running_loop() is not None and not is_green():
+            self.warns_of_blocking = False
+            logger.warning(
+                "a blocking client was called on an event loop, whose tasks all wait for the call; "
+                "use the Async client or asyncio.to_thread(): client=%r",
+                self._name,
+            )
         self._calls[call] = None
         try:
             loop.call_soon_threadsafe(self._begin, call, flush)
@@ -420,6 +431,7 @@ class BlockingClient[C: AsyncClient](Lifetime):
         except BaseException:
             self._loop.stop()
             raise
+        self._loop.warns_of_blocking = True
 
     def close(self) -> None:
         """Close the client and stop its background thread. Further calls do nothing.
@@ -432,7 +444,7 @@ class BlockingClient[C: AsyncClient](Lifetime):
         with self._changing:  # a concurrent `close` waits for the first
             if self._is_closed:
                 return
-            self._is_closed = True
+            self._is_closed, self._loop.warns_of_blocking = True, False
             if not self._loop.is_running:
                 self._loop = BackgroundLoop(self._name)
                 return
@@ -440,6 +452,24 @@ class BlockingClient[C: AsyncClient](Lifetime):
                 self._loop.run(self._inner.close())
             finally:
                 self._loop.stop()
+
+    def __del__(self) -> None:
+        """Close a client that was dropped while it runs, or its thread would keep it running."""
+        if hasattr(self, "_loop") and self._loop.is_running:
+            _started.add(self)  # in case the interpreter exits first
+            with contextlib.suppress(ClientClosedError):
+                self._loop.call_soon(self._close_dropped)  # a finalizer must not block
+
+    def _close_dropped(self) -> None:
+        text = "closing a client that was dropped without close(); use a `with` block: client=%r"
+        logger.warning(text, self._name)
+        with contextlib.suppress(RuntimeError):  # the interpreter is exiting, which closes it too
+            DaemonThread(self.close, f"close {self._name}").start()
+
+    def _owning[T](self, part: T) -> T:
+        """Return an object that uses this client's loop, and now keeps the client from closing."""
+        vars(part)["_owner"] = self
+        return part
 
     def forked(self) -> None:
         """Reset the client in a forked child. Called automatically."""
@@ -478,6 +508,7 @@ class BlockingClient[C: AsyncClient](Lifetime):
                 loop = BackgroundLoop(self._name)
                 loop.start()
                 loop.run(self._inner.start())
+                loop.warns_of_blocking = True
                 self._loop = loop  # publish last: other threads use it immediately
             return self._loop
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from types import FrameType, TracebackType
 from typing import Any, Final, Never, Protocol
 
+from dledger.arguments import checked_methods
 from dledger.client.config import PushConsumerConfig, SimpleConsumerConfig
 from dledger.client.consumer.auto_ack import MessageIterator, ThreadAcks, Unacked
 from dledger.client.consumer.delivery_source import (
@@ -52,6 +53,7 @@ class _AsyncConsumer(AsyncClient, Protocol):
     def stop(self) -> None: ...
 
 
+@checked_methods
 class BlockingConsumer[C: _AsyncConsumer, S: DeliverySource](BlockingClient[C]):
     """Delivery of an asyncio consumer's messages to the application's threads."""
 

@@ -6,6 +6,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, overload
 
+from dledger.arguments import checked_methods
 from dledger.client.config import SimpleConsumerConfig
 from dledger.client.consumer.auto_ack import Unacked
 from dledger.client.consumer.delivery_source import Delivered
@@ -28,6 +29,7 @@ def resolve_loops(consumer: BlockingLeasingConsumer[Any]) -> None:
     consumer._acknowledge(Unacked.on_next_request)
 
 
+@checked_methods
 class BlockingLeasingConsumer[C: LeasingConsumer](BlockingConsumer[C, LeasedDeliveries]):
     """A blocking consumer whose handlers get leased messages."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from dledger.arguments import checked_methods
 from dledger.client.config import PullConsumerConfig
 from dledger.client.consumer.pull_consumer import AsyncPullConsumer
 from dledger.client.sync.background_loop import BlockingClient
@@ -11,6 +12,7 @@ from dledger.client.sync.wrappers import arguments_of, blocking, waiting
 from dledger.model import MessageQueue
 
 
+@checked_methods
 class PullConsumer(BlockingClient[AsyncPullConsumer]):
     """A blocking consumer that reads any queue from any offset. See `AsyncPullConsumer`.
 

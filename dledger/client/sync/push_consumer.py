@@ -6,6 +6,7 @@ import sys
 from collections.abc import Coroutine
 from typing import Any, overload
 
+from dledger.arguments import checked_methods
 from dledger.client.config import PushConsumerConfig
 from dledger.client.consumer.auto_ack import Unacked
 from dledger.client.consumer.batch_collector import Batch, BatchCollector, OrderedBatchCollector
@@ -27,6 +28,7 @@ type BatchHandler[P: Payload = Any] = ListHandler[P, object]
 type _AsyncBatchHandler[P: Payload] = ListHandler[P, Coroutine[Any, Any, object]]
 
 
+@checked_methods
 class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
     """A blocking consumer that is assigned a share of its consumer group's queues.
 
@@ -75,7 +77,7 @@ class PushConsumer(BlockingConsumer[AsyncPushConsumer, DeliveryQueue]):
         self._call_if_open(self._deliveries.abort_drain)
         super().interpreter_ends()
 
-    def poll(self, timeout_s: float) -> ReceivedMessage | None:
+    def poll(self, timeout_s: float | None) -> ReceivedMessage | None:
         """Wait for the next message; return `None` on timeout or after `stop`.
 
         The call acknowledges this thread's previous message. To have that message redelivered, call

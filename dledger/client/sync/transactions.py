@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from dledger.arguments import checked_methods
 from dledger.client.config import ProducerConfig
+from dledger.client.handler_validation import check_handler
 from dledger.client.hooks import SendHook
 from dledger.client.producer.accumulator import Target
 from dledger.client.producer.producer import AsyncProducer
@@ -26,6 +28,7 @@ LocalTransaction = Callable[[Message, SendResult], TransactionState]
 Checker = Callable[[ReceivedMessage], TransactionState]
 
 
+@checked_methods
 class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
     """A blocking producer of transactional messages. See `AsyncTransactionProducer`.
 
@@ -46,6 +49,7 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
         config: ProducerConfig | None = None,
     ) -> None:
         """Validate the arguments without connecting. See `AsyncTransactionProducer`."""
+        check_handler(checker, "the checker", awaits=True)
 
         async def check(message: ReceivedMessage) -> TransactionState:
             return await in_thread(lambda: checker(message), f"check {group}")
@@ -74,7 +78,9 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
     def producer(self) -> Producer:
         """The underlying producer, for ordinary messages. It starts and closes with this client."""
         if self._plain is None or self._plain.below is not self._inner:
-            self._plain = _InnerProducer(self._inner.producer, self._loop, self._inner)
+            self._plain = self._owning(
+                _InnerProducer(self._inner.producer, self._loop, self._inner)
+            )
         return self._plain
 
     queues = blocking(AsyncTransactionProducer.queues)
@@ -111,6 +117,7 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
 
         See `AsyncTransactionProducer.send` for the arguments and errors.
         """
+        check_handler(local, "the local transaction", awaits=False)
         half = self.prepare(
             message, queue=queue, shard_key=shard_key, priority=priority, immunity_s=immunity_s
         )
@@ -132,6 +139,9 @@ class _InnerProducer(Producer):
         self._loop = loop
         self.below = below
         self._begin()
+
+    def __del__(self) -> None:
+        """Do nothing: the transaction producer closes this producer."""
 
     def start(self) -> None:
         """Do nothing: the transaction producer starts this producer."""

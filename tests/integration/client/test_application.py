@@ -72,6 +72,7 @@ with PushConsumer("service", **everything) as consumer:
 @pytest.fixture(scope="module")
 def cluster():
     with LocalCluster(replicas=1) as cluster:
+        cluster.create_topic("other")
         yield cluster
 
 

@@ -103,7 +103,7 @@ def test_several_threads_share_a_producer() -> None:
 
 def test_an_argument_of_the_wrong_type_raises_in_the_caller() -> None:
     with running() as cluster, producer(cluster) as sender:
-        with pytest.raises(AttributeError):
+        with pytest.raises(TypeError, match="invalid message: pass Message, not str"):
             sender.send("not a message")  # type: ignore[arg-type]
         cluster.create_topic("t")
         sender.send(Message("t", b"x"))

@@ -88,9 +88,9 @@ QUEUES = [MessageQueue("t", name, number) for name in ("a", "b") for number in r
 @pytest.mark.parametrize(
     ("given", "text"),
     [
-        (["t"], "must map topics to tags"),
-        ("t", "must map topics to tags"),
-        (None, "must map topics to tags"),
+        (["t"], "such as {'orders': "),
+        ("t", "such as {'orders': "),
+        (None, "such as {'orders': "),
         ({}, "at least one topic"),
         ({"t": None}, "must be text"),
         ({"t": ["a", "b"]}, "must be text"),

@@ -3,10 +3,11 @@
 import asyncio
 
 from dledger.client.admin.users import UserDescription, UserRule, Users
+from dledger.client.cluster.session import ClientSession
 from dledger.remoting.bodies.access import decode_acls
 
 
-class Session:
+class Session(ClientSession):
     """A fake session with two broker groups; the newer one has no rules yet."""
 
     def __init__(self):
