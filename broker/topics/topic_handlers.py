@@ -333,7 +333,11 @@ class TopicHandlers:
         self, command: Command, header: CreateTopicHeader, clearance: Clearance
     ) -> None:
         """Apply a request to the newest configuration, after any automatic change in flight."""
-        groups = clearance.groups
+        groups, former = clearance.groups, clearance.settings
+        if header.force and former and former.attributes:  # as when a task queue is declared
+            logger.warning(
+                "a deleted topic is declared without its settings: topic=%s", former.name
+            )
         if header.topic.endswith(EXCHANGE_SUFFIX) and not self._context.store.topic(header.topic):
             change = f"-{EXCHANGE_AWAITS}"  # tools copy it from other broker groups
             if clearance.silent:

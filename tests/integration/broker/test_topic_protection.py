@@ -162,10 +162,11 @@ def test_a_send_restores_the_settings_of_a_deleted_topic(
     assert f"a send creates a deleted topic again, with its settings: topic={topic}" in caplog.text
 
 
-def test_an_explicit_creation_starts_from_the_defaults(admin, topic, producer):
+def test_an_explicit_creation_starts_from_the_defaults(admin, topic, producer, caplog):
     admin.create_topic(topic, ttl_s=5)
     admin.delete_topic(topic)
-    admin.create_topic(topic)
+    admin.create_topic(topic, force=True)  # as Celery does
+    assert "a deleted topic is declared without its settings" in caplog.text
     admin.delete_topic(topic)
     producer.send(Message(topic, b"x"))
     assert not any(each.attributes for each in (admin.topic(topic)).values())

@@ -233,6 +233,16 @@ def test_messages_that_retention_deleted_are_not_called_consumed(cluster, admin,
     wait_until(shown)
 
 
+def test_a_preview_names_the_cluster_and_counts_delayed_messages(cluster, visitor):
+    cluster.create_topic("reminders")
+    with Producer(nameserver=cluster.nameserver) as producer:
+        for _ in range(37):
+            producer.send(Message("reminders", b"please pay"), delay=86_400)
+    shown = visitor.open("/do/delete-topic?name=reminders")
+    assert "Delayed messages: 37." in shown
+    assert f"Cluster: DefaultCluster, at {cluster.nameserver}." in shown
+
+
 def test_a_change_names_the_broker_group_that_it_misses():
     with LocalCluster(1, groups=2) as cluster, served(cluster.nameserver) as address:
         cluster.create_topic("t")
