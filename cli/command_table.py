@@ -116,6 +116,14 @@ SECTIONS: Final = {
             "cli.commands.service:app", "Run this host's servers under systemd."
         ),
         "config": CommandEntry("cli.commands.config:app", "Show and change brokers' settings."),
+        "export": CommandEntry(
+            "cli.commands.definitions:export",
+            "Print the topics, consumer groups, teams and users as TOML, without secrets.",
+        ),
+        "apply": CommandEntry(
+            "cli.commands.definitions:apply",
+            "Show how the cluster differs from a file of definitions, and change it to match.",
+        ),
         "broker-group": CommandEntry(
             "cli.commands.broker_group:app",
             "Manage broker groups and their replicas. Alias: `dledger group`.",

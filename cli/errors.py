@@ -16,6 +16,7 @@ class ExitCode(IntEnum):
     UNKNOWN = 3  # may or may not have taken effect
     VIOLATION = 4  # a check found a violated guarantee
     UNDECIDED = 5  # a check was inconclusive: too little activity, or it was skipped
+    DIFFERENT = 6  # the cluster differs from a file of definitions
 
 
 class CommandError(DLedgerError):

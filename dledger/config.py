@@ -20,6 +20,7 @@ import os
 import tomllib
 import types
 import typing
+import unicodedata
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from pathlib import Path
@@ -142,7 +143,7 @@ def expand_path(path: str | Path) -> Path:
         return plain
 
 
-def read_config_text(path: str | Path) -> str:
+def read_config_text(path: str | Path, bytes_max: int = FILE_BYTES_MAX) -> str:
     """Read a configuration file, with any byte-order mark and line ends.
 
     Raises:
@@ -150,28 +151,31 @@ def read_config_text(path: str | Path) -> str:
     """
     try:
         with open(path, "rb") as file:
-            raw = file.read(FILE_BYTES_MAX + 1)
+            raw = file.read(bytes_max + 1)
     except OSError as error:
         reason = error.strerror or str(error)
         raise ConfigError("config file", str(path), f"cannot be read: {reason}") from error
-    if len(raw) > FILE_BYTES_MAX:
-        raise ConfigError("config file", str(path), f"must be at most {FILE_BYTES_MAX} bytes")
+    if len(raw) > bytes_max:
+        raise ConfigError("config file", str(path), f"must be at most {bytes_max} bytes")
     try:
         return decode_text(raw)
     except ValueError as error:
         raise ConfigError("config file", str(path), str(error)) from error
 
 
-def read_toml(path: str | Path) -> dict[str, object]:
+def read_toml(path: str | Path, bytes_max: int = FILE_BYTES_MAX) -> dict[str, object]:
     """Read and parse a TOML file.
 
     Raises:
         ConfigError: The file is unreadable, too large or not valid TOML.
     """
     try:
-        return tomllib.loads(read_config_text(path))
+        return tomllib.loads(read_config_text(path, bytes_max))
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError("config file", str(path), f"is not valid TOML: {error}") from error
+        rule, found = f"is not valid TOML: {error}", error.doc[error.pos : error.pos + 1]
+        if not found.isascii():  # such as a no-break space, which looks like a space
+            rule += f": replace the {unicodedata.name(found, 'character').lower()} there"
+        raise ConfigError("config file", str(path), rule) from error
 
 
 def render_toml(values: Mapping[str, object]) -> str:

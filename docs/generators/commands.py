@@ -32,6 +32,7 @@ EXIT_CODES: Final = """## Exit codes
 | 3 | The outcome is unknown. |
 | 4 | A check found a problem. |
 | 5 | A check was inconclusive. |
+| 6 | `dledger apply --check` found a difference. |
 
 A command names the broker groups that it could not reach. If it changed the other broker groups, it
 exits with 3. Run it again when all broker groups are available, except in these cases:

@@ -80,7 +80,7 @@ class _Lines(logging.Handler):
 
 
 @contextlib.contextmanager
-def cluster_with_users(folder, *, replicas=3, **more):
+def cluster_with_users(folder, *, replicas=3, groups=1, **more):
     """Run a cluster with access control and extra settings, and yield its user manager."""
     own, lines = make_credentials(), []
     handler = _Lines(lines)
@@ -90,7 +90,7 @@ def cluster_with_users(folder, *, replicas=3, **more):
     LOGGER.setLevel(logging.INFO)
     settings = {"access": {"credentials": str(folder / "own.toml")}, **more}
     try:
-        with LocalCluster(replicas=replicas, settings=settings) as cluster:
+        with LocalCluster(replicas=replicas, groups=groups, settings=settings) as cluster:
             yield UserManager(cluster, folder, own, lines)
     finally:
         LOGGER.setLevel(level)

@@ -229,15 +229,17 @@ class Inspector:
         configs, topology = await self._admin.topic(name), self._admin.topology()
         await fan_out(configs, lambda group: topology.change(group, configs[group], changes))
 
-    async def change_group(self, name: str, changes: Mapping[str, str | None]) -> None:
+    async def change_group(
+        self, name: str, changes: Mapping[str, str | None], **settings: int
+    ) -> None:
         """Set a consumer group's attributes in every broker group that has the consumer group.
 
-        A value of None removes the attribute.
+        A value of None removes the attribute. `settings` are fields of `GroupConfig` to change too.
 
         Raises:
             GroupNotFoundError: No broker group has the consumer group. Nothing took effect.
         """
-        await change_group(self._session, name, changes)
+        await change_group(self._session, name, changes, **settings)
 
     # --- internals ----------------------------------------------------------------------------
 
