@@ -355,6 +355,12 @@ def check_unprotected(topic: TopicConfig | None, action: str) -> None:
         ).because(Refusal.PROTECTED)
 
 
+def in_stages(changes: Mapping[str, str | None]) -> list[Mapping[str, str | None]]:
+    """Split off a new protection, which a broker group could adopt before it has the rest."""
+    rest = {name: text for name, text in changes.items() if name != PROTECTED}
+    return [rest, {PROTECTED: "true"}] if rest and changes.get(PROTECTED) == "true" else [changes]
+
+
 def claiming(stored: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str | None]:
     """Return changes that make their limits an administrator's, even if the values stay the same.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from dataclasses import asdict
+from itertools import product
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
@@ -33,7 +34,7 @@ from cli.operations.retention_change import losses_by_attributes
 from dledger import lite
 from dledger.access.credentials import make_secret
 from dledger.attribute_types import Size
-from dledger.attributes import check_owner
+from dledger.attributes import check_owner, in_stages
 from dledger.client.admin.lite_parents import lite_parent_groups
 from dledger.client.admin.users import UserRule
 from dledger.codes import GROUP_TOPIC_PREFIXES
@@ -221,12 +222,13 @@ class ClusterDefinitions:
         else:
             for broker in sorted({*after.get("broker_groups", ())} - self._topics[name].keys()):
                 await extend(admin, broker, [name])
-        for broker, config in (await admin.topic(name)).items():
+        configs = (await admin.topic(name)).items()
+        for stage, (broker, config) in product(in_stages(_stored(after)), configs):
             counts = {"read_queue_count": count, "write_queue_count": count} if count else {}
             bits = PERMISSIONS.get(after.get("permission", ""), config.permission)
             if broker in self._brokers:
                 changed = replace(config, permission=bits, **counts)
-                await admin.topology().change(broker, changed, _stored(after))
+                await admin.topology().change(broker, changed, stage)
         if "order" in after:
             await admin.topology().set_order(name, after["order"])
 

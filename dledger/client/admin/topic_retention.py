@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dledger import retention
@@ -13,6 +14,7 @@ from dledger.attributes import (
     TopicOptions,
     changes_for,
     check_unprotected,
+    in_stages,
 )
 from dledger.client.admin.backlogs import query_leaders
 from dledger.client.admin.topology import Topology
@@ -136,13 +138,14 @@ class TopicRetention:
                         f"broker group {name} would ignore {levels[level]}: upgrade it first"
                     )
 
-        async def change(name: str) -> None:
-            await Topology(self._session).change(name, configs[name], changes)
+        async def change(stage: Mapping[str, str | None], name: str) -> None:
+            await Topology(self._session).change(name, configs[name], stage)
 
-        if broker_names is None:
-            await self._session.change_groups(change, names)
-        else:
-            await fan_out(names, change)
+        for stage in in_stages(changes):
+            if broker_names is None:
+                await self._session.change_groups(partial(change, stage), names)
+            else:
+                await fan_out(names, partial(change, stage))
 
     async def waiting_for(self, topic: str) -> dict[str, list[str]]:
         """Return the sorted names of the consumer groups that a topic waits for, by broker group.

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from dledger import Admin, AsyncAdmin, GroupConfig, Message, Producer
+from dledger.client.admin.topology import Topology
 from dledger.client.workqueue import WorkQueueClient
 from dledger.codes import Refusal, RequestCode
 from dledger.errors import BrokerResponseError, DLedgerError, TopicNotFoundError
@@ -134,6 +135,18 @@ def test_a_purge_that_began_before_the_protection_acknowledges_nothing(cluster, 
     with pytest.raises(BrokerResponseError, match=REFUSED):
         asyncio.run(purge())
     assert [each.lag for each in admin.consumer_progress("q")] == [1]
+
+
+def test_a_protection_begins_after_the_settings_that_come_with_it(admin, topic, monkeypatch):
+    sent, change = [], Topology.change
+
+    async def record(self, broker_name, config, attributes):
+        sent.append([*attributes])
+        await change(self, broker_name, config, attributes)
+
+    monkeypatch.setattr(Topology, "change", record)
+    admin.create_topic(topic, protected=True, ttl_s=60)
+    assert sent == [["message.ttl.ms"]] * 2 + [["protected"]] * 2
 
 
 def test_other_broker_groups_adopt_the_protection(cluster, admin):
