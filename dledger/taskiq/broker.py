@@ -25,6 +25,7 @@ from taskiq.exceptions import NoResultError
 from taskiq.kicker import AsyncKicker
 from taskiq.result_backends.dummy import DummyResultBackend
 
+from dledger.arguments import checked
 from dledger.client.admin.dead_letters import DeadLetter
 from dledger.client.failed_tasks import REPORT_S, FailedTasks, error_for
 from dledger.client.handler_validation import FailureReports
@@ -68,6 +69,7 @@ class DLedgerBroker(AsyncBroker):
     * `queue_name`: the queue to send to instead of this broker's own.
     """
 
+    @checked
     def __init__(
         self,
         nameserver: str | Sequence[str] | None = None,

@@ -13,6 +13,7 @@ import pycron
 from taskiq import AsyncBroker, ScheduledTask, ScheduleSource, TaskiqEvents, TaskiqScheduler
 from taskiq.schedule_sources import LabelScheduleSource
 
+from dledger.arguments import checked
 from dledger.client.schedules.runs import CATCH_UP_S, Run, Runs, catch_up_ms
 from dledger.client.schedules.scheduler import send_once, send_runs
 from dledger.client.schedules.timetables import Cron, Interval, Timetable
@@ -29,6 +30,7 @@ class DLedgerScheduler(TaskiqScheduler):
 
     clock = SystemClock()
 
+    @checked
     def __init__(
         self, broker: AsyncBroker, sources: list[ScheduleSource], *, catch_up_s: float = CATCH_UP_S
     ) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from types import UnionType
 from typing import Any, ClassVar, Final, NamedTuple
 
+from dledger.arguments import checked_methods
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.application.declarations import Declarations
 from dledger.client.config import SimpleConsumerConfig
@@ -58,6 +59,7 @@ def check_offers_batches(consumer: object) -> None:
         raise LocalProtocolError(f"{name} has no batch handlers: use consume() or a push consumer")
 
 
+@checked_methods
 class Registry:
     """The base of both application classes."""
 
@@ -154,9 +156,10 @@ class Registry:
             raise ConfigError("expression", expression, "cannot be combined with lite_topics")
         validator = AsyncLiteConsumer if is_lite else AsyncSimpleConsumer
         validator(**arguments, nameserver=_UNUSED_ADDRESS, tls=False)
-        _check_integer("concurrency", concurrency, 1)
-        if retry_max is not None:
-            _check_integer("retry_max", retry_max, -1)
+        if concurrency < 1:
+            raise ConfigError("concurrency", concurrency, "must be at least 1")
+        if retry_max is not None and retry_max < -1:
+            raise ConfigError("retry_max", retry_max, "must be at least 0, or -1 for no limit")
 
         def register(handler: H) -> H:
             self._check_not_running()
@@ -207,10 +210,8 @@ class Registry:
             LocalProtocolError: The application is running.
         """
         self._check_not_running()
-        if not isinstance(name, str) or not name or name in self._schedules:
-            raise ConfigError("name", name, "must be a string that no other schedule has")
-        if not isinstance(message, Message):
-            raise ConfigError("message", message, "must be a Message")
+        if not name or name in self._schedules:
+            raise ConfigError("name", name, "must be a name that no other schedule has")
         if cron is not None and every is None:
             timetable: Cron | Interval = Cron(cron, "UTC" if timezone is None else timezone)
         elif every is not None and cron is None and timezone is None:
@@ -251,8 +252,3 @@ class Registry:
             producer = AsyncProducer("scheduler", **self._connection)
             services.append(Scheduler([*self._schedules.values()], producer, self._clock))
         return services
-
-
-def _check_integer(name: str, value: int, least: int) -> None:
-    if type(value) is not int or value < least:
-        raise ConfigError(name, value, f"must be an integer of at least {least}")

@@ -54,7 +54,7 @@ class Run(NamedTuple):
 
 def catch_up_ms(catch_up_s: float) -> int:
     """Convert a catch-up period, or raise `ConfigError`."""
-    if not isinstance(catch_up_s, int | float) or not 0 <= catch_up_s * 1000 <= LATE_MAX_MS:
+    if not 0 <= catch_up_s * 1000 <= LATE_MAX_MS:
         raise ConfigError("catch_up_s", catch_up_s, f"must be from 0 to {LATE_MAX_MS // 1000}")
     return round(catch_up_s * 1000)
 

@@ -29,9 +29,8 @@ class Interval:
 
     def __init__(self, every: float | timedelta) -> None:
         seconds = every.total_seconds() if isinstance(every, timedelta) else every
-        if not isinstance(seconds, int | float) or not INTERVAL_MIN_S <= seconds < math.inf:
-            rule = f"must be a timedelta or a number of seconds, at least {INTERVAL_MIN_S}"
-            raise ConfigError("every", every, rule)
+        if not INTERVAL_MIN_S <= seconds < math.inf:
+            raise ConfigError("every", every, f"must be at least {INTERVAL_MIN_S} s")
         self._period_ms = round(seconds * 1000)
 
     def after(self, time_ms: int) -> int:
@@ -61,8 +60,6 @@ class Cron:
     ) -> None:
         self._expression, self._zone, self._is_day = expression, _time_zone(zone), is_day
         rule = "must be a cron expression such as '30 2 * * MON-FRI'"
-        if not isinstance(expression, str):
-            raise ConfigError("cron", expression, rule)
         try:
             self._is_hourly = len(CronSim(expression, datetime.now(UTC)).hours) == 24
         except CronSimError as error:

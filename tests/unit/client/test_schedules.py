@@ -76,12 +76,10 @@ def test_seconds_and_further_conditions():
     [
         (lambda: Cron("61 * * * *", UTC), "bad minute"),
         (lambda: Cron("daily", UTC), "must be a cron expression"),
-        (lambda: Cron(5, UTC), "must be a cron expression"),
         (lambda: Cron("0 0 30 2 *", UTC), "day-of-month"),
         (lambda: Cron("0 0 1 1 *", UTC, lambda _: False), "matches no date"),
         (lambda: Cron("* * * * *", "Berlin"), "timezone = 'Berlin'"),
         (lambda: Cron("* * * * *", "Europe"), "timezone = 'Europe'"),
-        (lambda: Interval("60"), "number of seconds"),
         (lambda: Interval(0), "at least 0.1"),
         (lambda: Runs("a", Interval(1), 0, 86_400), "catch_up_s"),
     ],
