@@ -13,7 +13,6 @@ from broker.append.write_gate import WriteGate
 from broker.config import BrokerConfig
 from broker.interfaces import LogView, RaftView
 from broker.replicated.group_clock import GroupClock
-from broker.replicated.teams import read_teams
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.consumer_activity import Activity
 from broker.runtime.dropped_duplicates import DroppedDuplicates
@@ -25,6 +24,7 @@ from broker.runtime.missed_switch import MissedSwitchGuard
 from broker.runtime.quotas import Quotas
 from broker.runtime.recent_releases import RecentReleases
 from broker.runtime.rewinds import Rewinds
+from broker.runtime.scheduler import Scheduler
 from broker.runtime.statistics import Counters, Statistics
 from broker.runtime.team_usage import TeamUsage
 from broker.runtime.timer_bodies import TimerBodies
@@ -95,6 +95,7 @@ class BrokerContext:
         teams: The teams, and the owner of each name.
         team_usage: What counts toward the teams' quotas.
         quotas: Rate limits of topics, consumer groups and teams.
+        scheduler: Shares the event loop's time among the teams' requests.
     """
 
     config: BrokerConfig
@@ -113,17 +114,15 @@ class BrokerContext:
     port: int
     boot_ms: int
     statistics: Statistics
+    teams: TeamDirectory
     grpc_address: str = ""
     waiting_tables: list[Sized] = field(default_factory=list)
     unrecorded_subscriptions: dict[str, set[str]] = field(default_factory=dict)
     releases: RecentReleases = field(default_factory=RecentReleases)
     deleting_queues: set[str] = field(default_factory=set)
-    duplicates: DroppedDuplicates = field(default_factory=DroppedDuplicates)
-    activity: Activity = field(default_factory=Activity)
     topic_orders: TopicOrders = field(default_factory=TopicOrders)
     authorizer: Authorizer | None = None
     pid: int = field(default_factory=os.getpid)
-    counters: Counters = field(default_factory=Counters)
     shared_host: Callable[[], bytes] = bytes
     client_addresses: Callable[[], dict[str, list[str]]] = dict
     state_repairs: Callable[[], dict[str, int]] = dict
@@ -136,9 +135,12 @@ class BrokerContext:
     timer_bodies: TimerBodies = field(init=False)
     jobs: JobStatistics = field(init=False)
     fence: Fence = field(init=False)
-    teams: TeamDirectory = field(init=False)
+    duplicates: DroppedDuplicates = field(init=False)
+    activity: Activity = field(init=False)
+    counters: Counters = field(init=False)
     team_usage: TeamUsage = field(init=False)
     quotas: Quotas = field(init=False)
+    scheduler: Scheduler = field(init=False)
 
     def __post_init__(self) -> None:
         self.missed_switch = MissedSwitchGuard(self.store, self.clients, self.raft)
@@ -146,11 +148,15 @@ class BrokerContext:
         self.filters = GroupFilters(self.store, self.log, self.raft, self.clients, self.clock)
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)
-        self.jobs = JobStatistics(self.clock)
+        team_of = self.teams.name_of_owner
+        self.jobs = JobStatistics(self.clock, team_of)
+        self.duplicates = DroppedDuplicates(team_of)
+        self.activity = Activity(team_of)
+        self.counters = Counters(team_of)
         self.fence = Fence(self.store.rows)
-        self.teams = TeamDirectory(read_teams(self.store.rows))
         self.team_usage = TeamUsage(self.teams, self.store, self.usage, self.is_system_topic)
         self.quotas = Quotas(self.teams)
+        self.scheduler = Scheduler(self.clock, self.teams)
 
     def check_not_retired(self) -> None:
         """Raise `RetiredError` if this broker group is retired."""

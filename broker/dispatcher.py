@@ -11,11 +11,13 @@ from broker.access.authorizer import Authorizer
 from broker.forwarding import SENDS, Forwarder
 from broker.handler_registry import Handle, HandleAsync, HandledBy, Route
 from broker.runtime.repair_wait import retry_during_repair
+from broker.runtime.scheduler import Scheduler
 from broker.task_health import FATAL_ERRORS
 from broker.tasks import Tasks
 from dledger.codes import EXT_OUTCOME, OUTCOME_REFUSED, RequestCode, ResponseCode
 from dledger.errors import (
     DLedgerError,
+    InvalidParameterError,
     LeadershipLostError,
     NotLeaderError,
     OffsetOutOfRangeError,
@@ -40,6 +42,8 @@ _REPEATABLE = frozenset(
         RequestCode.GET_EARLIEST_MESSAGE_STORE_TIME,
     }
 )
+_BYTES_PER_UNIT = 2048  # of the scheduler's work, to receive, store and replicate them
+_SUBJECT_FIELDS = ("consumerGroup", "group", "destGroup", "topic", "b")  # "b": the topic of a send
 
 
 class Dispatcher:
@@ -50,6 +54,7 @@ class Dispatcher:
         *,
         is_serving: Callable[[], bool],
         tasks: Tasks,
+        scheduler: Scheduler,
         on_fatal: Callable[[BaseException], None],
         authorizer: Authorizer | None = None,
         flush_offset_commits: Callable[[], None] = lambda: None,
@@ -57,6 +62,7 @@ class Dispatcher:
     ) -> None:
         self._is_serving = is_serving
         self._tasks = tasks
+        self._scheduler = scheduler
         self._on_fatal = on_fatal
         self._authorizer = authorizer
         self._flush_offset_commits = flush_offset_commits
@@ -83,6 +89,9 @@ class Dispatcher:
             except DLedgerError as error:
                 connection.reply_error(command, error)
                 return
+        if self._scheduler.teams.by_name and (name := _subject(command)):
+            self._scheduler.assign(connection, name)
+            self._scheduler.charge(len(command.body) / _BYTES_PER_UNIT)
         # Read barrier: a send may be acknowledged before it is applied. Other sends need no
         # barrier, because the appender tracks the offsets and ids of unapplied messages.
         if command.code not in SENDS and command.code != RequestCode.SEND_DEDUPLICATED:
@@ -91,7 +100,9 @@ class Dispatcher:
             self.redirect(connection, command)
             return
         try:
-            route.handle(connection, command)
+            if (steps := route.handle(connection, command)) is not None:
+                fail = partial(self._fail, connection, command, handled_by=route.handled_by)
+                self._scheduler.run_steps(connection, steps, fail)
         except Exception as error:
             fail = partial(self._fail, connection, command, handled_by=route.handled_by)
             if isinstance(error, RepairPendingError) and command.code in _REPEATABLE:
@@ -119,11 +130,14 @@ class Dispatcher:
             connection.reply_error(command, error)
 
     def background(self, handle: HandleAsync, handled_by: HandledBy = HandledBy.LEADER) -> Handle:
-        """Wrap a coroutine function in a handler that starts one task per request."""
+        """Wrap a coroutine function in a handler that starts one task per request.
+
+        The task begins at once, so that later requests of the connection cannot pass it.
+        """
 
         async def run(connection: Connection, command: Command) -> None:
             try:
-                await handle(connection, command)
+                await self._scheduler.in_turns(handle(connection, command))
             except asyncio.CancelledError:
                 error = LeadershipLostError("the broker is stopping; the outcome is unknown")
                 connection.reply_error(command, error)
@@ -133,7 +147,7 @@ class Dispatcher:
 
         def start(connection: Connection, command: Command) -> None:
             name = f"request-{command.code}-{connection.id}-{command.opaque}"
-            self._tasks.spawn(run(connection, command), name)
+            self._tasks.spawn(run(connection, command), name, is_eager=True)
 
         return start
 
@@ -160,6 +174,14 @@ class Dispatcher:
             connection.reply_error(command, error)
         if isinstance(error, FATAL_ERRORS):
             self._on_fatal(error)
+
+
+def _subject(command: Command) -> str:
+    """Return the consumer group that a request's header names, or else the topic, or ""."""
+    try:
+        return next(filter(None, map(command.ext.get, _SUBJECT_FIELDS)), "")
+    except InvalidParameterError:
+        return ""  # its handler refuses it
 
 
 def _leader_may_succeed(error: Exception, handled_by: HandledBy) -> bool:

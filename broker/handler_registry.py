@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from enum import Enum
 from typing import Any, NamedTuple
 
 from broker.access.permissions import Requirement
+from broker.tasks import Steps
 from dledger.codes import RequestCode
 from dledger.errors import DLedgerError, NotLeaderError, invariant
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
-Handle = Callable[[Connection, Command], None]
-HandleAsync = Callable[[Connection, Command], Awaitable[None]]
+Handle = Callable[[Connection, Command], Steps[None] | None]
+HandleAsync = Callable[[Connection, Command], Coroutine[Any, Any, None]]
 
 _MARK = "_handles"
 
@@ -72,7 +73,7 @@ def respond(
         connection.reply_error(command, error)
 
 
-def handles[Method: Callable[..., Awaitable[None] | None]](
+def handles[Method: Callable[..., Awaitable[None] | Steps[None] | None]](
     *codes: RequestCode, at: HandledBy, requires: Sequence[Requirement]
 ) -> Callable[[Method], Method]:
     """Mark a method as the handler of the given request codes.
@@ -83,6 +84,10 @@ def handles[Method: Callable[..., Awaitable[None] | None]](
     The method takes the connection and the command. It responds through `connection.reply`, either
     immediately, from a later callback, or as a coroutine. To refuse the request, it raises a
     `DLedgerError`, which the dispatcher turns into an error response.
+
+    Work that grows with the request or the state must be divided. A coroutine awaits
+    `asyncio.sleep(0)`, as `paced` does. If later requests of the connection must not pass it, the
+    method returns `Steps` instead.
     """
 
     def mark(method: Method) -> Method:

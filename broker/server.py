@@ -36,6 +36,7 @@ from broker.handler_registry import routes_of
 from broker.monitoring.metrics_server import OPEN_ACCESS, MetricsServer, metrics_access_of
 from broker.monitoring.readiness import Health
 from broker.offsets.commit_batcher import OffsetCommits
+from broker.pop.retry_sweeper import sweep_retries
 from broker.repair.former_log import open_former_log
 from broker.repair.repairer import Repairer, remove_released_head
 from broker.repair.scrubber import Scrubber
@@ -352,9 +353,10 @@ class Broker:
         await self._stop_listening(self.config.timing.drain_s if is_orderly else 0)
         if services.context.authorizer is not None:
             services.context.authorizer.audit.flush()
+        await self._metrics.stop()
+        services.context.scheduler.close()
         await services.raft.stop()
         await self._tasks.close()
-        await self._metrics.stop()
         await services.client.close()
         await services.installer.close()
         # A snapshot in progress reads the state, so wait for it before closing the stores.
@@ -556,6 +558,7 @@ class Broker:
         dispatcher = Dispatcher(
             is_serving=lambda: raft.is_serving,
             tasks=self._tasks,
+            scheduler=context.scheduler,
             on_fatal=self._on_fatal,
             authorizer=context.authorizer,
             flush_offset_commits=commits.flush,
@@ -599,6 +602,7 @@ class Broker:
                 connection_lost=self.connection_lost,
             )
         self._server.fast_path = services.sends.fast_path.take
+        self._server.scheduler = context.scheduler
         stores.store.rows.on_replaced(self._on_replaced)
         if config.metrics_port is not None:
             self._metrics = self._metrics_server(context, client)
@@ -619,6 +623,7 @@ class Broker:
             Health(context, PeerStatusClient(client, context.address_of)).why_not_ready,
             self._watchers,
             rocketmq_pieces=metrics.rocketmq_pieces,
+            in_turns=context.scheduler.in_turns,
         )
 
     def _on_replaced(self) -> None:
@@ -755,6 +760,7 @@ class Broker:
         self._tasks.spawn(id_indexer.run(), "id-indexer")
         self._tasks.spawn(services.timer_upkeep.run(), "timer-upkeep")
         self._tasks.spawn(services.lite_sweeper.run(), "lite-sweeper")
+        self._tasks.spawn(sweep_retries(services.context), "retry-sweeper")
         mark = partial(mark_level, self._fs, self.config.data_directory / "log")
         self._tasks.spawn(raise_level(services.raft, services.store, mark), "raise-level")
         self._tasks.spawn(record_retention(services.context, services.live), "record-retention")

@@ -4,12 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any, cast
 
 from broker.task_health import TaskHealth
 
 logger = logging.getLogger(__name__)
+
+# Work that may be interrupted at each `yield`, and then returns a result.
+type Steps[T] = Generator[None, None, T]
+
+
+def finish[T](steps: Steps[T]) -> T:
+    """Run steps without interruption, and return their result."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as stop:
+        return cast("T", stop.value)
 
 
 async def await_callback[T](start: Callable[[Callable[[T], None]], object]) -> T:
@@ -40,9 +52,11 @@ class Tasks:
         self._on_fatal = on_fatal
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Start a task on the running event loop."""
-        task = asyncio.get_running_loop().create_task(coroutine, name=name)
+    def spawn(
+        self, coroutine: Coroutine[Any, Any, None], name: str, *, is_eager: bool = False
+    ) -> asyncio.Task[None]:
+        """Start a task on the running event loop. An eager one takes its first step at once."""
+        task = asyncio.get_running_loop().create_task(coroutine, name=name, eager_start=is_eager)
         self._tasks.add(task)
         task.add_done_callback(self._done)
         return task

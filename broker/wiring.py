@@ -96,6 +96,7 @@ from broker.pull.message_lookup import QueryHandlers
 from broker.replicated.group_clock import GroupClock
 from broker.replicated.live_settings import LiveSettings
 from broker.replicated.queue_locks import LockClock
+from broker.replicated.teams import read_teams
 from broker.runtime.client_registry import ClientRegistry
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import SAMPLE_S, Statistics
@@ -129,6 +130,7 @@ from dledger.raft.node import RaftNode
 from dledger.remoting.client import RemotingClient
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
+from dledger.teams import TeamDirectory
 from store.log.commit_log import CommitLog
 from store.state.state_store import StateStore
 
@@ -246,6 +248,7 @@ def make_context(
         MessageReader(stores.store, stores.log),
         TimerBodies(stores.store.timers, stores.log),
     )
+    teams = TeamDirectory(read_teams(stores.store.rows))
     context: BrokerContext = BrokerContext(
         config=config,
         clock=clock,
@@ -263,13 +266,15 @@ def make_context(
             groups_max=lambda: context.config.limits.groups_max,
             members_max=limits.members_max,
             wall_ms=clock.wall_ms,
+            team_of=teams.name_of_owner,
         ),
         tasks=tasks,
         on_fatal=on_fatal,
         host=host,
         port=port,
         boot_ms=clock.wall_ms(),
-        statistics=Statistics(clock.monotonic(), clock.wall_ms()),
+        statistics=Statistics(clock.monotonic(), clock.wall_ms(), teams.name_of_owner),
+        teams=teams,
         authorizer=make_authorizer(config.access, stores.store.rows, clock),
     )
     if context.authorizer is not None:

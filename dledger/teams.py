@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import re
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import Final, TypedDict
 
@@ -168,6 +170,16 @@ class TeamDirectory:
             if (team := self.by_prefix.get(name[:length])) is not None:
                 return self.by_name[team]
         return None
+
+    def name_of_owner(self, name: str) -> str:
+        """Return the name of a topic's or consumer group's team, or "" if it has none."""
+        team = self.owner(name) if self._lengths else None
+        return "" if team is None else team.name
+
+    def interleaved(self, names: Iterable[str]) -> list[str]:
+        """Return names with their teams in turn, so that a limit cuts only the largest teams'."""
+        counts: defaultdict[str, Iterator[int]] = defaultdict(itertools.count)
+        return sorted(names, key=lambda name: next(counts[self.name_of_owner(name)]))
 
     def changed(self, change: TeamChange) -> Team:
         """Return a team as a change would leave it. A new team's prefix defaults to its name.

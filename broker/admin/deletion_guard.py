@@ -21,11 +21,11 @@ from broker.admin.peer_groups import Heard, PeerGroups
 from broker.admin.peer_reports import may_span
 from broker.context import BrokerContext
 from broker.disk.queue_trimmer import Minimums
-from broker.disk.queue_walk import paced
 from broker.lite.sweeper import LiteSweeper
 from broker.messages.retention_policy import policy_of
 from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import QUEUE_ID
+from broker.runtime.time_slices import paced
 from broker.topics.automatic_attributes import is_undecided
 from broker.topics.consumption import Consumption
 from broker.topics.task_queues import TaskQueues, skip_topic_on_error

@@ -33,7 +33,6 @@ from broker.admin.peer_reports import (
     may_span,
 )
 from broker.context import BrokerContext
-from broker.disk.queue_walk import paced
 from broker.exchanges.adoption import adopt_bindings, confirm, record_doubt
 from broker.exchanges.handler import PeerBinding
 from broker.handler_registry import HandledBy, handles
@@ -44,6 +43,7 @@ from broker.replicated.bindings import changed
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
 from broker.replicated.topic_groups import has_group_table
+from broker.runtime.time_slices import paced
 from broker.system_topics import dead_letter_topic_config
 from broker.task_health import FATAL_ERRORS
 from broker.topics.automatic_attributes import (

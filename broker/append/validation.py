@@ -18,6 +18,7 @@ from broker.messages.delays import is_delayed
 from broker.messages.expiry import TTL_NAME, has_ttl
 from broker.replicated.messages_command import EncodedMessage, Messages
 from broker.replicated.uniform_messages import UNIQUE_KEY_BYTES_MAX, UniformMessages
+from broker.tasks import Steps, finish
 from dledger.codes import (
     DEDUP_ID_PROPERTY,
     MESSAGE_BODY_BYTES_MAX,
@@ -60,6 +61,7 @@ _NOT_PLAIN = (
     DEDUP_ID_NAME,
 )
 _TAGS, _KEYS, _UNIQUE_KEY = b"TAGS", b"KEYS", b"UNIQ_KEY"
+_MESSAGES_PER_STEP = 64
 _TAG_HASHES_MAX = 4096
 _PLAIN_MAX = 4096
 _PLAIN_BYTES_MAX = 256
@@ -221,17 +223,10 @@ class MessageEncoder:
             PermissionDeniedError: The batch is transactional.
             InvalidParameterError: The reconsume count is negative.
         """
+        if is_batch:
+            return finish(self.encode_batch(header, body, topic, queue_id, born_host))
         template = self._template_for(header, topic, born_host)
         born = template.born(header.born_timestamp_ms, born_host)
-        if is_batch:
-            shared = _shared(header.properties)
-            if shared:
-                body = add_to_batch(body, shared)
-            born_ms = header.born_timestamp_ms
-            run = self._encode_run(template, born_ms, born_host, queue_id, body)
-            if run is not None:
-                return EncodedRequest(run, "")
-            return self._encode_batch(template, born, queue_id, body)
         try:
             raw = header.properties.encode()
         except UnicodeEncodeError as error:
@@ -242,6 +237,18 @@ class MessageEncoder:
         _check_stored((message,))
         unique_key = str(message.unique_key, "utf-8", "replace")
         return EncodedRequest([message], unique_key, has_ttl(raw), has_dedup_id(raw))
+
+    def encode_batch(
+        self, header: SendFields, body: bytes, topic: str, queue_id: int, born_host: bytes
+    ) -> Steps[EncodedRequest]:
+        """Encode a batch in steps. Arguments and errors are as for `encode`."""
+        template = self._template_for(header, topic, born_host)
+        born = template.born(born_ms := header.born_timestamp_ms, born_host)
+        if shared := _shared(header.properties):
+            body = add_to_batch(body, shared)
+        if (run := self._encode_run(template, born_ms, born_host, queue_id, body)) is not None:
+            return EncodedRequest(run, "")
+        return (yield from self._encode_batch(template, born, queue_id, body))
 
     def encode_each(
         self,
@@ -370,7 +377,7 @@ class MessageEncoder:
 
     def _encode_batch(
         self, template: StoredTemplate, born: bytes, queue_id: int, body: bytes
-    ) -> EncodedRequest:
+    ) -> Steps[EncodedRequest]:
         """Encode any batch, validating all of its messages before any is stored.
 
         Most messages of a producer differ only in body and unique key, so the rest of their
@@ -387,6 +394,8 @@ class MessageEncoder:
         for flag, piece, raw in iter_batch(body):
             if len(stored) == BATCH_COUNT_MAX:
                 raise MessageRejectedError(f"batch of more than {BATCH_COUNT_MAX} messages")
+            if stored and not len(stored) % _MESSAGES_PER_STEP:
+                yield
             at = raw.find(_UNIQUE_KEY_MARK)
             if at >= 0 and (at == 0 or raw[at - 1] == 2) and len(raw) <= _PLAIN_BYTES_MAX:
                 stop = raw.find(b"\x02", at)

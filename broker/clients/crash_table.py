@@ -14,10 +14,10 @@ oldest records when it is full.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from broker.runtime.shared_table import SharedTable, TeamOf, no_team
 from dledger.remoting.bodies.crashes import CRASHES_MAX, CrashCount, CrashReport
 
 CRASHES_BEFORE_ISOLATION: Final = 2
@@ -63,10 +63,11 @@ class _Attempt:
 class CrashTable:
     """The owners of queues, their isolated deliveries and their crashes."""
 
-    def __init__(self) -> None:
-        self._queues: OrderedDict[QueueKey, _Ownership] = OrderedDict()
+    def __init__(self, team_of: TeamOf = no_team) -> None:
+        self._queues = SharedTable(QUEUES_MAX, team_of, self._disown)
         self._owned: dict[int, set[QueueKey]] = {}  # by connection
-        self._attempts: dict[QueueKey, dict[str, _Attempt]] = {}  # by run id
+        # By run id.
+        self._attempts = SharedTable[QueueKey, dict[str, _Attempt]](ISOLATED_QUEUES_MAX, team_of)
         self._running: dict[int, tuple[QueueKey, str]] = {}  # by connection
 
     def owner(self, queue: QueueKey) -> int | None:
@@ -82,12 +83,10 @@ class CrashTable:
         self, queue: QueueKey, connection_id: int, backlog: range, now_ms: int
     ) -> CrashReport | None:
         """Record a queue's new owner. Return a report if it must isolate its deliveries."""
-        row = self._queues.pop(queue, None) or _Ownership()
+        row = self._queues.get(queue) or _Ownership()
         if row.claimed_offset != backlog.start:
             self._disown(queue, row)
-        if len(self._queues) >= QUEUES_MAX:
-            self._disown(*self._queues.popitem(last=False))
-        self._queues[queue] = row
+        self._queues.put(queue.group, queue, row)
         row.connection_id, row.claimed_offset = connection_id, backlog.start
         row.claims_ms[connection_id] = now_ms
         self._owned.setdefault(connection_id, set()).add(queue)
@@ -125,13 +124,11 @@ class CrashTable:
 
     def running(self, queue: QueueKey, offset: int, run_id: str, connection_id: int) -> None:
         """Record an isolated delivery. It replaces a crash of the same, living consumer."""
-        attempts = self._attempts[queue] = self._attempts.pop(queue, {})
+        self._attempts.put(queue.group, queue, attempts := self._attempts.get(queue, {}))
         attempts[run_id] = _Attempt(offset, connection_id)
         self._running[connection_id] = queue, run_id
         if len(attempts) > CRASHES_MAX:
             del attempts[next(iter(attempts))]
-        if len(self._attempts) > ISOLATED_QUEUES_MAX:
-            del self._attempts[next(iter(self._attempts))]
 
     def survived(self, queue: QueueKey, offset: int) -> None:
         """Forget all deliveries and crashes of a message."""
@@ -164,7 +161,7 @@ class CrashTable:
         for run_id in run_ids:
             del self._attempts[queue][run_id]
         if not self._attempts.get(queue):
-            self._attempts.pop(queue, None)
+            self._attempts.discard(queue)
 
     def _disown(self, queue: QueueKey, row: _Ownership) -> None:
         for connection_id in row.claims_ms:
@@ -177,4 +174,4 @@ class CrashTable:
         if row.connection_id == connection_id:
             row.connection_id = None
         if not (row.crashes or row.claims_ms):
-            del self._queues[queue]
+            self._queues.discard(queue)

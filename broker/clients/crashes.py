@@ -23,7 +23,7 @@ class CrashHandlers(Service):
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
-        self._table = CrashTable()
+        self._table = CrashTable(self._context.teams.name_of_owner)
 
     @handles(
         Code.TRACK_ISOLATED_DELIVERY, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)]
@@ -72,11 +72,11 @@ class CrashHandlers(Service):
 
     def on_stopped_serving(self) -> None:
         """Forget everything, because consumers now report their survival to another leader."""
-        self._table = CrashTable()
+        self._table = CrashTable(self._context.teams.name_of_owner)
 
     def close(self) -> None:
         """Forget everything, because the broker itself ends the connections."""
-        self._table = CrashTable()
+        self._table = CrashTable(self._context.teams.name_of_owner)
 
     def _key(self, queue: GroupQueue) -> QueueKey | None:
         store = self._context.store

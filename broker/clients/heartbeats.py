@@ -27,6 +27,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.runtime.client_registry import ClientIdentity, latest
 from broker.runtime.consumer_activity import Refusal
 from broker.service import Service
+from broker.tasks import Steps
 from broker.topics.catalog import Catalog
 from broker.topics.subscribers import Subscribers
 from dledger.attributes import GUARD, REFUSE, value_of
@@ -117,7 +118,7 @@ class ClientHandlers(Service):
         self._timer: asyncio.TimerHandle | None = None
 
     @handles(Code.HEART_BEAT, at=HandledBy.HERE, requires=[CONSUMERS_IN_BODY])
-    def heartbeat(self, connection: Connection, command: Command) -> None:
+    def heartbeat(self, connection: Connection, command: Command) -> Steps[None]:
         """Register the client in its producer and consumer groups.
 
         Raises:
@@ -138,9 +139,9 @@ class ClientHandlers(Service):
         )
         if self._context.authorizer is not None:
             self._context.authorizer.joined(connection, command)
-        self.register(connection, identity, heartbeat)
+        yield from self.register(connection, identity, heartbeat)
         known = self._fingerprints.get(connection.id)
-        if not heartbeat.without_subscriptions:
+        if not heartbeat.without_subscriptions and connection.id in self._connections:
             self._fingerprints[connection.id] = heartbeat.fingerprint
         changed = heartbeat.fingerprint == 0 or known != heartbeat.fingerprint
         ext = {
@@ -151,7 +152,7 @@ class ClientHandlers(Service):
 
     def register(
         self, connection: Connection, identity: ClientIdentity, heartbeat: HeartbeatData
-    ) -> None:
+    ) -> Steps[None]:
         """Add a client to the producer and consumer groups in its heartbeat, or refresh it there.
 
         Raises:
@@ -168,7 +169,11 @@ class ClientHandlers(Service):
                 clients.register_producer(identity, group, now_ms)
             except FlowControlError as error:
                 refusal = error
-        for consumer in heartbeat.consumers:
+        for number, consumer in enumerate(heartbeat.consumers):
+            if number:
+                yield
+                if connection.is_closing:
+                    return
             try:
                 self._register_consumer(identity, consumer, heartbeat, now_ms)
             except SubscriptionDiffersError as error:

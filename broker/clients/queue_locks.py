@@ -77,6 +77,7 @@ class LockHandlers:
                 f"the request has more than {queue_locks.QUEUES_PER_COMMAND_MAX} "
                 "queues to lock or unlock"
             )
+        self._context.scheduler.charge(len(body.queues) / 2)
         return body, queue_locks.lockable_queues(
             body.queues,
             broker_name=self._context.config.broker_name,

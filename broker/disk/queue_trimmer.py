@@ -29,7 +29,6 @@ MINIMUMS_PER_COMMAND: Final = 1000
 # A log without space still takes tiny entries (`store.log.preallocation`).
 MINIMUMS_PER_TINY_COMMAND: Final = 40
 POSITIONS_PER_COMMAND: Final = 1024  # of a group in a queue, read in one loop iteration
-COUNTED_MAX: Final = 10_000  # distinct (topic, consumer group) counters
 NO_GROUP: Final = ""  # the consumer group under which the messages of a topic without any count
 _NAMED_MAX: Final = 20  # warnings per retention pass
 
@@ -153,8 +152,7 @@ def _losses(
 def _report(context: BrokerContext, losses: Losses, reason: str) -> None:
     totals = context.counters.unread_deleted
     for key, count in losses.items():
-        if key in totals or len(totals) < COUNTED_MAX:
-            totals[key] = totals.get(key, 0) + count
+        totals.offer(key[1] or key[0], key, totals.get(key, 0) + count)
     for (topic, group), count in losses.most_common(_NAMED_MAX):
         logger.warning(
             "retention deleted unconsumed messages: count=%d topic=%s group=%s reason=%s",

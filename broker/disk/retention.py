@@ -33,7 +33,7 @@ from broker.disk.disk_budget import DiskBudget
 from broker.disk.maintenance_thread import Maintenance
 from broker.disk.queue_positions import QueuePositions
 from broker.disk.queue_trimmer import Decision, Minimums, trim_queues
-from broker.disk.queue_walk import TASK, paced, skipping_on_error
+from broker.disk.queue_walk import TASK, skipping_on_error
 from broker.disk.segment_age import DatedSegment, SegmentAges
 from broker.disk.segment_deleter import SegmentDeleter
 from broker.disk.snapshot_scheduler import Snapshotter
@@ -45,6 +45,7 @@ from broker.replicated.feature_levels import Level
 from broker.replicated.group_clock import complete_by
 from broker.replicated.unfinished_jobs import abandoned_before_ms, first_job
 from broker.runtime.background_reads import background_reads
+from broker.runtime.time_slices import paced
 from broker.task_health import FATAL_ERRORS
 from broker.topics.consumption import Consumption
 from broker.topics.owed_rows import owed_by_all_parents

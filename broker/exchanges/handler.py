@@ -204,7 +204,7 @@ class BindingHandlers:
         return True
 
     def _has_offsets(self, source: TopicConfig, queue: str) -> bool:
-        return any(name == source.name for name, _ in self._context.store.consumer_offsets(queue))
+        return source.name in self._context.store.topics_with_offsets(queue)
 
     def _is_former_queue(self, source: TopicConfig, queue: str) -> bool:
         """Return whether a queue has offsets only because it had some in the deleted exchange."""

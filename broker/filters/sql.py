@@ -21,7 +21,8 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from operator import eq, ge, gt, le, lt, ne
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.filters.tags import SubscriptionParseError
 from dledger.message import decode_properties
@@ -92,11 +93,13 @@ BLOCK_COMMENT.3: /\/\*(?:[^*]|\*(?!\/))*\*\//
 
 _NUMBER = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?")
 _INTEGER = re.compile(r"[+-]?[0-9]+")
-_ORDER: Final[dict[str, Callable[[float, float], bool]]] = {
-    ">": lambda left, right: left > right,
-    ">=": lambda left, right: left >= right,
-    "<": lambda left, right: left < right,
-    "<=": lambda left, right: left <= right,
+_COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "=": eq,
+    "<>": ne,
+    ">": gt,
+    ">=": ge,
+    "<": lt,
+    "<=": le,
 }
 _TEXT_TESTS: Final[dict[str, Callable[[str, str], bool]]] = {
     "CONTAINS": lambda text, part: part in text,
@@ -113,6 +116,7 @@ class _Node(NamedTuple):
         kind: Its type for operand checks: `property`, `number`, `text`, `truth` (a boolean
             literal), `null` or `condition`.
         depth: The depth of nested calls during evaluation.
+        value: That of a literal, or the name of a property without a sign.
     """
 
     evaluate: _Evaluate
@@ -149,10 +153,15 @@ class _SemanticError(Exception):
 def _number(value: Value) -> int | float | None:
     """Return a value as a number, or None if it is not numeric."""
     if isinstance(value, str):
-        if len(value) > NUMBER_LENGTH_MAX or not _NUMBER.fullmatch(value):
-            return None
-        return int(value) if _INTEGER.fullmatch(value) else float(value)
+        return _parsed(value) if len(value) <= NUMBER_LENGTH_MAX else None
     return None if isinstance(value, bool) else value
+
+
+@functools.lru_cache(maxsize=256)  # many terms of a filter may test the same property
+def _parsed(text: str) -> int | float | None:
+    if not _NUMBER.fullmatch(text):
+        return None
+    return int(text) if _INTEGER.fullmatch(text) else float(text)
 
 
 def _equal(left: Value, right: Value) -> bool | None:
@@ -320,7 +329,7 @@ class _Compiler:
 
     def property(self, items: list[lark.Token]) -> _Node:
         name = str(items[0])
-        return _Node(lambda properties: properties.get(name), "property")
+        return _Node(lambda properties: properties.get(name), "property", 1, name)
 
 
 def _literal(kind: str, value: Value) -> _Node:
@@ -346,6 +355,8 @@ def _condition(node: _Node) -> _Node:
 
 def _compared(left: _Node, sign: str, right: _Node) -> _Node:
     first, second = left.evaluate, right.evaluate
+    if (simple := _with_literal(left, sign, right)) is not None:
+        return _deeper(simple, left, right)
     if sign in ("=", "<>"):
         for node in (left, right):
             if node.kind == "null":
@@ -356,13 +367,25 @@ def _compared(left: _Node, sign: str, right: _Node) -> _Node:
     for node in (left, right):
         if node.kind not in ("property", "number"):
             raise _SemanticError(f"only numbers and properties can be compared by {sign}")
-    order = _ORDER[sign]
+    order = _COMPARISONS[sign]
 
     def evaluate(properties: Properties) -> bool | None:
         a, b = _number(first(properties)), _number(second(properties))
         return None if a is None or b is None else order(a, b)
 
     return _deeper(evaluate, left, right)
+
+
+def _with_literal(left: _Node, sign: str, right: _Node) -> _Evaluate | None:
+    """Return a faster form of the usual comparison, that of a property with a literal."""
+    name, literal, compare = left.value, right.value, _COMPARISONS[sign]
+    if left.kind != "property" or not isinstance(name, str):
+        return None
+    if right.kind == "text" and sign in ("=", "<>"):
+        return lambda p: None if (it := p.get(name)) is None else compare(it, literal)
+    if right.kind == "number":
+        return lambda p: None if (it := _number(p.get(name))) is None else compare(it, literal)
+    return None
 
 
 def _property_of(node: _Node, operator: str) -> _Evaluate:

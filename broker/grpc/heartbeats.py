@@ -22,6 +22,7 @@ from broker.grpc.lease_renewal import LeaseReporter
 from broker.grpc.message_validation import topic_name
 from broker.grpc.service import ServiceCall, rpc
 from broker.runtime.client_registry import ClientIdentity
+from broker.tasks import finish
 from dledger.clock import Clock
 from dledger.codes import PROTOCOL_VERSION, RequestCode
 from dledger.grpc import definitions_pb2 as pb
@@ -136,7 +137,7 @@ class GrpcHeartbeatHandlers:
             language=client.language if client.language in LANGUAGES else "OTHER",
             version=PROTOCOL_VERSION,
         )
-        self._clients.register(cast("Connection", client), identity, groups)
+        finish(self._clients.register(cast("Connection", client), identity, groups))
 
 
 def _report(call: ServiceCall, group: str, *, has_left: bool) -> None:

@@ -6,7 +6,7 @@ yields the same bytes as the generated classes at a fifth of the cost; tests com
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, cast
 
 from broker.access.permissions import PUB, needs_to_send, of_topic
@@ -23,6 +23,7 @@ from broker.send.admission import has_rules
 from broker.send.grpc_fast_path import GrpcFastPath
 from broker.send.remoting_fast_path import peer_host
 from broker.system_topics import FORBIDDEN_SEND_TOPICS
+from broker.tasks import Steps
 from dledger.codes import (
     DEDUP_ID_PROPERTY,
     EXT_DEDUPLICATED,
@@ -108,7 +109,8 @@ class _Outcomes:
 
     def __init__(self, call: ServiceCall, count: int) -> None:
         self._call = call
-        self._entries: list[pb.SendResultEntry | None] = [None] * count
+        self._count = count
+        self._entries: dict[int, pb.SendResultEntry] = {}
 
     def of(self, number: int) -> _BatchOutcome:
         """Return the receiver for the result of message `number`."""
@@ -117,8 +119,8 @@ class _Outcomes:
     def complete(self, number: int, entry: pb.SendResultEntry) -> None:
         """Record the result of one message, and respond once all results are in."""
         self._entries[number] = entry
-        found = [entry for entry in self._entries if entry is not None]
-        if len(found) == len(self._entries):
+        if len(self._entries) == self._count:
+            found = [self._entries[at] for at in range(self._count)]
             status = found[0].status
             if len({entry.status.code for entry in found}) > 1:
                 text = "the messages have different results; see the status of each entry"
@@ -168,7 +170,7 @@ class GrpcSendHandlers:
         pb.SendMessageResponse,
         requires=[as_request(RequestCode.SEND_MESSAGE_V2)],
     )
-    def send(self, call: ServiceCall, request: pb.SendMessageRequest) -> None:
+    def send(self, call: ServiceCall, request: pb.SendMessageRequest) -> Steps[None] | None:
         """Store messages and respond when each is committed or refused.
 
         The call is not atomic: some messages may be refused while others are stored.
@@ -176,19 +178,24 @@ class GrpcSendHandlers:
         messages = request.messages
         if len(messages) == 1:
             self._send(call, messages[0], _Outcome(call))
-            return
+            return None
         if not messages:
             raise CallRefusedError(Code.MESSAGE_CORRUPTED, "the request contains no messages")
         if len({message.topic.name for message in messages}) > 1:
             text = "all messages of one request must have the same topic"
             raise CallRefusedError(Code.MESSAGE_CORRUPTED, text)
+        return self._send_each(call, messages)
+
+    def _send_each(self, call: ServiceCall, messages: Sequence[pb.Message]) -> Steps[None]:
         outcomes = _Outcomes(call, len(messages))
         for number, message in enumerate(messages):
             self._send(call, message, outcomes.of(number))
+            yield
 
     def _send(self, call: ServiceCall, message: pb.Message, outcome: _Outcome) -> None:
         context = self._context
         name = message.topic.name
+        context.scheduler.assign(cast("Connection", call.client), name)
         topic = context.store.topic(name)
         try:
             if topic is None or name in FORBIDDEN_SEND_TOPICS:

@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, cast
 
 import msgspec
@@ -18,9 +19,10 @@ from google.protobuf.message import DecodeError, Message
 from broker.grpc.authorization import CallAuthorizer, CallRequirement, user_of
 from broker.grpc.client_adapters import ClientTable, GrpcClient
 from broker.grpc.remoting_requests import RemotingResponse, Request, ResponseCallback, new_request
-from broker.grpc.statuses import CallRefusedError, status_of
+from broker.grpc.statuses import status_of
+from broker.runtime.scheduler import Scheduler
 from broker.task_health import FATAL_ERRORS
-from broker.tasks import Tasks, await_callback
+from broker.tasks import Steps, Tasks, await_callback
 from dledger.access.policies import RequiredPermission
 from dledger.codes import RequestCode, ResponseCode
 from dledger.errors import DLedgerError, LeadershipLostError, invariant
@@ -67,9 +69,9 @@ def rpc[Method: Callable[..., Any]](
 
     `requires` declares the permissions that the call requires.
 
-    The handler receives the `ServiceCall` and the decoded request, and may be a coroutine function.
-    It responds through the call, immediately or from a callback. If it raises a `DLedgerError`, the
-    error becomes the status of the response.
+    The handler receives the `ServiceCall` and the decoded request, and may be a coroutine function
+    or return `Steps`. It responds through the call, immediately or from a callback. If it raises a
+    `DLedgerError`, the error becomes the status of the response.
     """
 
     def mark(method: Method) -> Method:
@@ -208,7 +210,7 @@ class ServiceCall:
         return response
 
 
-RpcHandler = Callable[[ServiceCall, Any], Awaitable[None] | None]
+RpcHandler = Callable[[ServiceCall, Any], Awaitable[None] | Steps[None] | None]
 
 
 class Telemetry(Protocol):
@@ -240,6 +242,7 @@ class GrpcService:
         handle: Handle,
         apply_deferred: Callable[[], None],
         tasks: Tasks,
+        scheduler: Scheduler,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         """Create the service.
@@ -254,6 +257,7 @@ class GrpcService:
             apply_deferred: Applies to the state machine the committed sends that were acknowledged
                 to their producers before being applied.
             tasks: Owner of the coroutine handlers' tasks.
+            scheduler: Decides when each call runs.
             on_fatal: Terminates the process.
         """
         self.streams = frozenset({TELEMETRY, *others})
@@ -264,6 +268,7 @@ class GrpcService:
         self._handle = handle
         self._apply_deferred = apply_deferred
         self._tasks = tasks
+        self._scheduler = scheduler
         self._on_fatal = on_fatal
         self._rpcs = _rpcs_of(handler_objects)
 
@@ -273,17 +278,28 @@ class GrpcService:
         if found is None:
             call.end(GrpcStatus.UNIMPLEMENTED, f"unknown method {call.method[:80]}")
             return
-        method, handler = found
         try:
             client = self._client_of(call)
-            request = method.request.FromString(message)
-        except (DecodeError, DLedgerError) as error:
-            if isinstance(error, DecodeError):
-                error = CallRefusedError(Code.BAD_REQUEST, f"the request is malformed: {error}")
+        except DLedgerError as error:
             status = Status(code=status_of(error)[0], message=str(error))
-            call.reply(method.response(status=status).SerializeToString())
+            call.reply(found.about.response(status=status).SerializeToString())
             return
+        serve = partial(self._serve, call, client, found, message)
+        self._scheduler.run(cast("Connection", client), serve)
+
+    def _serve(self, call: Call, client: GrpcClient, rpc: _Rpc, message: bytes) -> None:
+        if call.is_over:  # this, or the client's end, may have happened while the call waited
+            return
+        if client.is_closing:
+            self.unary(call, message)
+            return
+        method, handler = rpc
         service_call = ServiceCall(call, client, method.response, self._handle, self._access)
+        try:
+            request = method.request.FromString(message)
+        except DecodeError as error:
+            service_call.refuse(Code.BAD_REQUEST, f"the request is malformed: {error}")
+            return
         try:
             for requirement in method.requires:
                 service_call.check(*requirement.requires(request))
@@ -295,10 +311,12 @@ class GrpcService:
             self._apply_deferred()
         if method.is_coroutine:
             name = f"grpc-{call.method}-{client.id}"
-            self._tasks.spawn(self._run(handler, service_call, request), name)
+            self._tasks.spawn(self._run(handler, service_call, request), name, is_eager=True)
             return
         try:
-            handler(service_call, request)
+            if (steps := handler(service_call, request)) is not None:
+                fail = partial(self._fail, service_call)
+                self._scheduler.run_steps(cast("Connection", client), cast("Any", steps), fail)
         except Exception as error:
             self._fail(service_call, error)
 
@@ -331,7 +349,7 @@ class GrpcService:
 
     async def _run(self, handler: RpcHandler, call: ServiceCall, request: Message) -> None:
         try:
-            await cast("Awaitable[None]", handler(call, request))
+            await self._scheduler.in_turns(cast("Any", handler(call, request)))
         except asyncio.CancelledError:
             call.fail(LeadershipLostError("the broker is stopping; the outcome is unknown"))
             raise

@@ -91,6 +91,7 @@ def make_service(
         handle=handle,
         apply_deferred=context.raft.apply_deferred,
         tasks=context.tasks,
+        scheduler=context.scheduler,
         on_fatal=context.on_fatal,
     )
 

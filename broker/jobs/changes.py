@@ -146,7 +146,7 @@ class JobChangeHandlers:
 
         jobs, deadline_s = GroupJobs(context, group, is_included), _now_s() + REQUEST_S
         before_ms = change.before_ms or context.clock.wall_ms()
-        for queue in [*jobs.queues()]:
+        for queue in await jobs.queues():
             batch: list[RunKey] = []
             first_ms = context.group_clock.now_ms() + 1 if change.action == "retry" else 0
             async for _, key in jobs.retries(queue, change.error_id, (first_ms, 0)):

@@ -6,9 +6,9 @@ from typing import Final
 
 from broker import system_topics
 from broker.context import BrokerContext
-from broker.disk.queue_walk import paced
 from broker.jobs.group_jobs import GroupJobs
 from broker.monitoring.viewer import Viewer
+from broker.runtime.time_slices import paced
 from dledger.findings import Finding, Kind, Level
 
 FAILURES_MIN: Final = 5
@@ -27,16 +27,16 @@ class JobFindings:
     async def __call__(self, viewer: Viewer) -> list[Finding]:
         """Return the findings that concern a viewer."""
         groups = [name for name in self._context.store.groups if viewer.sees_group(name)]
-        found = [self._of_group(name, viewer) async for name in paced(sorted(groups))]
+        found = [await self._of_group(name, viewer) async for name in paced(sorted(groups))]
         return [*filter(None, found)]
 
-    def _of_group(self, group: str, viewer: Viewer) -> Finding | None:
+    async def _of_group(self, group: str, viewer: Viewer) -> Finding | None:
         if system_topics.is_system_group(group):
             return None
         context, jobs = self._context, GroupJobs(self._context, group, viewer.sees_topic)
         recent = context.jobs.of(group).recent(context.clock.wall_ms())
         succeeded, failed = sum(it.succeeded for it in recent), sum(it.failed for it in recent)
-        errors = jobs.errors()
+        errors = await jobs.errors()
         waiting = jobs.scheduled_count() + sum(each.waiting for each in errors)
         if max(failed, waiting) < max(FAILURES_MIN, succeeded):
             return None

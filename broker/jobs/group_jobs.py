@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -12,6 +12,7 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.replicated import pop_table
 from broker.replicated.pop_table import RunKey
+from broker.runtime.time_slices import paced
 from dledger.model import TopicConfig
 from dledger.remoting.bodies.jobs import JobError
 
@@ -38,16 +39,18 @@ class GroupJobs:
         self._group = group
         self._is_visible = is_visible
 
-    def queues(self) -> Iterator[JobQueue]:
-        """Yield the queues that have unacknowledged jobs. An offset reset voids those."""
-        store = self._context.store
-        for (name, queue_id), offset in sorted(store.consumer_offsets(self._group).items()):
-            if (topic := store.topic(name)) is not None:
-                key = pop_table.queue_key(self._group, topic.topic_id, queue_id)
-                row = pop_table.queue_row(store.rows, key)
-                is_valid = pop_table.valid_cursor(row, offset) >= 0
-                if row and row.run_count and is_valid and self._is_visible(name):
-                    yield JobQueue(topic, queue_id, key)
+    async def queues(self) -> list[JobQueue]:
+        """Return the queues that have unacknowledged jobs. An offset reset voids those."""
+        store, found = self._context.store, []
+        async for name in paced(sorted(store.topics_with_offsets(self._group))):
+            topic = store.topic(name)
+            if topic and pop_table.has_runs(store.rows, topic.topic_id) and self._is_visible(name):
+                for (_, queue_id), offset in store.consumer_offsets(self._group, name).items():
+                    key = pop_table.queue_key(self._group, topic.topic_id, queue_id)
+                    row = pop_table.queue_row(store.rows, key)
+                    if row and row.run_count and pop_table.valid_cursor(row, offset) >= 0:
+                        found.append(JobQueue(topic, queue_id, key))
+        return found
 
     async def retries(
         self, queue: JobQueue, error_id: str, since: tuple[int, int] = (0, 0)
@@ -65,11 +68,11 @@ class GroupJobs:
         """Return the number of failed messages of push consumers that wait for their retries."""
         return self._context.store.timers.count_of(system_topics.retry_topic(self._group).encode())
 
-    def errors(self) -> list[JobError]:
+    async def errors(self) -> list[JobError]:
         """Return the errors of waiting jobs and of recent failures, the most frequent first."""
         seen = self._context.jobs.of(self._group).errors
         found = {key: replace(it) for key, it in seen.items() if self._is_visible(it.topic)}
-        for topic, _, key in self.queues():
+        async for topic, _, key in paced(await self.queues()):
             for id_, count, reason in pop_table.retry_errors(
                 self._context.store.rows, key, _ERRORS_READ_MAX
             ):

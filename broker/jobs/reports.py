@@ -12,10 +12,9 @@ import msgspec
 
 from broker.access.permissions import SEE, SUB, USE, checks, of_topic, on_group
 from broker.context import BrokerContext
-from broker.disk.queue_walk import paced
 from broker.handler_registry import HandledBy, handles
 from broker.jobs.group_jobs import GroupJobs, JobQueue
-from broker.monitoring.backlogs import Backlogs, dead_letter_count, group_offsets, task_queue_starts
+from broker.monitoring.backlogs import Backlogs, dead_letter_count
 from broker.pop.selection import RUNS_MAX
 from broker.pull.admission import is_paused
 from broker.replicated.attempts import Phase
@@ -29,6 +28,7 @@ from broker.replicated.pop_table import (
 from broker.runtime.background_reads import background_reads
 from broker.runtime.consumer_activity import GroupQueue, Pop
 from broker.runtime.message_reader import MessageReader
+from broker.runtime.time_slices import paced
 from dledger.codes import RequestCode as Code
 from dledger.errors import StoreError
 from dledger.jobs import Ending
@@ -71,17 +71,12 @@ class JobReportHandlers:
         sees = cache(lambda topic: context.may(command, of_topic(topic, USE)))
         reads = cache(lambda topic: context.may(command, of_topic(topic, SUB)))
         jobs = GroupJobs(context, group, sees)
-        offsets = task_queue_starts(context, group) | group_offsets(context, group)
-        backlogs = [
-            backlog
-            async for name in paced({name for name, _ in offsets if sees(name)})
-            for backlog in Backlogs(context, self._reader).of_group(
-                group, {queue: at for queue, at in offsets.items() if queue[0] == name}
-            )
-        ]
+        all_topics = Backlogs(context, self._reader).of_group(group, sees, with_task_queue=True)
+        backlogs = [backlog async for backlog in all_topics]
         found = await self._page(jobs, query)
         pops = context.activity.pops_of(group) if query.state == "running" else {}
         listed = [self._job(group, each, pops) async for each in paced(found[: query.count_max])]
+        errors = await jobs.errors()
         config, scheduled = context.store.group(group), jobs.scheduled_count()
         body = JobReport(
             now_ms=context.clock.wall_ms(),
@@ -92,7 +87,7 @@ class JobReportHandlers:
             scheduled=scheduled,
             is_paused=is_paused(context, group),
             retry_max=None if config is None else config.retry_max,
-            errors=[each if reads(each.topic) else _without_text(each) for each in jobs.errors()],
+            errors=[each if reads(each.topic) else _without_text(each) for each in errors],
             outcomes=[*context.jobs.of(group).intervals],
             jobs=[
                 each if reads(each.topic) else msgspec.structs.replace(each, reason="", keys=[])
@@ -106,7 +101,7 @@ class JobReportHandlers:
         """Return the requested jobs, and one more if there is one."""
         found: list[_Found] = []
         after, count = query.after or _FIRST, query.count_max + 1
-        async for queue in paced(jobs.queues() if query.state else ()):
+        async for queue in paced(await jobs.queues() if query.state else ()):
             if query.state == "running":
                 found += [each async for each in self._running(queue) if each.position > after]
             else:

@@ -157,7 +157,7 @@ class LiteDelivery(Service):
         pop = _Pop(connection, command, header, topic)
         self._subscriptions.seen(*pop.key, pop.client)
         self.polls.admit(pop, poll_time_ms(context, command, header.poll_ms))
-        self.polls.resume(pop)
+        self.polls.attempt(self.polls.check_and_serve, pop)
 
     # --- delivery -------------------------------------------------------------------------------
 

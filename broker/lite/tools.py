@@ -27,7 +27,6 @@ from broker.access.permissions import (
     on_topic,
 )
 from broker.context import BrokerContext
-from broker.disk.queue_walk import paced
 from broker.handler_registry import HandledBy, handles
 from broker.lite.delivery import LiteDelivery
 from broker.lite.lag_ranking import rank_lags
@@ -37,6 +36,7 @@ from broker.messages.lite_rules import expiration_ms, group_rules, not_a_parent
 from broker.replicated.lite_table import QUEUE_ID, LiteTable, TopicRow
 from broker.replicated.pop_leases import holder_of
 from broker.runtime.message_reader import MessageReader
+from broker.runtime.time_slices import paced
 from dledger.access.policies import Kind, RequiredPermission
 from dledger.codes import RequestCode as Code
 from dledger.errors import GroupNotFoundError, InvalidParameterError

@@ -10,12 +10,12 @@ from typing import Final
 from broker.access.permissions import GET, on_cluster
 from broker.append.kept_share import delayed_room_bytes
 from broker.context import BrokerContext
-from broker.disk.queue_walk import paced
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.replicated import pending_outputs
 from broker.replicated.bindings import queues_of
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC, transactions_before
+from broker.runtime.time_slices import paced
 from broker.system_topics import group_of_retry_topic, is_tool_group
 from broker.topics.consumption import Consumption
 from broker.topics.task_queues import TaskQueues

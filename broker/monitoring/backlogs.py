@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 from broker import system_topics
@@ -24,7 +24,8 @@ from broker.replicated.pop_table import (
 from broker.replicated.topic_generations import first_offset
 from broker.replicated.topic_groups import sources_of, waits_for
 from broker.runtime.message_reader import MessageReader
-from dledger.codes import OWN_GROUP_DECIDED, REPLAY_GROUP
+from broker.runtime.time_slices import paced
+from dledger.codes import OWN_GROUP_DECIDED, REPLAY_GROUP, RETRY_PREFIX
 from dledger.errors import DLedgerError
 from dledger.model import ConsumeFrom, MessageModel, TopicConfig
 from store.state.feature_tables import RowReader
@@ -94,68 +95,52 @@ class Backlogs:
         self._reader = reader
         self._known: dict[FirstUnconsumed, int] = {}
 
-    def all(self, count_max: int) -> Iterator[Backlog]:
-        """Yield the backlog of each consumer group and topic, at most about `count_max` of them.
+    def of_topic(self, group: str, name: str, *, from_start: bool = False) -> Backlog | None:
+        """Return a consumer group's backlog in a topic, or None if it does not consume that.
+
+        `from_start` is as for `group_offsets`.
 
         Cost: a few lookups per queue, and one per unacked pop; no message is read.
         """
-        count = 0
-        groups = {*self._store.groups_with_offsets(), *self._context.clients.consumer_groups()}
-        for group in sorted(groups):
-            for backlog in self.of_group(group, group_offsets(self._context, group)):
+        topic = self._store.topic(name)
+        # The stored offsets of a broadcasting group are not those of its members.
+        if topic is None or self._context.clients.is_broadcasting(group):
+            return None
+        current = group_offsets(self._context, group, topic, from_start=from_start)
+        if not current or not self._is_awaited(group, name):
+            return None
+        lags = {
+            queue_id: queue_lag(self._context, group, topic, queue_id, current.get(queue_id))
+            for queue_id in range(topic.read_queue_count)
+        }
+        # A pop stops at the first queues that fill it, so the others may have no offset yet.
+        if not any(lag.is_popped for lag in lags.values()):
+            lags = {queue: lag for queue, lag in lags.items() if queue in current}
+        waiting = [
+            FirstUnconsumed(topic.topic_id, queue_id, lag.first)
+            for queue_id, lag in lags.items()
+            if lag.messages
+        ]
+        messages = sum(lag.messages for lag in lags.values())
+        unacked = sum(lag.unacked for lag in lags.values())
+        deleted = sum(
+            self._deleted(topic, queue_id, current[queue_id])
+            for queue_id, lag in lags.items()
+            if lag.first > current.get(queue_id, lag.first)
+        )
+        leased = sum(lag.unacked for lag in lags.values() if lag.is_popped)
+        retries = sum(lag.retries for lag in lags.values())
+        return Backlog(name, group, messages, waiting, unacked, deleted, leased, retries)
+
+    async def of_group(
+        self, group: str, is_visible: Callable[[str], bool], *, with_task_queue: bool = False
+    ) -> AsyncIterator[Backlog]:
+        """Yield a consumer group's backlogs in the visible topics, a few in each loop iteration."""
+        waits = with_task_queue and has_task_queue(self._context, group)
+        names = consumed_topics(self._context, group) | ({group} if waits else set())
+        async for name in paced(sorted(filter(is_visible, names))):
+            if backlog := self.of_topic(group, name, from_start=waits and name == group):
                 yield backlog
-                count += 1
-            if count >= count_max:
-                return
-
-    def of_group(self, group: str, offsets: Mapping[tuple[str, int], int]) -> Iterator[Backlog]:
-        """Yield a consumer group's backlog in each topic that it consumes.
-
-        Args:
-            group: The consumer group.
-            offsets: Its offsets by topic and queue id, from `group_offsets`.
-        """
-        if self._context.clients.is_broadcasting(group):
-            return  # any stored offsets are not those of its members
-        for name in sorted({name for name, _ in offsets}):
-            topic = self._store.topic(name)
-            if topic is None or not self._is_awaited(group, name):
-                continue
-            current = self._current_offsets(group, topic, offsets)
-            lags = {
-                queue_id: queue_lag(self._context, group, topic, queue_id, current.get(queue_id))
-                for queue_id in range(topic.read_queue_count)
-            }
-            # A pop stops at the first queues that fill it, so the others may have no offset yet.
-            if not any(lag.is_popped for lag in lags.values()):
-                lags = {queue: lag for queue, lag in lags.items() if queue in current}
-            waiting = [
-                FirstUnconsumed(topic.topic_id, queue_id, lag.first)
-                for queue_id, lag in lags.items()
-                if lag.messages
-            ]
-            messages = sum(lag.messages for lag in lags.values())
-            unacked = sum(lag.unacked for lag in lags.values())
-            deleted = sum(
-                self._deleted(topic, queue_id, current[queue_id])
-                for queue_id, lag in lags.items()
-                if lag.first > current.get(queue_id, lag.first)
-            )
-            leased = sum(lag.unacked for lag in lags.values() if lag.is_popped)
-            retries = sum(lag.retries for lag in lags.values())
-            yield Backlog(name, group, messages, waiting, unacked, deleted, leased, retries)
-
-    def _current_offsets(
-        self, group: str, topic: TopicConfig, offsets: Mapping[tuple[str, int], int]
-    ) -> dict[int, int]:
-        """Read a topic's offsets again, because callers let the event loop run between topics."""
-        current = {}
-        for queue_id in range(topic.read_queue_count):
-            stored = self._store.consumer_offset(group, topic.name, queue_id)
-            offset = offsets.get((topic.name, queue_id)) if stored is None else stored
-            if offset is not None:
-                current[queue_id] = offset
-        return current
 
     def _is_awaited(self, group: str, topic: str) -> bool:
         is_subscribed = self._context.clients.subscription(group, topic) is not None
@@ -188,39 +173,44 @@ class Backlogs:
         self._known = {each: self._known[each] for each in still if each in self._known}
 
 
-def group_offsets(context: BrokerContext, group: str) -> dict[tuple[str, int], int]:
-    """Return the offsets from which a consumer group's lag counts, by topic and queue id.
+def consumed_topics(context: BrokerContext, group: str) -> set[str]:
+    """Return the topics in which a consumer group has `group_offsets`."""
+    unread = filter(context.store.topic, _read_from_start(context, group))
+    return {*context.store.topics_with_offsets(group), *unread}
 
-    Where an online group that starts at the earliest message has committed no offset, that is the
-    queue's minimum.
+
+def group_offsets(
+    context: BrokerContext, group: str, topic: TopicConfig, *, from_start: bool = False
+) -> dict[int, int]:
+    """Return the offsets from which a consumer group's lag in a topic counts, by queue id.
+
+    Where it has committed none, that is the queue's minimum if `from_start` is set, or if the group
+    is online and starts at the earliest message.
     """
-    store, online = context.store, context.clients.consumer_group(group)
-    offsets = store.consumer_offsets(group)
-    if (
-        online is None
-        or online.consume_from != ConsumeFrom.EARLIEST.value
-        or online.message_model == MessageModel.BROADCASTING.value
-        or system_topics.is_system_group(group)
-    ):
-        return offsets
-    minimums = {
-        (topic.name, queue_id): store.queue_bounds(topic.topic_id, queue_id)[0]
-        for topic in filter(None, map(store.topic, online.subscriptions))
-        if system_topics.group_of_retry_topic(topic.name) is None
-        for queue_id in range(topic.read_queue_count)
-    }
-    return minimums | offsets
-
-
-def task_queue_starts(context: BrokerContext, group: str) -> dict[tuple[str, int], int]:
-    """Return the minimum offsets of a group's task queue, which waits for it before any worker."""
     store = context.store
-    topic = store.topic(group)
+    offsets = {key[1]: at for key, at in store.consumer_offsets(group, topic.name).items()}
+    if from_start or topic.name in _read_from_start(context, group):
+        for queue_id in range(topic.read_queue_count):
+            offsets.setdefault(queue_id, store.queue_bounds(topic.topic_id, queue_id)[0])
+    return offsets
+
+
+def _read_from_start(context: BrokerContext, group: str) -> Iterator[str]:
+    online = context.clients.consumer_group(group)
+    if (
+        online is not None
+        and online.consume_from == ConsumeFrom.EARLIEST.value
+        and online.message_model != MessageModel.BROADCASTING.value
+        and not system_topics.is_system_group(group)
+    ):
+        yield from (it for it in online.subscriptions if not it.startswith(RETRY_PREFIX))
+
+
+def has_task_queue(context: BrokerContext, group: str) -> bool:
+    """Return whether the topic of a group's name waits for it, even before any worker."""
+    topic = context.store.topic(group)
     is_task_queue = topic is not None and OWN_GROUP_DECIDED in topic.attributes
-    if topic is None or not is_task_queue or not sources_of(store.rows, group, group):
-        return {}
-    queue_ids = range(topic.read_queue_count)
-    return {(group, at): store.queue_bounds(topic.topic_id, at)[0] for at in queue_ids}
+    return is_task_queue and bool(sources_of(context.store.rows, group, group))
 
 
 def dead_letter_count(context: BrokerContext, group: str) -> int:

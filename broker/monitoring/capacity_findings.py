@@ -15,13 +15,13 @@ from typing import Final, NamedTuple
 
 from broker.append.kept_share import DELAYED, SHARE, TRANSACTIONS
 from broker.context import BrokerContext
-from broker.disk.queue_walk import paced
 from broker.messages.lite_rules import subscribers_advice
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.disk_usage import find_pin
 from broker.monitoring.finding_texts import amount_of, describe_pin, some_topics
 from broker.monitoring.viewer import Viewer
 from broker.runtime.message_reader import MessageReader
+from broker.runtime.time_slices import paced
 from broker.system_topics import is_system_group
 from broker.topics.consumption import Consumption
 from dledger.codes import DEAD_LETTER_PREFIX, GROUP_TOPIC_PREFIXES

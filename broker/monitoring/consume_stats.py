@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from broker import system_topics
 from broker.access.permissions import GET, SEE, USE, checks, of_topic, on_cluster, on_group
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
-from broker.monitoring.backlogs import group_offsets, queue_lag
+from broker.monitoring.backlogs import consumed_topics, group_offsets, queue_lag
 from broker.replicated.pop_table import queue_key, retries_by_time, retry_count
 from broker.replicated.topic_groups import waits_for
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import Flow, Meter, Rate
+from broker.runtime.time_slices import paced
 from dledger.codes import EXT_HAS_HIDDEN_TOPICS
 from dledger.codes import RequestCode as Code
 from dledger.errors import RequestError
@@ -51,36 +50,33 @@ class StatisticsHandlers:
         at=HandledBy.LEADER,
         requires=[on_group(SEE), checks("Pub, Sub or Get on the topics")],
     )
-    def consume_stats(self, connection: Connection, command: Command) -> None:
+    async def consume_stats(self, connection: Connection, command: Command) -> None:
         """Report a consumer group's lag in each queue and its consumption rate.
 
         A topic that does not wait for the consumer group is included only if the request names it.
         """
         header = command.header(GetConsumeStatsHeader)
         wanted = {name for name in (header.topic, *header.topic_list.split(";")) if name}
-        stored = group_offsets(self._context, header.consumer_group)
         self._context.require(command, *(of_topic(name, USE) for name in sorted(wanted)))
-        topics = sorted(wanted or self._consumed(header.consumer_group, stored))
+        topics = sorted(wanted or self._consumed(header.consumer_group))
         visible = [name for name in topics if self._context.may(command, of_topic(name, USE))]
-        stats = self._stats(header.consumer_group, visible, stored)
+        stats = await self._stats(header.consumer_group, visible)
         ext = {} if visible == topics else {EXT_HAS_HIDDEN_TOPICS: "1"}
         connection.reply(command, 0, ext, body=encode_consume_stats(stats))
 
     @handles(Code.GET_BROKER_CONSUME_STATS, at=HandledBy.LEADER, requires=[on_cluster(GET)])
-    def all_consume_stats(self, connection: Connection, command: Command) -> None:
+    async def all_consume_stats(self, connection: Connection, command: Command) -> None:
         """Report the lag and rate of every consumer group, with one record per topic."""
         store = self._context.store
         groups: dict[str, list[ConsumeStats]] = {}
         count = 0
-        for group in store.groups_with_offsets():
-            stored = store.consumer_offsets(group)
-            for topic in sorted(self._consumed(group, stored)):
-                count += 1
-                if count > GROUP_TOPICS_MAX:
-                    break
-                groups.setdefault(group, []).append(self._stats(group, [topic], stored))
+        async for group in paced(self._context.teams.interleaved(store.groups_with_offsets())):
+            async for topic in paced(sorted(self._consumed(group))):
+                if (count := count + 1) <= GROUP_TOPICS_MAX:
+                    groups.setdefault(group, []).append(await self._stats(group, [topic]))
         body = encode_broker_consume_stats(self._context.address, groups)
-        connection.reply(command, body=body)
+        remark = f"only {GROUP_TOPICS_MAX} of {count} pairs of group and topic are listed"
+        connection.reply(command, remark=remark if count > GROUP_TOPICS_MAX else None, body=body)
 
     @handles(Code.VIEW_BROKER_STATS_DATA, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def view(self, connection: Connection, command: Command) -> None:
@@ -105,9 +101,9 @@ class StatisticsHandlers:
 
     # --- internals --------------------------------------------------------------------------
 
-    def _consumed(self, group: str, stored: Iterable[tuple[str, int]]) -> set[str]:
-        store = self._context.store
-        return {topic for topic in {name for name, _ in stored} if waits_for(store, topic, group)}
+    def _consumed(self, group: str) -> set[str]:
+        store, topics = self._context.store, consumed_topics(self._context, group)
+        return {topic for topic in topics if waits_for(store, topic, group)}
 
     def _meter(self, name: str, key: str) -> Meter | None:
         statistics = self._context.statistics
@@ -127,20 +123,18 @@ class StatisticsHandlers:
             return flow.bytes
         return flow.seconds if name.endswith("_LATENCY") else flow.messages
 
-    def _stats(
-        self, group: str, topics: list[str], stored: dict[tuple[str, int], int]
-    ) -> ConsumeStats:
+    async def _stats(self, group: str, topics: list[str]) -> ConsumeStats:
         offsets: dict[MessageQueue, OffsetWrapper] = {}
         now_s = self._context.clock.monotonic()
         consume_tps = 0.0
-        for name in topics:
+        async for name in paced(topics):
             topic = self._context.store.topic(name)
             if topic is None:
                 continue
+            stored = group_offsets(self._context, group, topic)
             for queue_id in range(topic.read_queue_count):
                 queue = MessageQueue(name, self._context.config.broker_name, queue_id)
-                consumed = stored.get((name, queue_id))
-                offsets[queue] = self._offsets(group, topic, queue_id, consumed)
+                offsets[queue] = self._offsets(group, topic, queue_id, stored.get(queue_id))
             flow = self._context.statistics.group(group, name)
             if flow is not None and system_topics.group_of_retry_topic(name) is None:
                 consume_tps += flow.messages.minute(now_s).per_second

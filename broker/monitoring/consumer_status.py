@@ -7,9 +7,8 @@ triggers an election.
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Set
 from itertools import islice
 from typing import Final
 
@@ -24,9 +23,9 @@ from broker.messages.retention_policy import policy_of
 from broker.monitoring.backlogs import (
     Backlogs,
     FirstUnconsumed,
+    consumed_topics,
     dead_letter_count,
-    group_offsets,
-    task_queue_starts,
+    has_task_queue,
 )
 from broker.monitoring.delivery_holds import DeliveryHolds, DeliveryServices
 from broker.monitoring.queue_progress import QueueProgress
@@ -34,6 +33,7 @@ from broker.replicated.topic_groups import waits_for
 from broker.runtime.client_registry import latest
 from broker.runtime.consumer_activity import Refusal
 from broker.runtime.message_reader import MessageReader
+from broker.runtime.time_slices import paced
 from broker.topics.history_recorder import HistoryRecorder
 from dledger import findings
 from dledger.access.policies import Kind, RequiredPermission
@@ -59,7 +59,6 @@ from dledger.remoting.server import Connection
 QUEUES_SHOWN_MAX: Final = 2000
 CLIENTS_SHOWN_MAX: Final = 5000
 DRY_RUN_QUEUES_MAX: Final = 4000  # beyond so many lagging queues, a listing has only groups' holds
-STEP_S: Final = 0.002  # longest time to run without yielding to the event loop
 _ALL: Final = 1 << 62
 
 SAMPLE_COUNT: Final = 16  # messages per queue from which its size is estimated
@@ -107,21 +106,20 @@ class ConsumerStatusHandlers:
         consumed: set[str] = set()
         groups: list[GroupBacklog] = []
         seen: list[FirstUnconsumed] = []
-        async for name in self._paced(known):
-            offsets = group_offsets(context, name)
-            consumed.update(topic for topic, _ in offsets)
+        async for name in paced(known):
+            consumed.update(read := consumed_topics(context, name))
             if (online := context.clients.consumer_group(name)) is not None:
                 consumed.update(online.subscriptions)
             if name in visible:
-                own = {key: at for key, at in offsets.items() if key[0] in topic_names}
+                own = read & topic_names
                 found = await self._group(command, name, own, seen, retries[name], deleted[name])
-                is_hidden = not sees_all and len(own) < len(offsets)
+                is_hidden = not sees_all and own != read
                 groups.append(replace(found, has_hidden_topics=is_hidden))
         if sees_all:
             self._backlogs.forget(seen)
         topics = [
             summarize_topic(context, self._reader, topic, is_consumed=topic.name in consumed)
-            async for topic in self._paced(usable)
+            async for topic in paced(usable)
             if store.topic_by_id(topic.topic_id) is not None
         ]
         clients = list(islice(self._clients(shown, with_producers=sees_all), CLIENTS_SHOWN_MAX + 1))
@@ -140,27 +138,34 @@ class ConsumerStatusHandlers:
         at=HandledBy.LEADER,
         requires=[on_group(SEE, "group"), checks("lists the topics that the user may use")],
     )
-    def backlog(self, connection: Connection, command: Command) -> None:
+    async def backlog(self, connection: Connection, command: Command) -> None:
         """Report one consumer group's members, and its offset, leases and history in each queue."""
         header = command.header(BacklogHeader)
         context, group = self._context, header.group
-        stored = context.store.consumer_offsets(group)
+        stored = context.store.topics_with_offsets(group)
         online = context.clients.consumer_group(group)
-        members = [] if online is None else list(online.members.values())
-        names = {name for name, _ in stored if waits_for(context.store, name, group)}
-        names.update(name for name, _ in task_queue_starts(context, group))
+        names = {name for name in stored if waits_for(context.store, name, group)}
+        names.update([group] if has_task_queue(context, group) else ())
         names.update(online.subscriptions if online else (), [system_topics.retry_topic(group)])
         topics = self._usable(command, [header.topic, *sorted(names - {header.topic})])
-        refs = [(topic, n) for topic in topics for n in range(topic.read_queue_count)]
+        refs = ((topic, n) for topic in topics for n in range(topic.read_queue_count))
         holds = DeliveryHolds(context, self._services, group)
         progress = QueueProgress(context, self._reader, group, holds)
         queues: list[QueueBacklog] = []
-        for topic, queue_id in refs[:QUEUES_SHOWN_MAX]:
+        async for topic, queue_id in paced(islice(refs, QUEUES_SHOWN_MAX)):
+            if context.store.topic_by_id(topic.topic_id) is None:
+                continue
             is_named = (topic.name, queue_id) == (header.topic, header.queue_id)
-            offset, wanted = stored.get((topic.name, queue_id)), header.offset if is_named else None
+            offset = context.store.consumer_offset(group, topic.name, queue_id)
+            wanted = header.offset if is_named else None
             may_read = context.may(command, of_topic(topic.name, SUB))
             queues.append(progress.of_queue(topic, queue_id, offset, wanted, may_read=may_read))
-        seen = {m.identity.client_id: m.last_seen_ms for m in members}
+        online = context.clients.consumer_group(group)
+        seen = (
+            {m.identity.client_id: m.last_seen_ms for m in online.members.values()}
+            if online
+            else {}
+        )
         body = Backlog(
             now_ms=context.clock.wall_ms(),
             members=[
@@ -173,7 +178,7 @@ class ConsumerStatusHandlers:
                 for each in latest(context.clients.consumer_members(group))
             ],
             queues=queues,
-            is_whole=len(refs) <= QUEUES_SHOWN_MAX,
+            is_whole=next(refs, None) is None,
             refusal=self._refusal(command, group, (h for queue in queues for h in queue.holds)),
             is_broadcasting=context.clients.is_broadcasting(group),
             holds=holds.of_group,
@@ -206,7 +211,7 @@ class ConsumerStatusHandlers:
         self,
         command: Command,
         name: str,
-        offsets: Mapping[tuple[str, int], int],
+        topics: Set[str],
         seen: list[FirstUnconsumed],
         retries: int,
         deleted: int,
@@ -215,7 +220,7 @@ class ConsumerStatusHandlers:
         backlogs = []
         rate = 0.0
         oldest: tuple[int, str, FirstUnconsumed | None] = (0, "", None)
-        async for backlog in self._paced(self._backlogs.of_group(name, offsets)):
+        async for backlog in self._backlogs.of_group(name, topics.__contains__):
             backlogs.append(backlog)
             if (flow := context.statistics.group(name, backlog.topic)) is not None:
                 rate += flow.messages.minute(context.clock.monotonic()).per_second
@@ -289,16 +294,6 @@ class ConsumerStatusHandlers:
         context = self._context
         found = [topic for topic in map(context.store.topic, topics) if topic is not None]
         return [topic for topic in found if context.may(command, of_topic(topic.name, USE))]
-
-    async def _paced[T](self, items: Iterable[T]) -> AsyncIterator[T]:
-        """Yield the items, and yield to the event loop every `STEP_S` seconds."""
-        clock = self._context.clock
-        began = clock.monotonic()
-        for item in items:
-            yield item
-            if clock.monotonic() - began > STEP_S:
-                await asyncio.sleep(0)
-                began = clock.monotonic()
 
     def _wall_ms(self, monotonic_ms: int) -> int:
         """Convert a monotonic timestamp from the client registry to wall time."""

@@ -6,24 +6,22 @@ They are warnings, because the cluster itself works. The consumers are not asked
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
 from broker import system_topics
 from broker.context import BrokerContext
-from broker.disk.queue_walk import paced
 from broker.lite.reports import LiteReport
 from broker.monitoring.backlogs import (
     Backlog,
     Backlogs,
     FirstUnconsumed,
-    group_offsets,
-    task_queue_starts,
 )
 from broker.monitoring.delivery_holds import HEARTBEAT_RECENT_MS, DeliveryHolds, DeliveryServices
 from broker.monitoring.viewer import Viewer
 from broker.runtime.background_reads import background_reads
+from broker.runtime.time_slices import paced
 from dledger.codes import OWN_GROUP_DECIDED
 from dledger.errors import RepairPendingError
 from dledger.findings import LONG_MS, REFUSAL_RECENT_MS, Finding, Kind, Level, unknown
@@ -64,30 +62,19 @@ class DeliveryFindings:
         names.update(topic.name for topic in topics if OWN_GROUP_DECIDED in topic.attributes)
         found: list[tuple[int, Finding]] = []
         seen: list[FirstUnconsumed] = []
-        async for group in paced(sorted(names)):
+        async for group in paced(context.teams.interleaved(sorted(names))):
             if context.clock.monotonic() > deadline_s:
                 text = "there are too many consumer groups to check the lag of all"
                 found.append((0, unknown(Kind.CONSUMER_LAG, text)))
                 break
             if viewer.sees_group(group) and not system_topics.is_system_group(group):
-                async for backlog in self._backlogs_of(group, viewer):
+                backlogs = self._backlogs.of_group(group, viewer.sees_topic, with_task_queue=True)
+                async for backlog in backlogs:
                     seen += backlog.waiting
-                    found += self._of_backlog(backlog)
+                    found += self._of_backlog(backlog) if backlog.waiting else ()
         if viewer.sees_all:
             self._backlogs.forget(seen)
         return [finding for _, finding in sorted(found, key=lambda each: -each[0])]
-
-    async def _backlogs_of(self, group: str, viewer: Viewer) -> AsyncIterator[Backlog]:
-        """Yield a group's visible backlogs, a few in each loop iteration."""
-        by_topic: dict[str, dict[tuple[str, int], int]] = {}
-        offsets = task_queue_starts(self._context, group) | group_offsets(self._context, group)
-        for queue, offset in offsets.items():
-            by_topic.setdefault(queue[0], {})[queue] = offset
-        async for topic in paced(sorted(by_topic)):
-            if viewer.sees_topic(topic):
-                for backlog in self._backlogs.of_group(group, by_topic[topic]):
-                    if backlog.waiting:
-                        yield backlog
 
     def _of_backlog(self, backlog: Backlog) -> Iterator[tuple[int, Finding]]:
         """Yield the finding about a backlog, if there is one, with its age."""

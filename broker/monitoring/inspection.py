@@ -83,7 +83,7 @@ class InspectionHandlers:
         header = command.header(ConsumeTimeSpanHeader)
         topic = self._context.existing_topic(header.topic)
         store = self._context.store
-        stored = store.consumer_offsets(header.group)
+        stored = store.consumer_offsets(header.group, topic.name)
         now_ms = self._context.clock.wall_ms()
         spans: list[QueueTimeSpan] = []
         for queue_id in range(topic.read_queue_count):
@@ -149,7 +149,7 @@ class InspectionHandlers:
     def topics_of_group(self, connection: Connection, command: Command) -> None:
         """List the topics that a consumer group subscribes to or has offsets in."""
         group = command.header(QueryTopicsOfGroupHeader).group
-        topics = {topic for topic, _ in self._context.store.consumer_offsets(group)}
+        topics = self._context.store.topics_with_offsets(group)
         online = self._context.clients.consumer_group(group)
         if online is not None:
             topics.update(online.subscriptions)

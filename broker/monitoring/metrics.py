@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import math
 import mmap
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
+from heapq import heappop, heappush
 from pathlib import Path
 from typing import Final
 
@@ -33,7 +33,7 @@ from broker import system_topics
 from broker.context import BrokerContext
 from broker.dedup.limit import id_limit
 from broker.messages.retention_policy import policy_of
-from broker.monitoring.backlogs import Backlog, Backlogs, dead_letter_count
+from broker.monitoring.backlogs import Backlog, Backlogs, consumed_topics, dead_letter_count
 from broker.monitoring.memory import usable_memory
 from broker.monitoring.retention_risks import retention_ms
 from broker.monitoring.standby_lag import standby_lags
@@ -43,7 +43,6 @@ from broker.replicated import dedup_table
 from broker.replicated.lite_table import LiteTable
 from broker.runtime.message_reader import MessageReader
 from broker.runtime.statistics import (
-    KEYS_MAX,
     LATENCY_BUCKETS_S,
     Counters,
     Flow,
@@ -52,7 +51,7 @@ from broker.runtime.statistics import (
 )
 from broker.task_health import FAILING_AFTER
 from broker.teams.reports import usage_of
-from dledger.model import Role
+from dledger.model import Role, TopicConfig
 from dledger.teams import Quota
 from dledger.tls.config import TlsSection
 from dledger.tls.expiry import days_left
@@ -206,6 +205,8 @@ class RocketmqMetrics:
 
 # Limit on the group-topic pairs whose lag is exported, which bounds the cost of a scrape.
 LAGS_MAX = 2000
+LAG_QUEUES_MAX = 65_536  # in those pairs; more would exceed the time for a scrape
+_QUEUES_PER_PAIR = 16  # when teams take turns, so many queues count as a further pair
 # Samples per loop iteration: a few ms of work. A leader that blocks for long is voted out.
 SAMPLES_AT_ONCE = 200
 QUEUES_AT_ONCE = 200  # of the backlogs; each costs a few lookups or a read
@@ -237,7 +238,7 @@ class BrokerMetrics(Collector):
         metrics = RocketmqMetrics(config.cluster_name, config.replica_id, statistics)
         found: list[tuple[Backlog, float]] = []
         if self._context.raft.is_serving:
-            for part in self._by_queues(self._backlogs.all(LAGS_MAX)):
+            for part in self._by_queues(self._fair_backlogs(Counter())):
                 found += ((backlog, self._age_s(backlog)) for backlog in part)
                 yield b""
         for family in metrics.collect(found):
@@ -311,10 +312,10 @@ class BrokerMetrics(Collector):
         yield _counter(
             "dledger_statistics_untracked",
             (
-                "Requests counted only in the totals because 10,000 topics or "
-                "topic-group pairs are already tracked."
+                "Updates of a topic's or group's counter that were lost, because 10,000 are "
+                "tracked and its team has the most."
             ),
-            statistics.untracked,
+            statistics.untracked + self._context.counters.untracked,
         )
         yield _histogram(
             "dledger_send_seconds",
@@ -464,12 +465,12 @@ class BrokerMetrics(Collector):
             "Duplicate messages that were not stored again.",
             counters.deduplicated,
         )
-        duplicates = islice(self._context.duplicates.counts.items(), KEYS_MAX)
+        duplicates = context.duplicates.counts
         yield from _counters(
             "dledger_topic_duplicates",
             "Messages dropped because their deduplication id was known, for up to 10,000 topics.",
             ["topic"],
-            {(name,): count for name, count in duplicates},
+            {(name,): count for name, count in duplicates.items()},
         )
         ages_ms = (
             context.group_clock.now_ms() - half.stored_ms
@@ -502,18 +503,66 @@ class BrokerMetrics(Collector):
     def _consumers(self) -> Iterator[Family]:
         """Yield the consumer metrics. Only the leader exports lag; a follower's may be stale."""
         found: list[Backlog] = []
+        omitted: Counter[tuple[str, str]] = Counter()
         yield _lags([])
         if self._context.raft.is_serving:
-            for part in self._by_queues(self._backlogs.all(LAGS_MAX)):
+            for part in self._by_queues(self._fair_backlogs(omitted)):
                 found += part
                 yield _lags(part)
         yield from self._ages(found)
         yield from self._unacked(found)
-        yield from self._topic_sizes()
-        yield from self._lite_topics()
+        yield from self._topic_sizes(omitted)
+        yield from self._lite_topics(omitted)
         yield from self._dead_letters(found)
         yield from self._retention(found)
         yield from self._jobs(found)
+        family = GaugeMetricFamily(
+            "dledger_metrics_omitted",
+            "On the leader: a team's `groups`, `topics` or `lite_parents` whose series are cut.",
+            labels=["team", "kind"],
+        )
+        for labels, count in sorted({("", "groups"): 0, **omitted}.items()):
+            family.add_metric(labels, count)
+        yield family
+
+    def _fair_backlogs(self, omitted: Counter[tuple[str, str]]) -> Iterator[Backlog]:
+        """Yield backlogs up to the limits, always of the team that has cost the least so far."""
+        context = self._context
+        groups: dict[str, deque[str]] = {}  # by team
+        for group in sorted(
+            {*context.store.groups_with_offsets(), *context.clients.consumer_groups()}
+        ):
+            groups.setdefault(context.teams.name_of_owner(group), deque()).append(group)
+        turns = [(0, team, self._drain(left)) for team, left in sorted(groups.items())]
+        pair_count = queue_count = 0
+        while turns:
+            cost, team, backlogs = heappop(turns)
+            if (backlog := next(backlogs, None)) is None:
+                continue
+            if pair_count >= LAGS_MAX or queue_count >= LAG_QUEUES_MAX:
+                omitted[team, "groups"] = len(groups[team])
+                continue
+            queues = context.existing_topic(backlog.topic).read_queue_count
+            pair_count, queue_count = pair_count + 1, queue_count + queues
+            heappush(turns, (cost + 1 + queues // _QUEUES_PER_PAIR, team, backlogs))
+            yield backlog
+
+    def _drain(self, groups: deque[str]) -> Iterator[Backlog]:
+        """Yield the backlogs of consumer groups, and remove each group after its last one."""
+        while groups:
+            for topic in sorted(consumed_topics(self._context, groups[0])):
+                if (backlog := self._backlogs.of_topic(groups[0], topic)) is not None:
+                    yield backlog
+            groups.popleft()
+
+    def _fair_topics(
+        self, names: Iterable[str], kind: str, omitted: Counter[tuple[str, str]]
+    ) -> Iterator[TopicConfig]:
+        """Yield up to `LAGS_MAX` topics, unless they are deleted meanwhile. Leader only."""
+        context = self._context
+        ordered = context.teams.interleaved(names) if context.raft.is_serving else []
+        omitted.update((context.teams.name_of_owner(name), kind) for name in ordered[LAGS_MAX:])
+        return filter(None, map(context.store.topic, ordered[:LAGS_MAX]))
 
     def _jobs(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
         """Yield the outcomes of each consumer group's attempts, its retries and its pause."""
@@ -573,17 +622,7 @@ class BrokerMetrics(Collector):
             yield family
 
     def _by_queues(self, backlogs: Iterable[Backlog]) -> Iterator[list[Backlog]]:
-        """Yield the backlogs in parts of about `QUEUES_AT_ONCE` queues; at least one part."""
-        part: list[Backlog] = []
-        count = 0
-        for backlog in backlogs:
-            topic = self._context.store.topic(backlog.topic)
-            part.append(backlog)
-            count += max(1, topic.read_queue_count if topic else 0)
-            if count >= QUEUES_AT_ONCE:
-                yield part
-                part, count = [], 0
-        yield part
+        return _by_queues(backlogs, lambda each: self._context.store.topic(each.topic))
 
     def _retention(self, backlogs: Sequence[Backlog]) -> Iterator[Family]:
         """Yield the retention of the consumed topics, and what it has deleted and refused."""
@@ -647,11 +686,10 @@ class BrokerMetrics(Collector):
                 family.add_metric([each.topic, each.group], each.unacked)
             yield family
 
-    def _topic_sizes(self) -> Iterator[Family]:
+    def _topic_sizes(self, omitted: Counter[tuple[str, str]]) -> Iterator[Family]:
         """Yield the number of retained messages in each topic, which needs no consumer group."""
         store = self._context.store
-        topics = list(store.topics.values())[:LAGS_MAX] if self._context.raft.is_serving else []
-        for part in _parts(topics):
+        for part in _by_queues(self._fair_topics(store.topics, "topics", omitted), lambda it: it):
             family = GaugeMetricFamily(
                 "dledger_topic_messages",
                 "On the leader: messages that a topic retains, consumed or not.",
@@ -663,11 +701,11 @@ class BrokerMetrics(Collector):
                 family.add_metric([topic.name], sum(high - low for low, high in bounds))
             yield family
 
-    def _lite_topics(self) -> Iterator[Family]:
+    def _lite_topics(self, omitted: Counter[tuple[str, str]]) -> Iterator[Family]:
         """Yield the numbers of lite topics and of their subscriptions, by parent topic."""
         store = self._context.store
-        topics = store.topics.values() if self._context.raft.is_serving else ()
-        parents = [topic for topic in topics if topic.is_lite][:LAGS_MAX]
+        names = [name for name, topic in store.topics.items() if topic.is_lite]
+        parents = self._fair_topics(names, "lite_parents", omitted)
         rows = {each.name: LiteTable(store.rows, each.topic_id).parent() for each in parents}
         yield from _topic_gauges(
             "dledger_lite_topics",
@@ -722,6 +760,21 @@ def _parts[Item](items: Sequence[Item]) -> Iterator[Sequence[Item]]:
     """Split `items` into chunks. An empty sequence yields one empty chunk."""
     for start in range(0, max(1, len(items)), SAMPLES_AT_ONCE):
         yield items[start : start + SAMPLES_AT_ONCE]
+
+
+def _by_queues[Item](
+    items: Iterable[Item], topic_of: Callable[[Item], TopicConfig | None]
+) -> Iterator[list[Item]]:
+    """Yield items in parts of about `QUEUES_AT_ONCE` queues; at least one part."""
+    part: list[Item] = []
+    count = 0
+    for item in items:
+        part.append(item)
+        count += max(1, topic.read_queue_count if (topic := topic_of(item)) else 0)
+        if count >= QUEUES_AT_ONCE:
+            yield part
+            part, count = [], 0
+    yield part
 
 
 def _lags(backlogs: Iterable[Backlog]) -> Family:

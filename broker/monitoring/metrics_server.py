@@ -16,7 +16,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from broker.config import BrokerConfig
 from dledger.access.token_file import TokenFile
@@ -97,6 +97,7 @@ class MetricsServer:
         why_not_ready: Callable[[], Awaitable[str]] = always_ready,
         access: MetricsAccess = OPEN_ACCESS,
         rocketmq_pieces: Callable[[], Iterable[bytes]] = tuple,
+        in_turns: Callable[[Any], Awaitable[bytes]] = lambda coroutine: coroutine,
     ) -> None:
         """Create the server without binding the port.
 
@@ -105,7 +106,9 @@ class MetricsServer:
             why_not_ready: Returns "" if the replica is ready, otherwise the reason.
             access: Access control for the metrics.
             rocketmq_pieces: Like `pieces`, for `/metrics/rocketmq`.
+            in_turns: `Scheduler.in_turns`.
         """
+        self._in_turns = in_turns
         self._pages = {b"/metrics": pieces, b"/metrics/rocketmq": rocketmq_pieces}
         self._access = access
         self._why_not_ready = why_not_ready
@@ -191,7 +194,7 @@ class MetricsServer:
         elif path in self._pages and (lacking := self._access.missing_credential(head, writer)):
             status, body = "401 Unauthorized", f"metrics require {lacking}\n".encode()
         elif path in self._pages:
-            status, body = "200 OK", await self._text(self._pages[path])
+            status, body = "200 OK", await self._in_turns(self._text(self._pages[path]))
         elif path == b"/live":
             status, body = "200 OK", b"alive\n"
         elif path == b"/ready":

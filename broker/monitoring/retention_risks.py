@@ -7,7 +7,6 @@ from typing import Final
 from broker import system_topics
 from broker.access.permissions import checks
 from broker.context import BrokerContext
-from broker.disk.queue_walk import paced
 from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.monitoring.findings import Source
@@ -15,6 +14,7 @@ from broker.monitoring.viewer import Viewer
 from broker.replicated.pop_table import queue_key, queue_row, runs_by_time, valid_cursor
 from broker.replicated.unfinished_jobs import ABANDONED_MS
 from broker.runtime.message_reader import MessageReader
+from broker.runtime.time_slices import paced
 from broker.topics.consumption import Consumption
 from dledger.codes import EXT_LOSSES_ONLY, REPLAY_GROUP
 from dledger.codes import RequestCode as Code

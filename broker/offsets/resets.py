@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 
 from broker.access.permissions import MAKE, PIN, SEE, USE, checks, of_topic, on_group, on_topic
@@ -20,7 +21,7 @@ from broker.replicated.pop_table import (
     queue_key,
     queue_row,
     run_of_message,
-    runs_of_queue,
+    run_pages,
     unpack_bits,
     valid_cursor,
 )
@@ -28,6 +29,7 @@ from broker.replicated.topic_groups import ReleaseTopic, has_group_table, waits_
 from broker.runtime.bulk_changes import PartlyDoneError, change_each
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
+from broker.runtime.time_slices import paced
 from broker.topics.catalog import Catalog
 from broker.topics.consumption import Consumption, awaited_groups, implicit_groups
 from broker.topics.history_recorder import HistoryRecorder, is_skip
@@ -50,6 +52,7 @@ from dledger.remoting.server import Connection
 logger = logging.getLogger(__name__)
 
 LATEST = -1
+_RUNS_PER_STEP = 512
 _PINS = checks("Sub or Create or Update on a topic whose messages this would pin")
 
 
@@ -141,13 +144,14 @@ class ResetHandlers:
         self._check_group(header.target_group)
         # A deposed leader could have stale offsets for the source group, or none.
         await self._context.raft.read_barrier()
-        online = self._context.clients.consumer_group(header.source_group)
+        store, source = self._context.store, header.source_group
+        online = self._context.clients.consumer_group(source)
         by_topic: dict[str, list[tuple[int, int]]] = {}
-        offsets = self._context.store.consumer_offsets(header.source_group)
-        for (topic, queue_id), offset in sorted(offsets.items()):
+        async for topic in paced(sorted(store.topics_with_offsets(source))):
             is_consumed = header.offline or online is None or topic in online.subscriptions
             if is_consumed and header.topic in (None, "", topic):
-                by_topic.setdefault(topic, []).append((queue_id, offset))
+                for (_, queue_id), offset in store.consumer_offsets(source, topic).items():
+                    by_topic.setdefault(topic, []).append((queue_id, offset))
         for topic, targets in list(by_topic.items()):
             if not self._stays_released(header, topic):
                 self._authorize(command, header.target_group, topic, targets)
@@ -196,6 +200,7 @@ class ResetHandlers:
         target, stays_released = header.target_group, self._stays_released(header, topic)
         if stays_released and not has_group_table(self._context.store):
             return  # without the table, a topic waits for every group that has offsets in it
+        await asyncio.sleep(0)  # for its turn
         await self._propose(command, target, topic, targets)
         if stays_released:
             await self._context.raft.submit(encode_entry(ReleaseTopic(topic, target)))
@@ -273,14 +278,19 @@ class ResetHandlers:
         *,
         provisional: bool = False,
     ) -> None:
+        acked = {
+            at: await self._acked_before(group, topic, at, to) for at, to in targets if not skip
+        }
         self._context.gate.check()
         provisional = provisional and self._context.store.level >= Level.GROUP_FILTERS
         if not provisional:
             self._catalog.ensure_group_soon(group)
+        self._context.scheduler.charge(10 * len(targets))
         self._commits.flush()  # earlier commits must not undo the reset
         events = []
         for queue_id, offset in targets if self._history.is_enabled else ():
-            events.append((queue_id, skip or self._reset_event(group, topic, queue_id, offset)))
+            event = skip or self._reset_event(group, topic, queue_id, offset, acked[queue_id])
+            events.append((queue_id, event))
             self._context.activity.period_ended(GroupQueue(group, topic, queue_id))
         store = self._context.store
         moves = " ".join(
@@ -296,28 +306,33 @@ class ResetHandlers:
             "consumer offsets reset: group=%s topic=%s new_offsets=%s", group, topic, targets[:64]
         )
 
-    def _reset_event(self, group: str, name: str, queue_id: int, offset: int) -> OffsetEvent:
+    def _reset_event(
+        self, group: str, name: str, queue_id: int, offset: int, acked: int
+    ) -> OffsetEvent:
         context, topic = self._context, self._context.store.topic(name)
-        low = pulled = acked = 0
+        low = pulled = 0
         if topic is not None:
             low, _ = context.store.queue_bounds(topic.topic_id, queue_id)
             pulled = context.statistics.pull_offset(group, topic.topic_id, queue_id) or 0
-            acked = self._acked_before(group, topic, queue_id, offset)
         now_ms = context.clock.wall_ms()
         return OffsetEvent(EventKind.RESET, now_ms, low, offset, pulled, acked=acked)
 
-    def _acked_before(self, group: str, topic: TopicConfig, queue_id: int, offset: int) -> int:
+    async def _acked_before(self, group: str, name: str, queue_id: int, offset: int) -> int:
         """Count the popped messages that are done, from the committed offset up to `offset`."""
-        store, key = self._context.store, queue_key(group, topic.topic_id, queue_id)
-        stored = store.consumer_offset(group, topic.name, queue_id)
-        if stored is None:
+        store = self._context.store
+        topic, stored = store.topic(name), store.consumer_offset(group, name, queue_id)
+        if topic is None or stored is None or offset <= stored:
             return 0
-        stop = min(offset, valid_cursor(queue_row(store.rows, key), stored))
-        unacked = sum(
-            (unpack_bits(run.bits) & (1 << min(stop - start, SPAN_MAX)) - 1).bit_count()
-            for start, run in runs_of_queue(store.rows, key)
-            if start < stop
-        )
+        key = queue_key(group, topic.topic_id, queue_id)
+        stop, unacked = min(offset, valid_cursor(queue_row(store.rows, key), stored)), 0
+        for page in run_pages(store.rows, key, _RUNS_PER_STEP) if stop > stored else ():
+            unacked += sum(
+                (unpack_bits(run.bits) & (1 << min(stop - start, SPAN_MAX)) - 1).bit_count()
+                for start, run in page
+                if start < stop
+            )
+            if len(page) == _RUNS_PER_STEP:
+                await asyncio.sleep(0)
         return max(0, stop - stored - unacked)
 
     def _check_group(self, name: str) -> None:

@@ -29,6 +29,7 @@ from broker.filters.sql import SqlFilter, compile_sql
 from broker.filters.tags import TagCodes, is_sql, parse_tag_expression
 from broker.handler_registry import HandledBy, handles
 from broker.messages.dead_letters import is_exhausted
+from broker.messages.expiry import is_checked
 from broker.messages.priorities import round_robin_turn
 from broker.messages.read_budget import ReadBudget
 from broker.messages.retention_policy import policy_of
@@ -71,7 +72,7 @@ from broker.replicated.bindings import is_routed
 from broker.replicated.feature_levels import Level
 from broker.replicated.offset_resets import PendingResets
 from broker.replicated.pop_commands import Part, Pop, Popped
-from broker.replicated.pop_table import RunKey, queue_key, queue_row
+from broker.replicated.pop_table import RUNS_DROPPED_MAX, RunKey, queue_key, queue_row, retry_count
 from broker.runtime.alarm import Alarm
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
@@ -125,6 +126,7 @@ _FROM_NEWEST: Final = 1
 # The fraction of a follower's forwarding timeout for which a forwarded pop may wait.
 _FORWARDED_SHARE: Final = 0.6
 SCAN_MAX_MS: Final = 1000
+QUEUES_PER_POP_MAX: Final = 64  # that one entry changes; a group's first pop would change all
 _ROTATIONS_MAX: Final = 100_000
 
 
@@ -434,7 +436,9 @@ class PopHandlers(Service):
         now_ms = context.group_clock.now_ms()
         count_max, bytes_max = read_limits(context, criteria.group, request.count_max, BYTES_MAX)
         is_limited = policy_of(topic).has_backlog_limit
-        budget = ReadBudget(context.log.verified_range)
+        reads_messages = criteria.test is not None or is_checked(topic)
+        is_time_spent = context.scheduler.is_spent if reads_messages else bool
+        budget = ReadBudget(context.log.verified_range, is_time_spent)
         turn = self._turn(request)
         is_ranked = turn is None  # each priority must be exhausted before the next lower
         for queue_id in self._queues(request, turn):
@@ -476,12 +480,18 @@ class PopHandlers(Service):
                 break
             if is_ranked and choice.messages and choice.has_more:
                 break
+            if request.invisible_ms and len(scan.found) >= QUEUES_PER_POP_MAX:
+                scan.is_unfinished = True
+                break
         request.rest = scan.rest
         return scan
 
     def _follow_up(self, ref: _QueueRef, topic: TopicConfig, choice: Choice) -> None:
         """Act on what a scan has found in a queue, whether or not its selection is proposed."""
         group, _, queue_id = ref
+        restarts = choice.part is not None and choice.part.seen_cursor < 0
+        if restarts and retry_count(self._context.store.rows, queue_key(*ref)):
+            self._context.scheduler.charge(4 * RUNS_DROPPED_MAX)  # its entry deletes void retries
         if not choice.messages:
             self._retried.discard(ref)
         for dead in choice.dead:
@@ -561,7 +571,8 @@ class PopHandlers(Service):
                 self._deliver(request, runs, popped.pop_ms)
             else:
                 # All messages were filtered out or the offset changed: scan from the new cursor.
-                self.polls.resume(request)
+                is_stuck = not any(popped.accepted) and not self._has_time(request)
+                self.polls.resume(request, self._respond_empty if is_stuck else None)
 
         try:
             self._propose(request, scan, decided)

@@ -104,6 +104,7 @@ class LeaseBatcher:
         """Add a pop from lite topics, whose messages have a total size of `size_bytes`."""
         run_count = max(1, sum([count for _, count in pop.counts]))
         weight = size_bytes // _DELIVERED_BYTES_PER_WEIGHT + _PART_WEIGHT * run_count
+        self._context.scheduler.charge(_PART_WEIGHT * run_count)  # each has rows of its own
         self._add(self._lite_pops, _Waiting(pop, weight, (), callback))
 
     def end_stock(self, end: StockEnd, callback: Done[bool]) -> None:
@@ -132,6 +133,7 @@ class LeaseBatcher:
                 )
             pending.begin(request.message_keys)
         queue.append(request)
+        self._context.scheduler.charge(request.weight / 2)
         due_s = asyncio.get_running_loop().time() + linger_s if linger_s else 0.0
         if due_s < self._due_s:
             self._due_s = due_s

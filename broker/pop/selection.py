@@ -50,7 +50,6 @@ RETRIES_MAX: Final = 131_072
 RUNS_SEEN_MAX: Final = 64
 CANDIDATES_MAX: Final = 2048
 UNITS_SCANNED_MAX: Final = 4096
-MESSAGES_TESTED_MAX: Final = 512
 _UNIT = Struct(">qiq")
 
 Test = Callable[[int, int], bool]
@@ -418,10 +417,11 @@ class QueueView:
         """Select messages that were never delivered. Return the offset where the scan ended."""
         reads_messages = self._criteria.test is not None or expiry is not None
         filtered = self._criteria.codes is not None or reads_messages
-        scan_max = MESSAGES_TESTED_MAX if reads_messages else UNITS_SCANNED_MAX
         step = 256 if expiry is None else UNITS_PER_CHECK
         start = offset = max(self.cursor, self._min)
-        stop = min(self.offset_max, offset + (scan_max if filtered else builder.count_left))
+        stop = min(
+            self.offset_max, offset + (UNITS_SCANNED_MAX if filtered else builder.count_left)
+        )
         found = len(builder.messages)
         cancelled = {*cancelled_offsets(self._state.rows, self._key, start, stop)}
         while offset < stop and builder.count_left and not (expiry and expiry.is_full):

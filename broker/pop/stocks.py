@@ -213,7 +213,9 @@ class Stocks(Service):
         is_busy = stock.is_scheduled or stock.is_refilling or stock.returns
         if (line or (is_low and stock.count)) and not is_busy:
             stock.is_scheduled = True
-            self._batcher.before_round(partial(self._select, stock))
+            model, select = stock.model, partial(self._select, stock)
+            run = self._context.scheduler.run
+            self._batcher.before_round(partial(run, model.connection, select, model.group))
 
     def _hand_to(self, request: PopRequest, stock: _Stock, stocked: _Stocked) -> None:
         lot = stocked.lot

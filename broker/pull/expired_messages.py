@@ -30,7 +30,6 @@ logger = logging.getLogger(__name__)
 TASK: Final = "expired-dead-letters"
 REQUEST_BYTES: Final = 2 * DEAD_LETTER_BYTES_MAX
 REASON: Final = "expired"
-COUNTED_MAX: Final = 10_000  # distinct (topic, group) counters
 
 
 class ExpiredMessages:
@@ -66,16 +65,16 @@ class ExpiredMessages:
     def count(self, group: str, topic: str, count: int) -> None:
         """Count expired messages that a consumer group has passed. Warn of its first loss."""
         totals, key = self._context.counters.expired, (topic, group)
-        if not count or (key not in totals and len(totals) >= COUNTED_MAX):
+        is_first = key not in totals
+        if not count or not totals.offer(group, key, totals.get(key, 0) + count):
             return
         config = self._context.store.topic(topic)
-        if key not in totals and config is not None and not policy_of(config).dead_letter_expired:
+        if is_first and config is not None and not policy_of(config).dead_letter_expired:
             logger.warning(
                 "a consumer group skips messages whose time to live has ended; to keep them, run "
                 "`dledger topic update --dead-letter-expired`: topic=%s group=%s count=%d",
                 *(topic, group, count),
             )
-        totals[key] = totals.get(key, 0) + count
 
     async def dead_letter(self, group: str, expired: Sequence[tuple[int, int]]) -> None:
         """Copy messages, given by physical offset and size, to a group's dead-letter queue.

@@ -16,7 +16,6 @@ has a backlog limit.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from struct import Struct
 from typing import NamedTuple
 
@@ -41,7 +40,6 @@ from broker.pull.admission import (
 )
 from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.long_polls import LongPolls
-from broker.pull.read_pacer import ReadPacer
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import PendingResets, is_fenced, is_unknown_epoch
 from broker.runtime.group_filters import Holdback
@@ -155,12 +153,14 @@ class Selection:
                 break
             count += 1
             room -= size
-            if at == stop:  # not charged, since `size_max` limits adjacent messages
+            if at == stop:
                 stop += size
-                continue
-            if stop > start:
-                slices.append((start, stop - start))
-            start, stop = at, at + size
+                if test is None:  # not charged, since `size_max` limits adjacent messages
+                    continue
+            else:
+                if stop > start:
+                    slices.append((start, stop - start))
+                start, stop = at, at + size
             if charge(at, size):
                 break
         if stop > start:
@@ -175,8 +175,6 @@ BYTES_DEFAULT = 256 * 1024
 UNITS_PER_READ = 1024
 # Bounds the work of one pull with a very selective filter.
 UNITS_SCANNED_MAX = 8192
-# Lower, because an SQL filter has to read each message.
-MESSAGES_TESTED_MAX = 1024
 # How long a follower serves pulls after losing its leader. A restore may replace its broker group.
 LEADERLESS_S = 5.0
 
@@ -288,7 +286,6 @@ class PullHandlers(Service):
         self._subscribers = subscribers
         self._store_host = store_host
         self._expired = ExpiredMessages(context, catalog)
-        self._pacer = ReadPacer()
         self.polls: LongPolls[Pull] = LongPolls(
             context, serve=self._rerun, respond_empty=self._respond_empty
         )
@@ -325,10 +322,7 @@ class PullHandlers(Service):
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
         pull = self._admit(connection, command, header)
         self._complete_reset(pull)
-        if self._pacer.is_paused and not self._may_need_leader(pull):
-            self._defer(pull, self._start)
-        else:
-            self._start(pull)
+        self._start(pull)
 
     def _attach_subscription(
         self, connection: Connection, command: Command, header: PullMessageHeader
@@ -351,21 +345,6 @@ class PullHandlers(Service):
             command.ext["subscription"] = wanted.expression
             command.ext["expressionType"] = wanted.expression_type
             command.raw_ext = None  # the raw fields are now out of date
-
-    def _defer(self, pull: Pull, serve: Callable[[Pull], None]) -> None:
-        target = self._resets.target(pull.queue_key)
-
-        def resume(pull: Pull) -> None:
-            if self._resets.target(pull.queue_key) not in (None, target):  # as in `on_applied`
-                pull.has_unfinished = True
-            serve(pull)
-
-        self._pacer.defer(partial(self.polls.resume, pull, resume))
-
-    def _may_need_leader(self, pull: Pull) -> bool:
-        """Return whether a pull may have to be forwarded, which a deferred one cannot be."""
-        expiry = self._expired.filter_for(pull.group, pull.topic)
-        return not self._context.raft.is_serving and (expiry is not None or self._is_outdated(pull))
 
     def _needs_leader(self, outcome: Outcome) -> bool:
         """Return whether a follower would act on a reset or time to live that may be outdated."""
@@ -478,9 +457,6 @@ class PullHandlers(Service):
         self._selected = None
 
     def _rerun(self, pull: Pull) -> None:
-        if self._pacer.is_paused:
-            self._defer(pull, self._rerun)
-            return
         outcome = self._evaluate(pull, pull.scanned_to)
         is_final = outcome.code in (ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED)
         has_more = (
@@ -577,10 +553,6 @@ class PullHandlers(Service):
         """
         store = self._context.store
         offset_min, offset_max = bounds
-        budget = ReadBudget(self._context.log.verified_range)
-        selection = Selection(
-            start, count_max=pull.count_max, size_bytes_max=pull.bytes_max, budget=budget
-        )
         stop = offset_max
         step = pull.count_max
         codes = pull.codes
@@ -592,8 +564,13 @@ class PullHandlers(Service):
             test = expiry.passes if test is None else _both(test, expiry.passes)
             withholds = withholds and _both(withholds, expiry.passes)
         if codes is not None or test is not None:
-            stop = min(stop, start + (MESSAGES_TESTED_MAX if test else UNITS_SCANNED_MAX))
+            stop = min(stop, start + UNITS_SCANNED_MAX)
             step = UNITS_PER_READ if expiry is None else UNITS_PER_CHECK
+        is_time_spent = self._context.scheduler.is_spent if test else bool
+        budget = ReadBudget(self._context.log.verified_range, is_time_spent)
+        selection = Selection(
+            start, count_max=pull.count_max, size_bytes_max=pull.bytes_max, budget=budget
+        )
         while selection.next_offset < stop and not selection.is_full:
             if selection.count >= pull.count_max or (expiry is not None and expiry.is_full):
                 break
@@ -602,7 +579,6 @@ class PullHandlers(Service):
                 pull.topic.topic_id, pull.queue_id, selection.next_offset, wanted
             )
             selection.add(expiry.next_units(units) if expiry else units, codes, test, withholds)
-        self._pacer.charge(budget.used_bytes)
         if holdback is not None and selection.is_withheld and selection.next_offset == start:
             self._context.filters.held(pull.group, pull.topic.name)
             raise SubscriptionDiffersError(holdback.reason)

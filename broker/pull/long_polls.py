@@ -99,7 +99,7 @@ class LongPolls[Request: WaitingRequest](Service):
     def wake(self, scope: Hashable, source: Hashable, end: int = ALL_OFFSETS) -> None:
         """Serve the requests of a source again, if they have not scanned up to offset `end`.
 
-        They are served in the next loop iteration, because the caller may be applying entries. This
+        They are served in a later loop iteration, because the caller may be applying entries. This
         also lets their responses share one write per connection.
         """
         if self.table.has_waiting(scope, source):
@@ -126,16 +126,22 @@ class LongPolls[Request: WaitingRequest](Service):
     def resume(self, request: Request, serve: Callable[[Request], None] | None = None) -> None:
         """Serve a request that has waited outside the table, unless nobody would get the response.
 
-        `serve` replaces the function that serves woken requests.
+        It may have to wait for its turn. `serve` replaces the function that serves woken requests.
         """
-        if not request.connection.is_closing:
-            self.attempt(partial(self._check_and_serve, serve or self._serve), request)
+        step = partial(self.attempt, partial(self.check_and_serve, serve=serve), request)
+        self._context.scheduler.run(request.connection, step, request.group)
 
-    def _check_and_serve(self, serve: Callable[[Request], None], request: Request) -> None:
-        """Outside the table, a request misses the events that would have ended it."""
+    def check_and_serve(
+        self, request: Request, serve: Callable[[Request], None] | None = None
+    ) -> None:
+        """Serve a request now. Outside the table, it misses the events that would have ended it."""
+        if request.connection.is_closing:
+            return
+        if self._redirect is not None and not self._context.raft.is_serving:
+            raise NotLeaderError
         self._check_readable(request)
         if request.access_version == self._access_version:
-            serve(request)
+            (serve or self._serve)(request)
         else:
             self._respond_empty(request)
 
@@ -159,19 +165,26 @@ class LongPolls[Request: WaitingRequest](Service):
 
     def _resume_woken(self) -> None:
         woken, self._woken = self._woken, {}
-        table = self.table
+        table, run = self.table, self._context.scheduler.run
         for (scope, source), end in woken.items():
             unserved: dict[Hashable, Request] = {}  # by signature
             for request in table.waiting(scope, source, end):
-                signature = request.signature
-                if signature not in unserved and table.remove(request):
-                    if not request.connection.is_closing:
-                        self.attempt(self._serve, request)
-                    is_waiting = request.bucket is not None and request.source == source
-                    if is_waiting and signature is not None:
-                        unserved[signature] = request
+                if request.signature not in unserved:
+                    is_scheduled, request.unserved = request.unserved is not None, unserved
+                    if not is_scheduled:
+                        run(request.connection, partial(self._serve_woken, request), request.group)
             if unserved:  # they keep their turn
                 table.move_to_front(list(unserved.values()))
+
+    def _serve_woken(self, request: Request) -> None:
+        """Until now it has stayed in the table, where the events that end it can find it."""
+        unserved, request.unserved = request.unserved, None
+        signature, source = request.signature, request.source
+        if unserved is not None and signature not in unserved and self.table.remove(request):
+            if not request.connection.is_closing:
+                self.attempt(self._serve, request)
+            if request.bucket is not None and request.source == source and signature is not None:
+                unserved[signature] = request
 
     def _set_alarm(self, now_ms: int) -> None:
         if (due_ms := self.table.next_deadline_ms()) is not None:

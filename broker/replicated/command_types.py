@@ -48,6 +48,7 @@ class CommandType(IntEnum):
     DELETE_QUEUE = 0x58
     END_STOCKS = 0x59
     DISCARD_JOBS = 0x5A
+    SWEEP_RETRIES = 0x5B
     PUT_SETTINGS = 0x60
     CHANGE_ACCESS = 0x61
     SET_FENCED = 0x62

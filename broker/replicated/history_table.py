@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated.pop_table import queue_key, queue_row, valid_cursor
+from broker.replicated.pop_table import group_prefixes, queue_key, queue_row, valid_cursor
 from dledger.offset_history import EventKind, OffsetEvent, appended
 from store.state.feature_tables import POP, RowChanges, RowReader
-from store.state.keys import TOPIC_ID, group_prefix
+from store.state.keys import TOPIC_ID
 from store.state.write_batch import WriteBatch
 
 _PREFIX: Final = b"e"
@@ -72,8 +72,7 @@ def drop_topic(rows: RowChanges, topic_id: int) -> None:
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Delete the histories of a consumer group. Cost: a scan of all histories."""
-    name = group_prefix(group.encode())
-    for key, _ in rows.scan(POP, _PREFIX, limit=_ROWS_MAX):
-        if key.startswith(name, len(_PREFIX) + TOPIC_ID.size):
+    """Delete the histories of a consumer group."""
+    for prefix in group_prefixes(rows, _PREFIX, group):
+        for key, _ in rows.scan(POP, prefix, limit=_ROWS_MAX):
             rows.delete(POP, key)

@@ -39,10 +39,12 @@ from store.state.feature_tables import OFFSET_EPOCHS, OFFSET_RESETS, RowChanges,
 from store.state.keys import (
     CONSUMER_OFFSET,
     NAME_BYTES_MAX,
+    TOPIC_ID,
     consumer_offset_key,
     group_prefix,
     split_consumer_offset_key,
 )
+from store.state.row_cache import AFTER_PREFIX
 from store.state.write_batch import ConsumerOffset, WriteBatch
 
 RESETS_MAX: Final = 1_000_000
@@ -223,9 +225,12 @@ def drop_topic(rows: RowChanges, topic_id: int) -> None:
     """Delete the pending resets, offset epochs and offset histories of a deleted topic."""
     history_table.drop_topic(rows, topic_id)
     for table in (OFFSET_RESETS, OFFSET_EPOCHS):
-        for key, _ in rows.scan(table, b"", limit=RESETS_MAX):
-            if split_consumer_offset_key(key)[1] == topic_id:
+        start = b""
+        while found := rows.scan(table, b"", start=start, limit=1):  # two seeks per group
+            group = group_prefix(split_consumer_offset_key(found[0][0])[0])
+            for key, _ in rows.scan(table, group + TOPIC_ID.pack(topic_id), limit=RESETS_MAX):
                 rows.delete(table, key)
+            start = group + AFTER_PREFIX
 
 
 def drop_group(rows: RowChanges, group: str) -> None:

@@ -22,6 +22,7 @@ from broker.replicated.attached_commands import AttachedCommand, DecodedAttached
 from broker.replicated.attempts import Phase
 from broker.replicated.feature_levels import Level
 from broker.replicated.pop_table import (
+    RUNS_DROPPED_MAX,
     SPAN_MAX,
     STOCK,
     U62,
@@ -43,6 +44,7 @@ from broker.replicated.pop_table import (
     put_run,
     queue_key,
     queue_row,
+    retry_count,
     run_row,
     set_time,
     unpack_bits,
@@ -247,15 +249,23 @@ def apply_pop(batch: WriteBatch, command: PopMessages) -> Popped:
 def apply_pops(batch: WriteBatch, command: PopBatch) -> tuple[Popped, ...]:
     """Mark the selected messages as in flight.
 
-    Skip any queue whose state changed after the leader made the selection.
+    Skip any queue whose state changed after the leader made the selection. Also skip one in which
+    popping restarts, until repeated pops have deleted its void retries.
     """
     queues: PoppedQueues = {}
+    drops_left = RUNS_DROPPED_MAX
 
     def check(group: str, part: Part) -> _Checked | None:
+        nonlocal drops_left
         if (queue := popped_queue(batch, queues, group, part.topic, part.queue_id)) is None:
             return None
         checked = _Checked(batch, queue, part)
-        return checked if checked._fits() else None
+        if not checked._fits():
+            return None
+        if part.seen_cursor < 0 and retry_count(batch.rows, queue.key):
+            drops_left -= drop_runs(batch.rows, queue.key, drops_left)
+            return None if retry_count(batch.rows, queue.key) else checked
+        return checked
 
     results = []
     for pop in command.pops:

@@ -23,6 +23,7 @@ Rows in `pop`. A queue's key is topic id u32, group name preceded by its length 
     "N", queue                                     -> msgpack: the number of retries
     "E", queue, error ID                           -> msgpack: their number and newest reason
     "X", queue, offset u64                         -> empty: cancelled before its first delivery
+    "D", queue                                     -> empty: deleted, but its retries are left
     "h", holder, queue, start u64, pop time u64    -> empty: index by lease holder (`pop_leases`)
     "g", queue                                     -> the group consumes lite topics (`lite_table`)
 
@@ -45,9 +46,11 @@ import msgspec
 from broker.replicated.attempts import Phase, is_unproven
 from store.state.feature_tables import POP, RowChanges, RowReader
 from store.state.keys import TOPIC_ID, group_prefix
+from store.state.row_cache import AFTER_PREFIX
 
 SPAN_MAX: Final = 1024  # queue offsets that one run may cover
 STOCK: Final = bytes(16)  # the holder of the runs of a stock: see `pop_stocks`
+RUNS_DROPPED_MAX: Final = 128  # by one command, where there may be any number of retries
 _ROWS_MAX: Final = 1 << 30
 _RUNS_PER_PAGE: Final = 16
 _RUNS_SEARCHED_MAX: Final = 4 * SPAN_MAX  # more than can start within one span
@@ -134,6 +137,10 @@ class RunKey(msgspec.Struct, frozen=True, array_like=True):
 
     start: U62
     pop_ms: U62
+
+
+class SweepRetries(msgspec.Struct, frozen=True, array_like=True):
+    """Command that deletes some retries of deleted queues. Needs `Level.GROUP_FILTERS`."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -253,6 +260,14 @@ def runs_of_queue(
     ]
 
 
+def run_pages(rows: RowReader, queue: bytes, size: int) -> Iterator[list[tuple[int, RunRow]]]:
+    """Yield the result of `runs_of_queue` in pages. The rows may change between them."""
+    after = b""
+    while page := rows.scan(POP, b"r" + queue, start=after, limit=size):
+        yield [(_RUN.unpack(key[-_RUN.size :])[0], _decode_run(raw)) for key, raw in page]
+        after = page[-1][0] + b"\0"
+
+
 def run_of_message(rows: RowReader | RowChanges, queue: bytes, offset: int) -> RunKey | None:
     """Return the key of the run in which a message is in flight, or None."""
     first = _run_key(queue, RunKey(max(0, offset - SPAN_MAX), 0))
@@ -281,7 +296,9 @@ def runs_by_time(rows: RowReader, queue: bytes, limit: int) -> list[tuple[int, R
     return sorted(found + retries, key=itemgetter(0))[:limit] if retries else found
 
 
-def leases_by_time(rows: RowReader, queue: bytes, limit: int) -> list[tuple[int, RunKey]]:
+def leases_by_time(
+    rows: RowReader | RowChanges, queue: bytes, limit: int
+) -> list[tuple[int, RunKey]]:
     """Act like `runs_by_time`, without the retries."""
     found = []
     for key, _ in rows.scan(POP, b"v" + queue, limit=limit):
@@ -486,11 +503,13 @@ def drop_cancelled(rows: RowChanges, queue: bytes, offsets: Iterable[int]) -> No
         rows.delete(POP, b"X" + queue + offset.to_bytes(8, "big"))
 
 
-def drop_runs(rows: RowChanges, queues: bytes) -> None:
-    """Delete the rows of in-flight messages for all queues whose keys start with `queues`."""
-    for row, raw in rows.scan(POP, b"r" + queues, limit=_ROWS_MAX):
+def drop_runs(rows: RowChanges, queues: bytes, limit: int = _ROWS_MAX) -> int:
+    """Delete up to `limit` runs of the queues whose keys start with `queues`; return how many."""
+    found = rows.scan(POP, b"r" + queues, limit=limit)
+    for row, raw in found:
         at = len(row) - _RUN.size
         _delete_run(rows, row[1:at], RunKey(*_RUN.unpack_from(row, at)), _decode_run(raw))
+    return len(found)
 
 
 def restart_popping(rows: RowChanges, queue: bytes) -> None:
@@ -501,27 +520,57 @@ def restart_popping(rows: RowChanges, queue: bytes) -> None:
 
 
 def drop_topic(rows: RowChanges, topic_id: int) -> None:
-    """Delete the pop state of a deleted topic."""
-    drop_runs(rows, TOPIC_ID.pack(topic_id))
-    _drop_rows(rows, b"X" + TOPIC_ID.pack(topic_id))
-    for key, _ in rows.scan(POP, b"q" + TOPIC_ID.pack(topic_id), limit=_ROWS_MAX):
-        rows.delete(POP, key)
-        rows.delete(POP, lite_key(key[1:]))
+    """Delete the pop state of a deleted topic. Its retries are left to `SweepRetries`."""
+    topic = TOPIC_ID.pack(topic_id)
+    if not rows.scan(POP, b"N" + topic, limit=1):
+        drop_runs(rows, topic)
+    _drop_rows(rows, b"X" + topic)
+    _drop_queues(rows, [key for key, _ in rows.scan(POP, b"q" + topic, limit=_ROWS_MAX)])
 
 
 def drop_group(rows: RowChanges, group: str) -> None:
-    """Delete the pop state of a consumer group that is deleted with its offsets.
+    """Act like `drop_topic` for a consumer group that is deleted with its offsets."""
+    for prefix in group_prefixes(rows, b"q", group):
+        _drop_rows(rows, b"X" + prefix[1:])
+        _drop_queues(rows, [key for key, _ in rows.scan(POP, prefix, limit=_ROWS_MAX)])
 
-    Cost: a scan of the queue rows of all consumer groups.
-    """
-    name = group_prefix(group.encode())
-    at = 1 + TOPIC_ID.size
-    for key, _ in rows.scan(POP, b"q", limit=_ROWS_MAX):
-        if key[at:].startswith(name) and len(key) == at + len(name) + _QUEUE_ID.size:
-            rows.delete(POP, key)
-            rows.delete(POP, lite_key(key[1:]))
-            drop_runs(rows, key[1:])
-            _drop_rows(rows, b"X" + key[1 : -_QUEUE_ID.size])
+
+def _drop_queues(rows: RowChanges, keys: list[bytes]) -> None:
+    for key in keys:
+        queue = key[1:]
+        rows.delete(POP, key)
+        rows.delete(POP, lite_key(queue))
+        if not retry_count(rows, queue):
+            drop_runs(rows, queue)
+            continue
+        rows.put(POP, b"D" + queue, b"")
+        for _, run in leases_by_time(rows, queue, _ROWS_MAX):
+            clear(rows, queue, run, -1)
+
+
+def has_dropped_retries(rows: RowReader) -> bool:
+    """Return whether `SweepRetries` has work."""
+    return bool(rows.scan(POP, b"D", limit=1))
+
+
+def apply_sweep(rows: RowChanges, _command: SweepRetries) -> None:
+    """Delete some retries of deleted queues."""
+    left = RUNS_DROPPED_MAX
+    for key, _ in rows.scan(POP, b"D", limit=left):
+        if queue_row(rows, key[1:]) is None:  # otherwise a new group's first pop has deleted them
+            left -= drop_runs(rows, key[1:], left)
+        if not left:
+            return
+        rows.delete(POP, key)
+
+
+def group_prefixes(rows: RowChanges, kind: bytes, group: str) -> Iterator[bytes]:
+    """Yield the prefix of a group's rows of one kind, for each topic with rows of that kind."""
+    start = kind
+    while found := rows.scan(POP, kind, start=start, limit=1):
+        topic = found[0][0][: len(kind) + TOPIC_ID.size]
+        yield topic + group_prefix(group.encode())
+        start = topic + AFTER_PREFIX
 
 
 def _drop_rows(rows: RowChanges, prefix: bytes) -> None:

@@ -110,6 +110,7 @@ ON_ROWS: Final[dict[type[msgspec.Struct], Callable[[RowChanges, Any], object]]] 
     users.ChangeAccess: users.apply_access,
     topic_groups.ReleaseTopic: topic_generations.apply_release,
     pending_outputs.OutputsForwarded: pending_outputs.apply_forwarded,
+    pop_table.SweepRetries: pop_table.apply_sweep,
 }
 _MOVES: Final[dict[type[msgspec.Struct], Callable[[WriteBatch, Any, _Queues], object]]] = {
     offset_resets.ResetOffsets: offset_resets.apply_reset,

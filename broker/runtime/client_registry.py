@@ -19,6 +19,7 @@ from typing import Protocol
 from broker.filters.group_filter import Filter, SubscriptionDiffersError, normal_filter
 from broker.messages.fair_share import exceeds_share
 from broker.runtime.member_history import MemberHistories
+from broker.runtime.shared_table import TeamOf, no_team
 from dledger.attributes import GUARD, REFUSE
 from dledger.codes import RETRY_PREFIX
 from dledger.errors import FlowControlError, InvalidParameterError
@@ -187,6 +188,7 @@ class ClientRegistry:
         groups_max: Callable[[], int],
         members_max: int,
         wall_ms: Callable[[], int] = int,
+        team_of: TeamOf = no_team,
     ) -> None:
         """`groups_max` returns the limit on producer and consumer groups, which can change."""
         self._expiry_ms = expiry_ms
@@ -202,7 +204,7 @@ class ClientRegistry:
         self._producing: dict[str, set[int]] = {}
         self._member_count = 0
         self.guard_counts = GuardCounts()
-        self.histories = MemberHistories(wall_ms)
+        self.histories = MemberHistories(wall_ms, team_of)
 
     def register_producer(self, identity: ClientIdentity, group: str, now_ms: int) -> None:
         """Add or refresh a member of a producer group.

@@ -2,7 +2,7 @@
 
 It records which consumer popped which messages, when each committed offset last changed and why a
 consumer group was last refused. The data is neither replicated nor stored, so a new leader starts
-empty. The tables are bounded and evict their oldest entries.
+empty. The tables are bounded and shared fairly among teams.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Container, Hashable
 from typing import Final, NamedTuple
 
 from broker.replicated.pop_table import RunKey
+from broker.runtime.shared_table import SharedTable, TeamOf, no_team
 
 POPS_MAX: Final = 20_000
 MOVES_MAX: Final = 100_000
@@ -65,21 +66,24 @@ class Activity:
     Cost: one dict update per non-empty pop.
     """
 
-    def __init__(self, *, pops_max: int = POPS_MAX, moves_max: int = MOVES_MAX) -> None:
-        self._pops_max, self._moves_max = pops_max, moves_max
-        self._pops: dict[tuple[GroupQueue, RunKey], dict[str, int]] = {}  # bits by client
-        self._pop_count = 0
-        self._moves: dict[GroupQueue, tuple[int, int]] = {}
-        self._refusals: dict[str, Refusal] = {}
-        self._periods: dict[GroupQueue, Period] = {}
+    def __init__(
+        self, team_of: TeamOf = no_team, *, pops_max: int = POPS_MAX, moves_max: int = MOVES_MAX
+    ) -> None:
+        self._pops_max, self._pop_count = pops_max, 0
+        # The bits of each client.
+        self._pops = SharedTable[tuple[GroupQueue, RunKey], dict[str, int]](team_of=team_of)
+        self._moves = SharedTable[GroupQueue, tuple[int, int]](moves_max, team_of)
+        self._refusals = SharedTable[str, Refusal](REFUSALS_MAX, team_of)
+        self._periods = SharedTable[GroupQueue, Period](moves_max, team_of)
 
     def popped(self, queue: GroupQueue, run: RunKey, bits: int, client_id: str) -> None:
         """Record which consumer received messages of a run."""
-        receivers = self._pops.setdefault((queue, run), {})
+        if (receivers := self._pops.get((queue, run))) is None:
+            self._pops.put(queue.group, (queue, run), receivers := {})
         self._pop_count += client_id not in receivers
         receivers[client_id] = receivers.get(client_id, 0) | bits
         while self._pop_count > self._pops_max:
-            self._pop_count -= len(self._pops.pop(next(iter(self._pops))))
+            self._pop_count -= len(self._pops.evict())
 
     def pops_in(self, queue: GroupQueue, run: RunKey) -> list[Pop]:
         """Return the known pops of a run. There are none if a lease renewal has created it."""
@@ -98,7 +102,7 @@ class Activity:
         known = self._moves.get(queue)
         if known is None or known[0] != offset:
             # The first offset seen is not a change, because the previous one is unknown.
-            _put(self._moves, queue, (offset, 0 if known is None else now_ms), self._moves_max)
+            self._moves.put(queue.group, queue, (offset, 0 if known is None else now_ms))
         return 0 if known is None else offset - known[0]
 
     def moved_ms(self, queue: GroupQueue) -> int:
@@ -107,7 +111,7 @@ class Activity:
 
     def refused(self, group: str, refusal: Refusal) -> None:
         """Record that a consumer of a group was refused."""
-        _put(self._refusals, group, refusal, REFUSALS_MAX)
+        self._refusals.put(group, group, refusal)
 
     def refusal(self, group: str) -> Refusal | None:
         """Return the latest refusal of a consumer group, if any."""
@@ -123,25 +127,16 @@ class Activity:
 
     def period_began(self, queue: GroupQueue, period: Period) -> None:
         """Record a proposed period."""
-        _put(self._periods, queue, period, self._moves_max)
+        self._periods.put(queue.group, queue, period)
 
     def period_ended(self, queue: GroupQueue) -> None:
         """Forget a queue's period, so that its next offset change begins a new one."""
-        self._periods.pop(queue, None)
+        self._periods.discard(queue)
 
     def forget(self, topics: Container[str], groups: Container[str]) -> None:
         """Drop the records of deleted topics and consumer groups."""
-        for pop in [pop for pop in self._pops if pop[0].topic in topics or pop[0].group in groups]:
-            self._pop_count -= len(self._pops.pop(pop))
+        self._pops.discard_if(lambda pop: pop[0].topic in topics or pop[0].group in groups)
+        self._pop_count = sum(map(len, self._pops.values()))
         for table in (self._moves, self._periods):
-            for queue in [key for key in table if key.topic in topics or key.group in groups]:
-                del table[queue]
-        for group in [name for name in self._refusals if name in groups]:
-            del self._refusals[group]
-
-
-def _put[Key: Hashable, Value](table: dict[Key, Value], key: Key, value: Value, limit: int) -> None:
-    table.pop(key, None)  # reinsert, so that the newest is last
-    if len(table) >= limit:
-        del table[next(iter(table))]
-    table[key] = value
+            table.discard_if(lambda queue: queue.topic in topics or queue.group in groups)
+        self._refusals.discard_if(groups.__contains__)

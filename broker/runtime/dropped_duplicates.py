@@ -5,10 +5,12 @@ They are not replicated, because a duplicate writes nothing to the log.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from broker.runtime.shared_table import SharedTable, TeamOf, no_team
+from broker.runtime.statistics import KEYS_MAX
 from dledger.remoting.bodies.duplicates import DroppedDuplicate
 
 PER_TOPIC_MAX: Final = 1000  # so that one topic cannot displace the duplicates of the others
@@ -18,23 +20,22 @@ TOTAL_MAX: Final = 20_000  # typically 10 MB
 class DroppedDuplicates:
     """The number of duplicates of each topic, and the latest of them."""
 
-    def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
-        # The topic whose latest duplicate is the oldest comes first.
-        self._recent: OrderedDict[str, deque[DroppedDuplicate]] = OrderedDict()
+    def __init__(self, team_of: TeamOf = no_team) -> None:
+        self.counts = SharedTable[str, int](KEYS_MAX, team_of)
+        self._recent = SharedTable[str, deque[DroppedDuplicate]](team_of=team_of)
         self._total = 0
 
     def add(self, topic: str, dropped: Sequence[DroppedDuplicate]) -> None:
         """Record the duplicates of one send."""
         if not dropped:
             return
-        self.counts[topic] = self.counts.get(topic, 0) + len(dropped)
-        own = self._recent.setdefault(topic, deque(maxlen=PER_TOPIC_MAX))
-        self._recent.move_to_end(topic)
+        self.counts.offer(topic, topic, self.counts.get(topic, 0) + len(dropped))
+        own = self._recent.get(topic) or deque(maxlen=PER_TOPIC_MAX)
+        self._recent.put(topic, topic, own)
         self._total += min(len(dropped), PER_TOPIC_MAX - len(own))
         own.extend(dropped)
         while self._total > TOTAL_MAX:
-            self._total -= len(self._recent.popitem(last=False)[1])
+            self._total -= len(self._recent.evict())
 
     def find(self, topic: str, text: str = "") -> list[DroppedDuplicate]:
         """Return a topic's duplicates, newest first: all, or those with an id or key."""
@@ -47,5 +48,6 @@ class DroppedDuplicates:
     def forget(self, topics: Iterable[str]) -> None:
         """Drop what is known of deleted topics."""
         for topic in topics:
-            self.counts.pop(topic, None)
-            self._total -= len(self._recent.pop(topic, ()))
+            self.counts.discard(topic)
+            self._total -= len(self._recent.get(topic, ()))
+            self._recent.discard(topic)

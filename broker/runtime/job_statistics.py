@@ -5,12 +5,13 @@ Only the leader's memory has them, so a new leader starts empty. They inform, an
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
 from broker.runtime.client_registry import ClientRegistry
+from broker.runtime.shared_table import SharedTable, TeamOf, no_team
 from dledger.clock import Clock
 from dledger.jobs import error_id, printable, printable_traceback
 from dledger.remoting.bodies.jobs import INTERVAL_MS, JobError, Outcomes
@@ -49,9 +50,9 @@ class GroupOutcomes:
 class JobStatistics:
     """A bounded record of outcomes. Call on the event loop."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: Clock, team_of: TeamOf = no_team) -> None:
         self._clock = clock
-        self._groups: OrderedDict[str, GroupOutcomes] = OrderedDict()
+        self._groups = SharedTable(GROUPS_MAX, team_of, self._evicted)
         self._error_count = 0
 
     def __iter__(self) -> Iterator[tuple[str, GroupOutcomes]]:
@@ -113,19 +114,19 @@ class JobStatistics:
         for group, known in self:
             known.errors = {key: it for key, it in known.errors.items() if key[0] not in topics}
             if group in groups:
-                del self._groups[group]
+                self._groups.discard(group)
         self._error_count = sum(len(known.errors) for known in self._groups.values())
 
     def _current(self, group: str) -> tuple[GroupOutcomes, Outcomes]:
         now_ms = self._clock.wall_ms()
-        if (known := self._groups.get(group)) is None:
-            if len(self._groups) >= GROUPS_MAX:
-                self._error_count -= len(self._groups.popitem(last=False)[1].errors)
-            known = self._groups[group] = GroupOutcomes()
+        known = self._groups.get(group) or GroupOutcomes()
         if not known.intervals or not 0 <= now_ms - known.intervals[-1].at_ms < INTERVAL_MS:
             known.intervals.append(Outcomes(at_ms=now_ms - now_ms % INTERVAL_MS))
-            self._groups.move_to_end(group)
+            self._groups.put(group, group, known)
         return known, known.intervals[-1]
+
+    def _evicted(self, _group: str, known: GroupOutcomes) -> None:
+        self._error_count -= len(known.errors)
 
     def _make_room(self, known: GroupOutcomes) -> None:
         """Count a new error. At a limit, drop the oldest of the group that has the most."""

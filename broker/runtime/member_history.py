@@ -6,11 +6,12 @@ a new leader has usually seen the same events.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from broker.runtime.shared_table import SharedTable, TeamOf, no_team
 from dledger.member_events import Change, MemberEvent, MemberHistory
 
 EVENTS_PER_GROUP_MAX: Final = 200
@@ -24,12 +25,12 @@ class _Group:
 
 
 class MemberHistories:
-    """The bounded histories of all consumer groups. The longest unchanged is evicted first."""
+    """The bounded histories of all consumer groups, shared fairly among teams."""
 
-    def __init__(self, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, wall_ms: Callable[[], int], team_of: TeamOf = no_team) -> None:
         self._wall_ms = wall_ms
         self._since_ms = wall_ms()  # a group without an entry has had no event since then
-        self._groups: OrderedDict[str, _Group] = OrderedDict()
+        self._groups = SharedTable[str, _Group](team_of=team_of)
         self._count = 0
 
     def record(
@@ -37,15 +38,15 @@ class MemberHistories:
     ) -> int:
         """Record an event, and return its time."""
         now_ms = self._wall_ms()
-        entry = self._groups.setdefault(group, _Group(self._since_ms))
-        self._groups.move_to_end(group)
+        entry = self._groups.get(group) or _Group(self._since_ms)
+        self._groups.put(group, group, entry)
         entry.events.append(MemberEvent(now_ms, change, client_id, address, joined_ms or now_ms))
         self._count += 1
         if len(entry.events) > EVENTS_PER_GROUP_MAX:
             entry.since_ms = entry.events.popleft().at_ms
             self._count -= 1
         if self._count > EVENTS_MAX:
-            _, evicted = self._groups.popitem(last=False)
+            evicted = self._groups.evict()
             self._count -= len(evicted.events)
             self._since_ms = max(self._since_ms, evicted.events[-1].at_ms)
         return now_ms
@@ -58,5 +59,5 @@ class MemberHistories:
     def forget(self, groups: Iterable[str]) -> None:
         """Drop the histories of deleted consumer groups."""
         for group in groups:
-            if (entry := self._groups.pop(group, None)) is not None:
-                self._count -= len(entry.events)
+            self._count -= len(self.of(group).events)
+            self._groups.discard(group)

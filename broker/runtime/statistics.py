@@ -17,8 +17,10 @@ import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Container, Iterator
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from typing import Final, NamedTuple
+
+from broker.runtime.shared_table import SharedTable, TeamOf, no_team
 
 SAMPLE_S: Final = 10.0
 KEYS_MAX: Final = 10_000
@@ -217,6 +219,7 @@ class Counters:
         nameserver_days: The days until each nameserver's certificate expires, as it last reported.
     """
 
+    team_of: InitVar[TeamOf] = no_team
     forwarded: int = 0
     deduplicated: int = 0
     abandoned_transactions: int = 0
@@ -225,19 +228,26 @@ class Counters:
     scrubbed_bytes: int = 0
     scrub_passes: int = 0
     early_deletion_s: float = -math.inf
-    unread_deleted: dict[tuple[str, str], int] = field(default_factory=dict)
-    expired: dict[tuple[str, str], int] = field(default_factory=dict)
+    unread_deleted: SharedTable[tuple[str, str], int] = field(init=False)
+    expired: SharedTable[tuple[str, str], int] = field(init=False)
     backlog_refusals: dict[str, int] = field(default_factory=dict)
     clocks_ahead_s: dict[str, float] = field(default_factory=dict)
     nameservers: dict[str, bool] = field(default_factory=dict)
     nameserver_days: dict[str, str] = field(default_factory=dict)
 
+    def __post_init__(self, team_of: TeamOf) -> None:
+        self.unread_deleted = SharedTable(KEYS_MAX, team_of)
+        self.expired = SharedTable(KEYS_MAX, team_of)
+
+    @property
+    def untracked(self) -> int:
+        """How often a count by topic and consumer group was lost at the limit."""
+        return self.unread_deleted.lost_count + self.expired.lost_count
+
     def forget(self, topics: Container[str], groups: Container[str]) -> None:
         """Drop the counts of deleted topics and consumer groups."""
         for counts in (self.unread_deleted, self.expired):
-            for topic, group in list(counts):
-                if topic in topics or group in groups:
-                    del counts[topic, group]
+            counts.discard_if(lambda key: key[0] in topics or key[1] in groups)
         for topic in list(self.backlog_refusals):
             if topic in topics:
                 del self.backlog_refusals[topic]
@@ -246,22 +256,27 @@ class Counters:
 class Statistics:
     """The send and delivery statistics of one replica."""
 
-    def __init__(self, now_s: float, now_ms: int, *, keys_max: int = KEYS_MAX) -> None:
+    def __init__(
+        self, now_s: float, now_ms: int, team_of: TeamOf = no_team, *, keys_max: int = KEYS_MAX
+    ) -> None:
         self._sampled_s = now_s
         self._number = 0
         self._day = now_ms // _DAY_MS
-        self._keys_max = keys_max
         self.put = Flow(now_s, _TOTAL_SAMPLES)
         self.got = Flow(now_s, _TOTAL_SAMPLES)
         self.missed = Flow(now_s, _TOTAL_SAMPLES)
         self.put_times = LatencyHistogram()
         self.put_days = DayTotals()
         self.got_days = DayTotals()
-        self.untracked = 0  # requests for topics and groups that exceeded `keys_max`
-        self._topics: dict[str, Flow] = {}
-        self._groups: dict[tuple[str, str], Flow] = {}
-        self._returns: dict[tuple[str, str], Flow] = {}
-        self._pull_offsets: dict[tuple[str, int, int], int] = {}
+        self._topics = SharedTable[str, Flow](keys_max, team_of)
+        self._groups = SharedTable[tuple[str, str], Flow](keys_max, team_of)
+        self._returns = SharedTable[tuple[str, str], Flow](keys_max, team_of)
+        self._pull_offsets = SharedTable[tuple[str, int, int], int](PULL_OFFSETS_MAX, team_of)
+
+    @property
+    def untracked(self) -> int:
+        """How often the traffic of a topic or consumer group was lost at `keys_max`."""
+        return self._topics.lost_count + self._groups.lost_count + self._returns.lost_count
 
     # --- the hot path -----------------------------------------------------------------------
 
@@ -275,7 +290,7 @@ class Statistics:
         """
         self.put.add(count, size_bytes, seconds, requests)
         self.put_times.add(seconds, requests)
-        flow = self._topics.get(topic) or self._admit(self._topics, topic)
+        flow = self._topics.get(topic) or self._admit(self._topics, topic, topic)
         if flow is not None:
             flow.add(count, size_bytes, seconds, requests)
 
@@ -283,15 +298,13 @@ class Statistics:
         """Record a pull or pop that returned messages."""
         self.got.add(count, size_bytes)
         key = (group, topic)
-        flow = self._groups.get(key) or self._admit(self._groups, key)
+        flow = self._groups.get(key) or self._admit(self._groups, group, key)
         if flow is not None:
             flow.add(count, size_bytes)
 
     def record_pull_offset(self, group: str, topic_id: int, queue_id: int, offset: int) -> None:
         """Record how far a consumer group has pulled a queue, whether committed or not."""
-        offsets, key = self._pull_offsets, (group, topic_id, queue_id)
-        if key in offsets or len(offsets) < PULL_OFFSETS_MAX:
-            offsets[key] = offset
+        self._pull_offsets.put(group, (group, topic_id, queue_id), offset)
 
     def found_nothing(self) -> None:
         """Record a pull or pop that returned no messages."""
@@ -300,7 +313,7 @@ class Statistics:
     def returned(self, group: str, topic: str) -> None:
         """Record a message that a consumer sent back."""
         key = (group, topic)
-        flow = self._returns.get(key) or self._admit(self._returns, key)
+        flow = self._returns.get(key) or self._admit(self._returns, group, key)
         if flow is not None:
             flow.add(1, 0)
 
@@ -308,13 +321,10 @@ class Statistics:
         self, topics: Container[str], groups: Container[str], live_topic_ids: Container[int]
     ) -> None:
         """Drop the statistics of deleted topics and consumer groups."""
-        self._topics = {name: flow for name, flow in self._topics.items() if name not in topics}
+        self._topics.discard_if(topics.__contains__)
         for flows in (self._groups, self._returns):
-            for key in [key for key in flows if key[0] in groups or key[1] in topics]:
-                del flows[key]
-        offsets = self._pull_offsets
-        for queue in [key for key in offsets if key[0] in groups or key[1] not in live_topic_ids]:
-            del offsets[queue]
+            flows.discard_if(lambda key: key[0] in groups or key[1] in topics)
+        self._pull_offsets.discard_if(lambda key: key[0] in groups or key[1] not in live_topic_ids)
 
     # --- queries ----------------------------------------------------------------------------
 
@@ -364,16 +374,12 @@ class Statistics:
                 days.yesterday_morning = days.today_morning
                 days.today_morning = int(flow.messages.amount)
 
-    def _sample_all[Key](self, flows: dict[Key, Flow], now_s: float) -> None:
+    def _sample_all[Key](self, flows: SharedTable[Key, Flow], now_s: float) -> None:
         for flow in flows.values():
             flow.sample(now_s, self._number)
-        for key in [key for key, flow in flows.items() if flow.is_idle]:
-            del flows[key]
+        flows.discard_if(lambda key: flows[key].is_idle)
 
-    def _admit[Key](self, flows: dict[Key, Flow], key: Key) -> Flow | None:
-        if len(flows) >= self._keys_max:
-            self.untracked += 1
-            return None
+    def _admit[Key](self, flows: SharedTable[Key, Flow], name: str, key: Key) -> Flow | None:
         # Start at zero as of the last sample, so that the first rate has a useful window.
-        flow = flows[key] = Flow(self._sampled_s)
-        return flow
+        flow = Flow(self._sampled_s)
+        return flow if flows.offer(name, key, flow) else None

@@ -10,7 +10,7 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 from collections.abc import Hashable, Iterator, Sequence
-from typing import Final
+from typing import Any, Final
 
 from broker.messages.fair_share import exceeds_share
 from dledger.errors import FlowControlError, invariant
@@ -34,6 +34,8 @@ class WaitingRequest:
         scanned_to: Only messages from this offset on wake the request.
         signature: If a request finds nothing, so would all with an equal signature other than None.
         bucket: The deadline's bucket while the request is in a table, else None.
+        unserved: While it is woken and awaits its turn: by signature, the requests that have found
+            nothing since.
     """
 
     __slots__ = (
@@ -48,6 +50,7 @@ class WaitingRequest:
         "signature",
         "source",
         "topic",
+        "unserved",
     )
 
     def __init__(
@@ -64,6 +67,7 @@ class WaitingRequest:
         self.scanned_to = 0
         self.signature: Hashable = None
         self.bucket: int | None = None
+        self.unserved: dict[Hashable, Any] | None = None
 
 
 class WaitingTable[Request: WaitingRequest]:

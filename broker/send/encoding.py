@@ -88,6 +88,7 @@ class SendEncoder:
     def __init__(self, encoder: MessageEncoder, delays: Delays) -> None:
         self._encoder = encoder
         self._delays = delays
+        self.encode_batch = encoder.encode_batch
 
     def encode(
         self,

@@ -36,6 +36,7 @@ from broker.send.admission import Charge, SendAdmission, topic_refusal
 from broker.send.deduplicated import DeduplicatedSends, Send, take_ids
 from broker.send.encoding import EncodedSend, Origin, SendEncoder
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
+from broker.tasks import Steps, finish
 from broker.topics.catalog import Catalog, definite_failure
 from broker.topics.topic_handlers import Clearance
 from broker.transactions.service import TransactionService, half_topic_config
@@ -203,7 +204,7 @@ class SendHandlers:
         at=HandledBy.LEADER,
         requires=[published()],
     )
-    def send(self, connection: Connection, command: Command) -> None:
+    def send(self, connection: Connection, command: Command) -> Steps[None] | None:
         """Store the messages of a send and respond when they are committed.
 
         Raises:
@@ -226,10 +227,14 @@ class SendHandlers:
             self._context.gate.check_new_data()
         topic = self._context.store.topic(header.topic)
         if topic is not None:
-            self._append(connection, command, header, topic)
-        else:
-            then = partial(self._append, connection, command, header)
-            self.create_topic(connection, command, header, then, is_output=header.output)
+            return self._append(connection, command, header, topic)
+
+        def then(made: TopicConfig) -> None:
+            if (steps := self._append(connection, command, header, made)) is not None:
+                finish(steps)
+
+        self.create_topic(connection, command, header, then, is_output=header.output)
+        return None
 
     def create_topic(
         self,
@@ -296,47 +301,70 @@ class SendHandlers:
 
     def _append(
         self, connection: Connection, command: Command, header: _Header, topic: TopicConfig
-    ) -> None:
+    ) -> Steps[None] | None:
+        """Append a send, or return the steps that append a batch."""
         if refusal := topic_refusal(topic.name, topic, self._context):
             raise refusal  # even a duplicate, which needs no admission
         body, properties = command.body, header.properties
         if command.code == RequestCode.SEND_DEDUPLICATED:
             self._append_with_ids(connection, command, header, topic, *split_ids(body))
-            return
+            return None
         identity = _identity(header)
         if DEDUP_ID_PROPERTY in properties and has_dedup_id(properties.encode(errors="replace")):
             self._append_with_ids(connection, command, header, topic, *take_ids(header, body))
-            return
+            return None
         if identity is None:
             queue_id = self._choose_queue(topic, header, body if header.batch else b"")
         else:  # a producer that uses sequence numbers has already applied priority and shard key
             queue_id = checked_queue(topic, header.queue_id)
         if not header.batch and is_half(header.sys_flag, properties):
             self._open(connection, command, header, topic, queue_id)
-            return
+            return None
         born_host = self.born_host(connection, command)
+        if header.batch and not header.delayed:
+            return self._append_batch(connection, command, header, topic, queue_id, identity)
         send = self._encoder.encode(
             topic, queue_id, _origin(header), header, body, born_host, is_delayed=header.delayed
         )
-        if send.encoded.has_dedup_id:  # in a batch, where searching beforehand would slow others
-            self._append_with_ids(connection, command, header, topic, *take_ids(header, body))
+        self._append_encoded(connection, command, header, send, queue_id, identity)
+        return None
+
+    def _append_batch(
+        self,
+        connection: Connection,
+        command: Command,
+        header: _Header,
+        topic: TopicConfig,
+        queue_id: int,
+        identity: SendIdentity | None,
+    ) -> Steps[None]:
+        body, born_host = command.body, self.born_host(connection, command)
+        encoded = yield from self._encoder.encode_batch(
+            header, body, topic.name, queue_id, born_host
+        )
+        self._context.gate.check()
+        if self._context.store.topic(topic.name) != topic:  # it has changed between the steps
+            yield from self.send(connection, command) or ()
         else:
-            self._append_encoded(connection, command, send, queue_id, identity, once=header.once)
+            send = EncodedSend(topic, _origin(header), header, body, encoded, topic, queue_id)
+            self._append_encoded(connection, command, header, send, queue_id, identity)
 
     def _append_encoded(
         self,
         connection: Connection,
         command: Command,
+        header: _Header,
         send: EncodedSend,
         queue_id: int,
         identity: SendIdentity | None,
-        *,
-        once: bool,
     ) -> None:
         """Admit and append a send, unless it is a retry of a stored one, and respond."""
         context, appender = self._context, self._context.appender
         topic, target = send.topic, send.target
-        message_id = _message_id(send) if once else None
+        if send.encoded.has_dedup_id:  # in a batch, where searching beforehand would slow others
+            self._append_with_ids(connection, command, header, topic, *take_ids(header, send.body))
+            return
+        message_id = _message_id(send) if header.once else None
         is_retry = False
         if identity is not None and (topic.attributes or send.due_ms or context.teams.by_name):
             has_seen = partial(appender.has_seen, target.topic_id, send.target_queue_id)

@@ -152,6 +152,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
             stored_bytes += len(message.stored)
         if number == first:
             return False
+        self._context.scheduler.assign(connection, last.topic.name if last else "")
         batch.shares.append((connection, number - first, size))
         batch.stored_bytes = stored_bytes
         connection.add_inflight(number - first, size)

@@ -167,7 +167,7 @@ class Consumption:
         groups: defaultdict[str, set[str]] = defaultdict(set)
         with_offsets = () if has_group_table(store) else store.groups_with_offsets()
         for number, group in enumerate(with_offsets, 1):
-            for topic, _ in store.consumer_offsets(group):
+            for topic in store.topics_with_offsets(group):
                 groups[topic].add(group)
             if number % GROUPS_PER_ITERATION == 0:
                 await asyncio.sleep(0)

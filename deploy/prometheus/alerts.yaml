@@ -164,6 +164,14 @@ groups:
           summary: "messages of {{ $labels.topic }} were deleted before {{ $labels.group }} had read them"
           description: They were older than their topic's retention, or a disk was nearly full. The log says which.
 
+      - alert: DledgerLagOmitted
+        expr: dledger_metrics_omitted{kind="groups"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} consumer groups of team '{{ $labels.team }}' lack lag metrics"
+          description: "No alert about their lag can fire. Delete unused consumer groups."
+
       - alert: DledgerOldestUnconsumed
         expr: dledger_consumer_oldest_unconsumed_seconds > 3600
         for: 15m

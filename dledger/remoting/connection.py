@@ -58,10 +58,10 @@ Body = Buffer | Sequence[Buffer]
 _RESPONSE = int(CommandFlag.RESPONSE)
 _ONEWAY = int(CommandFlag.ONEWAY)
 _FRAMES_AT_ONCE = 128  # frames decoded per batch
-# Requests, or fast-path batches, that one connection dispatches per loop iteration. Raft heartbeats
-# wait meanwhile, and on a busy machine a thousand requests exceed the election timeout.
+# Frames, or fast-path batches, that one connection dispatches per loop iteration. A server with a
+# scheduler also limits their time.
 _STEPS_PER_ITERATION = 128
-_DEFERRED = 2  # value of `_read_paused`: paused until the next loop iteration
+_DEFERRED = 2  # value of `_read_paused`: paused until a later loop iteration
 _JOIN_BYTES_MAX = 64 * 1024  # up to this size, joining is cheaper than writing many small buffers
 
 
@@ -391,6 +391,19 @@ class Link(asyncio.Protocol):
     def _on_writable(self) -> None:
         """Handle the draining of the write buffer."""
 
+    def _try_run(self, dispatch: Callable[[], None]) -> bool:
+        """Dispatch received frames and return True, unless other work must come first."""
+        dispatch()
+        return True
+
+    def _defer(self, dispatch: Callable[[], None]) -> None:
+        """Continue to dispatch in a later loop iteration."""
+        self._loop.call_soon(dispatch)
+
+    def _is_time_spent(self) -> bool:
+        """Return whether the next frame must be deferred."""
+        return False
+
     # --- asyncio.Protocol ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -428,9 +441,13 @@ class Link(asyncio.Protocol):
         self._on_writable()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Dispatch frames that were received but not handled, then fail all requests in flight."""
+        """Dispatch the deferred responses and one-way requests, then fail all requests in flight.
+
+        Other requests are dropped: nobody would learn their outcome, and they cannot wait any more.
+        """
+        self._has_fast_path = False
         while self._read_paused == _DEFERRED:
-            self._catch_up()
+            self._catch_up(is_lost=True)
         self._closing = True
         if isinstance(exc, HandshakeError) and exc.cause not in TRANSIENT_CAUSES:
             self._refusal = exc
@@ -464,18 +481,21 @@ class Link(asyncio.Protocol):
     # --- reading ---
 
     def _pump(self) -> None:
-        """Dispatch complete frames until backpressure or the per-iteration limit applies."""
+        """Dispatch the received frames, unless `_catch_up` is scheduled."""
+        if self._read_paused != _DEFERRED and not self._try_run(self._dispatch):
+            self._fall_behind()
+
+    def _dispatch(self, is_lost: bool = False) -> None:
+        """Dispatch complete frames until backpressure or a limit per iteration applies."""
         decoder, frames = self._decoder, self._frames
         steps = _STEPS_PER_ITERATION
-        if self._read_paused == _DEFERRED:
-            return  # `_catch_up` is already scheduled
         try:
             while self._may_read() and not self._closing and not self._read_stopped:
                 if not frames:
                     frames.extend(decoder.next_frames(_FRAMES_AT_ONCE))
                     if not frames:
                         break
-                if not steps:
+                if not steps or (steps < _STEPS_PER_ITERATION and self._is_time_spent()):
                     self._fall_behind()
                     return
                 steps -= 1
@@ -486,7 +506,7 @@ class Link(asyncio.Protocol):
                     waiter = self._waiters.get(command.opaque)
                     if waiter is not None and not waiter.done():
                         waiter.set_result(command)
-                else:
+                elif not is_lost or command.flag & _ONEWAY:
                     self._on_request(command)
         except RemoteProtocolError as exc:
             self._refuse(exc)
@@ -494,15 +514,17 @@ class Link(asyncio.Protocol):
         self._update_reading()
 
     def _fall_behind(self) -> None:
-        """Pause reading and continue dispatching in the next loop iteration."""
-        if not self._read_paused and self._transport is not None:
+        """Pause reading and continue dispatching in a later loop iteration."""
+        if self._closing or self._transport is None:
+            return
+        if not self._read_paused:
             self._transport.pause_reading()
         self._read_paused = _DEFERRED
-        self._loop.call_soon(self._catch_up)
+        self._defer(self._catch_up)
 
-    def _catch_up(self) -> None:
+    def _catch_up(self, is_lost: bool = False) -> None:
         self._read_paused = True
-        self._pump()
+        self._dispatch(is_lost)
 
     def _refuse(self, exc: RemoteProtocolError) -> None:
         logger.warning(
@@ -525,7 +547,8 @@ class Link(asyncio.Protocol):
         else:
             transport.resume_reading()
             # Frames received before the pause are still buffered, and no event would dispatch them.
-            self._loop.call_soon(self._pump)
+            if self._frames or self._decoder.buffered_bytes:
+                self._loop.call_soon(self._pump)
 
     def _stop_reading(self) -> None:
         """Stop accepting requests permanently. Responses are still sent."""

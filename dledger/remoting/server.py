@@ -188,6 +188,22 @@ class Handler(Protocol):
         ...
 
 
+class Scheduler(Protocol):
+    """Decides when a `RemotingServer` dispatches each connection's requests."""
+
+    def try_run(self, connection: Connection, step: Callable[[], object]) -> bool:
+        """Run a step and return True, unless it would have to wait."""
+        ...
+
+    def defer(self, connection: Connection, step: Callable[[], object]) -> None:
+        """Run a step in a later loop iteration."""
+        ...
+
+    def is_spent(self) -> bool:
+        """Return whether the running step should end."""
+        ...
+
+
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Limits of a remoting server.
 
@@ -269,6 +285,20 @@ class Connection(Link):
 
     def _may_read(self) -> bool:
         return self._inflight < self._inflight_max and not self._write_paused
+
+    def _try_run(self, dispatch: Callable[[], None]) -> bool:
+        scheduler = self._server.scheduler
+        return scheduler.try_run(self, dispatch) if scheduler else super()._try_run(dispatch)
+
+    def _defer(self, dispatch: Callable[[], None]) -> None:
+        if scheduler := self._server.scheduler:
+            scheduler.defer(self, dispatch)
+        else:
+            super()._defer(dispatch)
+
+    def _is_time_spent(self) -> bool:
+        scheduler = self._server.scheduler
+        return scheduler is not None and scheduler.is_spent()
 
     def refuse(self, why: str) -> None:
         """Refuse all requests, and close the connection after `REFUSAL_LINGER_S`.
@@ -412,6 +442,7 @@ class RemotingServer:
         self._acceptor = acceptor
         self._make: MakeProtocol | None = None  # protocol factory shared by all listeners
         self.fast_path: FastPath | None = None
+        self.scheduler: Scheduler | None = None
         self.reserved_codes: frozenset[int] = frozenset()  # requests that a full server admits
         self.inflight = 0  # requests without a response, across all connections
         self.inflight_bytes = 0  # total size of their bodies

@@ -12,19 +12,22 @@ from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-from broker.disk import compaction, indexer, queue_trimmer, queue_walk
+from broker.disk import compaction, indexer, queue_trimmer
 from broker.lite import delivery, ready_topics, subscriptions, sweeper
+from broker.messages import read_budget
 from broker.pop import selection
 from broker.pull import handler
 from broker.replicated import lite_commands
+from broker.runtime import scheduler, time_slices
 from broker.topics import queue_changes
 from dledger.client.consumer import lite_subscriptions
 from store.state import index_buffer, index_file, lmdb_env, message_index
 
 # These limits only bound the work done in one step.
-_SMALL: tuple[tuple[ModuleType, str, int], ...] = (
+_SMALL: tuple[tuple[ModuleType, str, float], ...] = (
     (selection, "UNITS_SCANNED_MAX", 6),
-    (selection, "MESSAGES_TESTED_MAX", 4),
+    (read_budget, "CHARGES_PER_TIME_CHECK", 2),
+    (scheduler, "UNIT_S", 0.002),
     (selection, "CANDIDATES_MAX", 4),
     (selection, "RUNS_SEEN_MAX", 3),
     (selection, "RUNS_MAX", 8),
@@ -32,7 +35,7 @@ _SMALL: tuple[tuple[ModuleType, str, int], ...] = (
     (queue_trimmer, "MINIMUMS_PER_COMMAND", 2),
     (compaction, "COMMAND_BYTES", 1000),
     (compaction, "QUEUES_PER_ITERATION", 2),
-    (queue_walk, "QUEUES_PER_ITERATION", 2),
+    (time_slices, "ITEMS_PER_ITERATION", 2),
     (index_buffer, "SIZE_BYTES_MAX", 1000),
     (index_file, "UNITS_PER_VALUE", 3),
     (message_index, "FILES_OPEN_MAX", 2),

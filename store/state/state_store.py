@@ -365,17 +365,28 @@ class StateStore:
         value = self.rows.get(CONSUMER_OFFSETS, key)
         return None if value is None else int(keys.CONSUMER_OFFSET.unpack(value)[0])
 
-    def consumer_offsets(self, group: str) -> dict[tuple[str, int], int]:
-        """Return a consumer group's stored offsets by (topic, queue id)."""
-        name = group.encode()
-        if not 0 < len(name) <= keys.NAME_BYTES_MAX:
+    def consumer_offsets(self, group: str, topic: str = "") -> dict[tuple[str, int], int]:
+        """Return a consumer group's stored offsets by (topic, queue id), in one topic or all."""
+        name, config = group.encode(), self._tables.topics.get(topic)
+        if not 0 < len(name) <= keys.NAME_BYTES_MAX or (topic and config is None):
             return {}
-        offsets = {}
-        for key, value in self.rows.scan(CONSUMER_OFFSETS, keys.group_prefix(name)):
+        prefix = keys.group_prefix(name) + (keys.TOPIC_ID.pack(config.topic_id) if config else b"")
+        offsets, names = {}, self._tables.topic_names
+        for key, value in self.rows.scan(CONSUMER_OFFSETS, prefix):
             _, topic_id, queue_id = keys.split_consumer_offset_key(key)
-            topic = self._tables.topic_names[topic_id]
-            offsets[topic, queue_id] = int(keys.CONSUMER_OFFSET.unpack(value)[0])
+            offsets[names[topic_id], queue_id] = int(keys.CONSUMER_OFFSET.unpack(value)[0])
         return offsets
+
+    def topics_with_offsets(self, group: str) -> set[str]:
+        """Return the topics in which a consumer group has offsets. Cost: one seek per topic."""
+        name, topics = group.encode(), set[str]()
+        if 0 < len(name) <= keys.NAME_BYTES_MAX:
+            start = prefix = keys.group_prefix(name)
+            while found := self.rows.scan(CONSUMER_OFFSETS, prefix, start=start, limit=1):
+                _, topic_id, _ = keys.split_consumer_offset_key(found[0][0])
+                topics.add(self._tables.topic_names[topic_id])
+                start = keys.consumer_offset_key(name, topic_id + 1, 0)
+        return topics
 
     def groups_in(self, topic: str) -> list[str]:
         """Return the consumer groups that have offsets in a topic. Cost: two seeks per group."""

@@ -16,6 +16,7 @@ from broker.replicated.applied_effects import MessagesApplied
 from broker.replicated.feature_levels import NEWEST
 from broker.replicated.fence import FenceState
 from broker.runtime.quotas import Quotas
+from broker.runtime.scheduler import Scheduler
 from broker.runtime.statistics import Statistics
 from broker.runtime.topic_orders import TopicOrders
 from broker.send.handler import SendHandlers
@@ -148,12 +149,14 @@ class Side:
             statistics=self.statistics,
             counters=SimpleNamespace(deduplicated=0),
             authorizer=None,
+            scheduler=Scheduler(clock, TeamDirectory()),
         )
         nothing: Any = SimpleNamespace(encode=self._refuse, ensure_topic=self._refuse)
         nothing.template = lambda _name: None
         dispatcher = Dispatcher(
             is_serving=lambda: self.raft.is_serving,
             tasks=None,  # type: ignore[arg-type]
+            scheduler=context.scheduler,
             on_fatal=lambda error: None,
         )
         send = SendHandlers(

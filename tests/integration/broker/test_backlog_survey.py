@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from broker.disk import queue_walk
 from broker.replicated.commands import encode_put_topic
+from broker.runtime import time_slices
 from broker.send import unacknowledged
 from broker.send.unacknowledged import Survey, Unacknowledged
 from dledger.attributes import BACKLOG_MESSAGES_MAX
@@ -73,9 +73,9 @@ async def test_a_limit_holds_before_the_first_measurement_is_complete(tmp_path, 
 
 
 async def test_the_event_loop_runs_after_each_queue_that_takes_long(monkeypatch):
-    monkeypatch.setattr(queue_walk, "ITERATION_S", -1.0)
+    monkeypatch.setattr(time_slices, "SHARED_SLICE_S", -1.0)
     events = []
-    async for queue in queue_walk.paced(range(2)):
+    async for queue in time_slices.paced(range(2)):
         events.append(queue)
         asyncio.get_running_loop().call_soon(events.append, "other work")
     assert events == [0, "other work", 1, "other work"]

@@ -3,7 +3,6 @@
 import asyncio
 import re
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -357,10 +356,15 @@ def test_findings_examine_one_topic_of_a_group_at_a_time(tmp_path, monkeypatch):
             await rig.submit(CommitOffsets([("g", "t", 0, 0), ("g", "u", 0, 0)]))
             await client.call(Code.GET_FINDINGS)
 
-    of_group = Mock(return_value=[])
-    monkeypatch.setattr(delivery_findings.Backlogs, "of_group", of_group)
+    def of_topic(_backlogs, _group, topic, **_):
+        events.append(topic)
+        asyncio.get_running_loop().call_soon(events.append, "other work")
+
+    events = []
+    monkeypatch.setattr(delivery_findings.Backlogs, "of_topic", of_topic)
+    monkeypatch.setattr("broker.runtime.time_slices.SHARED_SLICE_S", 0)
     asyncio.run(run())
-    assert {len(dict(list(call.args[1]))) for call in of_group.call_args_list} == {1}
+    assert events == ["t", "other work", "u", "other work"]
 
 
 def test_a_backlog_counts_from_the_offset_at_its_turn(tmp_path, monkeypatch):
@@ -370,10 +374,12 @@ def test_a_backlog_counts_from_the_offset_at_its_turn(tmp_path, monkeypatch):
             await rig.start(pops=True)
             await client.create_topic("a", queues=1)
             await rig.submit(CommitOffsets([("g", "a", 0, 0), ("g", "t", 0, 0)]))
-            backlogs = delivery_findings.Backlogs(broker._services.context, None).all(10)
-            assert next(backlogs).topic == "a"
+            backlogs = delivery_findings.Backlogs(broker._services.context, None).of_group(
+                "g", bool
+            )
+            assert (await anext(backlogs)).topic == "a"
             await rig.submit(CommitOffsets([("g", "t", 0, 2)]))
-            assert next(backlogs).messages == 1
+            assert (await anext(backlogs)).messages == 1
 
     asyncio.run(run())
 
@@ -383,7 +389,7 @@ def test_the_probe_for_retention_examines_no_consumer_group(tmp_path, monkeypatc
         async with single_broker(tmp_path) as (broker, client):
             rig = Rig(broker, client, monkeypatch)
             await rig.start(pops=True)
-            rig.fail(delivery_findings, "group_offsets", FlowControlError("examined"))
+            rig.fail(delivery_findings.Backlogs, "of_group", FlowControlError("examined"))
             return (await client.call(Code.GET_RETENTION_RISKS, {"topic": "t"})).code
 
     assert asyncio.run(run()) == ResponseCode.SUCCESS

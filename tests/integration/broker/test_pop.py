@@ -633,8 +633,7 @@ def test_a_reset_to_the_committed_offset_redelivers_acked_messages(tmp_path):
     ids=["tag", "SQL"],
 )
 def test_a_filtered_pop_finds_a_match_beyond_the_scan_limit(tmp_path, monkeypatch, wish):
-    for name in ("UNITS_SCANNED_MAX", "MESSAGES_TESTED_MAX"):
-        monkeypatch.setattr(pop_choice, name, 2)
+    monkeypatch.setattr(pop_choice, "UNITS_SCANNED_MAX", 2)
     monkeypatch.setattr(request_state, "SKIPPED_PER_ENTRY_MIN", 2)
 
     async def scenario(broker, client, popper):

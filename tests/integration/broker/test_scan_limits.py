@@ -7,7 +7,7 @@ import pytest
 
 from broker.messages.read_budget import READ_BYTES_MAX
 from broker.pop.selection import QueueView
-from broker.pull.handler import PullHandlers, Selection
+from broker.pull.handler import Selection
 from broker.pull.latest_offset import SubscriptionTimeHandlers
 from broker.replicated.commands import encode_delete_topic, encode_put_group
 from dledger import (
@@ -24,7 +24,6 @@ from dledger.testing import LocalCluster
 from store.state.keys import UNIT
 from tests.support.brokers import single_broker
 from tests.support.pop_client import Popper
-from tests.support.waiting import until
 
 
 def test_a_pull_stops_after_the_message_that_reaches_the_limit():
@@ -147,27 +146,3 @@ async def test_a_first_pop_ends_if_the_access_rules_change_during_its_lookup(tmp
         await client.create_topic("t", 1)
         monkeypatch.setattr(SubscriptionTimeHandlers, "latest_start_ms", change)
         assert await Popper(client, "t").pop(poll_ms=20_000, init_mode=1) == []
-
-
-@pytest.mark.virtual_time
-async def test_pulls_share_the_read_limit_of_a_loop_iteration(tmp_path, monkeypatch):
-    def recorded(*arguments):
-        events.append("read")
-        asyncio.get_running_loop().call_soon(events.append, "next iteration")
-        return select(*arguments)
-
-    events, select = [], PullHandlers._select
-    monkeypatch.setattr(PullHandlers, "_select", recorded)
-    monkeypatch.setattr("broker.pull.read_pacer.READ_BYTES_MAX", 1)
-    async with single_broker(tmp_path) as (broker, client):
-
-        def pull_all():
-            wanted = {"subscription": "a", "sys_flag": 6, "suspend_timeout_ms": 20_000}
-            return asyncio.gather(*(client.pull("t", group=group, **wanted) for group in "ghi"))
-
-        await client.create_topic("t", 1)
-        woken = pull_all()
-        await until(lambda: sum(map(len, broker._services.context.waiting_tables)) == 3)
-        await client.send("t", b"x", properties={"TAGS": "a"}, queue_id=0)
-        assert [each.code for each in await woken + await pull_all()] == [0] * 6
-        assert events == ["read", "next iteration"] * 6

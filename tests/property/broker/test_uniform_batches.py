@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from broker.append.validation import MessageEncoder
 from broker.replicated.messages_command import EncodedMessage, MessagesBuilder, Part, SendIdentity
 from broker.replicated.uniform_messages import UniformMessages
+from broker.tasks import finish
 from dledger.errors import MessageRejectedError
 from dledger.message import (
     decode_stored,
@@ -87,8 +88,8 @@ def test_encoding_by_column_equals_encoding_by_message(bodies, others, key, flag
     for _ in range(2):  # the second pass uses the cached properties
         one_by_one: list[EncodedMessage] | None
         try:
-            one_by_one = taken._encode_batch(
-                template, template.born(born_ms, host), 7, body
+            one_by_one = finish(
+                taken._encode_batch(template, template.born(born_ms, host), 7, body)
             ).messages
         except MessageRejectedError:
             one_by_one = None

@@ -6,6 +6,7 @@ import inspect
 import pytest
 
 from broker.dispatcher import Dispatcher, HandledBy, Route
+from broker.runtime.scheduler import Scheduler
 from broker.tasks import Tasks
 from dledger.errors import (
     Corruption,
@@ -15,6 +16,8 @@ from dledger.errors import (
     TopicNotFoundError,
 )
 from dledger.remoting.commands import Command
+from dledger.teams import TeamDirectory
+from tests.support.clocks import ManualClock
 
 
 class RecordingConnection:
@@ -48,7 +51,10 @@ class Setup:
         self.forwarder = RecordingForwarder()
         self.connection = RecordingConnection()
         self.dispatcher = Dispatcher(
-            is_serving=lambda: serving, tasks=self.tasks, on_fatal=self.fatal.append
+            is_serving=lambda: serving,
+            tasks=self.tasks,
+            scheduler=Scheduler(ManualClock(), TeamDirectory()),
+            on_fatal=self.fatal.append,
         )
         if inspect.iscoroutinefunction(handle):
             handle = self.dispatcher.background(handle)

@@ -56,6 +56,7 @@ REFUSALS = {
         ("_admit: InvalidParameterError", BAD_REQUEST),
         ("_admit: check_guard", Kind.SUBSCRIPTIONS),
         ("_scan: TopicNotFoundError", NOTHING),
+        ("_scan: check_unprotected", BAD_REQUEST),  # a purge
         ("_propose: check", Kind.DISK),
     ],
     "pull/admission.py": [
@@ -116,6 +117,7 @@ EXITS = {
         Kind.COPIES,
         RESULT,
         Kind.PRIORITY,
+        REPEATED,
         RESULT,
     ],
     ("pop/selection.py", "choose"): [RESULT],

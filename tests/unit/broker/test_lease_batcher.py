@@ -49,6 +49,7 @@ def batcher(raft: Raft, pending: PendingChanges | None = None, level: int = NEWE
         clock=SimpleNamespace(wall_ms=lambda: 5),
         group_clock=SimpleNamespace(stamp_ms=lambda: 7, now_ms=lambda: 7),
         store=SimpleNamespace(level=level),
+        scheduler=SimpleNamespace(charge=lambda _units: None),
         jobs=SimpleNamespace(finished=lambda *_: None),
     )
     return LeaseBatcher(context, PendingChanges(raft, raft) if pending is None else pending)

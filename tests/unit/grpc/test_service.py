@@ -8,12 +8,15 @@ import pytest
 from broker.grpc.client_adapters import CLIENTS_PER_CONNECTION_MAX, ClientTable
 from broker.grpc.service import GrpcService, rpc
 from broker.grpc.statuses import CallRefusedError
+from broker.runtime.scheduler import Scheduler
 from broker.tasks import Tasks
 from dledger.codes import RequestCode
 from dledger.errors import FlowControlError, InvariantError, LeadershipLostError
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code
 from dledger.remoting.headers import GetMaxOffsetHeader
+from dledger.teams import TeamDirectory
+from tests.support.clocks import ManualClock
 
 OK = pb.Status(code=Code.OK)
 
@@ -22,7 +25,7 @@ class FakeCall:
     """A fake gRPC call that records its responses."""
 
     peer = "10.0.0.1:5"
-    is_private = False
+    is_private = is_over = False
     deadline = math.inf
     unwritten_bytes = 0
 
@@ -100,6 +103,7 @@ def service():
         handle=handler,
         apply_deferred=lambda: None,
         tasks=Tasks(fatal.append),
+        scheduler=Scheduler(ManualClock(), TeamDirectory()),
         on_fatal=fatal.append,
     )
     made.fatal, made.lost, made.family = fatal, lost, family

@@ -167,3 +167,14 @@ def test_attributes_are_few_enough_to_be_read_fast():
         assert len(vars(ClientConnection(client, "", client._limits))) <= 30
 
     run(main)
+
+
+def test_only_one_way_requests_are_dispatched_after_connection_loss():
+    async def main():
+        handler = ScriptedHandler(echo)
+        connection, _ = connected(handler)
+        connection.data_received(requests(1000) + encode_request(15, 1000, {"n": 0}, oneway=True))
+        connection.connection_lost(None)
+        assert [command.opaque for _, command in handler.requests] == [*range(128), 1000]
+
+    run(main)
