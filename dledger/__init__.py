@@ -8,7 +8,6 @@ lazy from dledger import errors
 lazy from dledger.client.admin.client import AsyncAdmin
 lazy from dledger.client.admin.dead_letters import ReplayTarget
 lazy from dledger.client.application.async_application import AsyncApplication
-lazy from dledger.client.application.blocking_application import Application
 lazy from dledger.client.config import (
     AdminConfig,
     ProducerConfig,
@@ -37,6 +36,7 @@ lazy from dledger.client.results import (
     TopicDescription,
 )
 lazy from dledger.client.sync.admin import Admin
+lazy from dledger.client.sync.application import Application
 lazy from dledger.client.sync.lite_consumer import LiteConsumer
 lazy from dledger.client.sync.producer import Producer
 lazy from dledger.client.sync.pull_consumer import PullConsumer

@@ -24,7 +24,7 @@ from dledger.errors import ArgumentTypeError
 
 _EXAMPLES: Final = {"subscriptions": ", such as {'orders': '*'}"}
 _POSITION_NONE: Final = 1 << 16  # that of a keyword-only parameter
-_ROUNDED_MIN: Final = 1000  # such a float is a size or a time, whose fraction does not matter
+_ROUNDED_MIN: Final = 10  # such a float is a computed limit or time, whose fraction does not matter
 _TRUE_TEXTS: Final = ("1", "true", "yes", "on")
 _hints: Callable[[Any], dict[str, Any]] = functools.cache(
     functools.partial(typing.get_type_hints, format=Format.FORWARDREF)

@@ -1,16 +1,16 @@
-"""Renewal of Django's database connections around handlers, as Django does around requests."""
+"""Django's database connections, scoped to a job as Django scopes them to a request."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.conf import settings
-from django.db import close_old_connections
+from django.db import close_old_connections, connections
 
 
-def with_fresh_connections[M](handler: Callable[[M], object]) -> Callable[[M], object]:
-    """Return a handler that drops its thread's broken and expired connections."""
+def renewing_connections[M](handler: Callable[[M], object]) -> Callable[[M], object]:
+    """Wrap a handler whose thread runs many jobs: drop its broken and expired connections."""
 
     def call(message: M) -> object:
         close_old_connections()
@@ -22,13 +22,28 @@ def with_fresh_connections[M](handler: Callable[[M], object]) -> Callable[[M], o
     return call if settings.configured else handler
 
 
-def with_fresh_connections_async[M](
+def closing_connections[M](handler: Callable[[M], object]) -> Callable[[M], object]:
+    """Wrap a handler whose thread ends with its job."""
+
+    def call(message: M) -> object:
+        try:
+            return handler(message)
+        finally:
+            connections.close_all()
+
+    return call if settings.configured else handler
+
+
+def with_own_connections[M](
     handler: Callable[[M], Awaitable[object]],
 ) -> Callable[[M], Awaitable[object]]:
-    """Do the same for a coroutine function, whose queries run in asgiref's thread."""
+    """Wrap a coroutine function, so that the queries of each job run in a thread of their own."""
 
     async def call(message: M) -> object:
-        await sync_to_async(close_old_connections)()
-        return await handler(message)
+        async with ThreadSensitiveContext():  # type: ignore[no-untyped-call]
+            try:
+                return await handler(message)
+            finally:
+                await sync_to_async(connections.close_all)()
 
     return call if settings.configured else handler

@@ -12,6 +12,7 @@ import typer
 
 from cli.errors import UsageError
 from cli.options import DEFAULT_DATA, NAMESERVER_VARIABLE, DataOption, NameserverOption, nameservers
+from dledger.client.config import FALLBACK_VARIABLE
 
 
 class LogLevel(StrEnum):
@@ -49,7 +50,9 @@ def run(
     if not all(module.split(".")):
         raise UsageError(f"expected MODULE:NAME below this directory, as in shop:app, not {target}")
     addresses = nameservers(nameserver, data)  # may export the cluster's CA and credentials
-    environment = {**os.environ, NAMESERVER_VARIABLE: addresses}
+    # Unless an option names the cluster, the application may do so, as with `load_dotenv`.
+    is_named = bool(nameserver) or data != DEFAULT_DATA
+    environment = {**os.environ, NAMESERVER_VARIABLE if is_named else FALLBACK_VARIABLE: addresses}
     command = [sys.executable, "-P", "-m", "dledger.programs.run_application"]
     command += [f"{module}:{name or 'app'}", log_level]
     if sys.platform == "win32":  # its `exec` would detach the process from the console

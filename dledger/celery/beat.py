@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import copy
 import logging
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from celery import beat, schedules
 
@@ -17,8 +18,11 @@ from dledger.client.schedules.runs import CATCH_UP_S, LATE_MAX_MS, Run, Runs
 from dledger.client.schedules.timetables import Cron, Interval, Timetable
 from dledger.clock import SystemClock
 from dledger.errors import ConfigError
+from dledger.runtime.daemon_thread import DaemonThread
 
 logger = logging.getLogger(__name__)
+
+_SENDING_POLL_S: Final = 0.02
 
 
 class _Position(NamedTuple):
@@ -39,29 +43,31 @@ class Scheduler(beat.Scheduler):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._positions: dict[str, _Position] = {}
+        self._sending: set[str] = set()  # the entries whose `Runs` belongs to a thread
         super().__init__(*args, **kwargs)
 
     def setup_schedule(self) -> None:
         """Read and validate the entries."""
-        with self.app.connection_for_write() as connection:
-            if not isinstance(connection.transport, Transport):
-                rule = "must be a dledger:// URL, or every scheduler would send every run"
-                raise ConfigError("broker_url", connection.as_uri(), rule)
+        if not isinstance(self.connection.transport, Transport):
+            rule = "must be a dledger:// URL, or every scheduler would send every run"
+            raise ConfigError("broker_url", self.connection.as_uri(), rule)
+        self.connection.connect()  # keeps the client running between the sends
         self.merge_inplace(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
         self._read_entries()
 
     def tick(self, *_args: Any, **_kwargs: Any) -> float:
-        """Send one due run of each entry, and return the time until the next call."""
+        """Start to send the due runs, and return the time until the next call.
+
+        Each send has a thread, so that a full queue does not hold up the other entries.
+        """
         self._read_entries()
         for name, (_, runs) in self._positions.items():
-            if run := runs.pending(self.clock.wall_ms()):
-                try:
-                    self._send(self.schedule[name], run)
-                except beat.SchedulingError as error:
-                    runs.failed(run, error, self.clock.wall_ms())
-                else:
-                    runs.sent(run)
+            if name not in self._sending and (run := runs.pending(self.clock.wall_ms())):
+                self._sending.add(name)
+                DaemonThread(partial(self._send, self.schedule[name], runs, run), name).start()
+        if self._sending:
+            return _SENDING_POLL_S
         now_ms = self.clock.wall_ms()
         return min((runs.wait_s(now_ms) for _, runs in self._positions.values()), default=1.0)
 
@@ -76,13 +82,22 @@ class Scheduler(beat.Scheduler):
                 known[name] = _Position(entry.schedule, runs)
             self._positions[name] = known[name]
 
-    def _send(self, entry: Any, run: Run) -> None:
+    def _send(self, entry: Any, runs: Runs, run: Run) -> None:
         """Options, unlike headers, are not copied to a retry, which would be dropped."""
         logger.info("sending a scheduled task: run=%s task=%s", run.dedup_id, entry.task)
         entry = copy.copy(entry)
         ids = {DEDUP_ID_OPTION: run.dedup_id, DELIVER_AT_OPTION: run.due_ms / 1000}
         entry.options = {"task_id": run.task_id, **entry.options, **ids}
-        self.apply_async(entry, advance=False)
+        try:
+            self.app.set_current()
+            with self.app.connection_for_write() as connection:  # the pool has a limit
+                self.apply_async(entry, self.Producer(connection), advance=False)
+        except Exception as error:
+            runs.failed(run, error, self.clock.wall_ms())
+        else:
+            runs.sent(run)
+        finally:
+            self._sending.discard(runs.name)
 
 
 def _timetable(entry: Any) -> Timetable:

@@ -19,6 +19,7 @@ from dledger.net.addresses import split_address, split_list
 
 INVISIBLE_MAX_S = 3 * 86_400  # the longest lease
 NAMESERVER_VARIABLE = "DLEDGER_NAMESERVER"
+FALLBACK_VARIABLE = "DLEDGER_RUN_NAMESERVER"  # the default of `dledger run`
 
 
 def nameserver_addresses(given: str | Sequence[str] | None = None) -> tuple[str, ...]:
@@ -31,7 +32,7 @@ def nameserver_addresses(given: str | Sequence[str] | None = None) -> tuple[str,
         ConfigError: No address is configured, or an address is not host:port.
     """
     if given is None:
-        given = os.environ.get(NAMESERVER_VARIABLE, "")
+        given = os.environ.get(NAMESERVER_VARIABLE) or os.environ.get(FALLBACK_VARIABLE, "")
         if not given.strip():
             raise ConfigError(
                 "nameserver", None, f"pass nameserver='host:port' or set {NAMESERVER_VARIABLE}"

@@ -1,7 +1,10 @@
 """Handlers that take a decoded body instead of a `ReceivedMessage`. No I/O.
 
-The annotation of a handler's first parameter selects the type. A second parameter, if it is
-required or annotated with `ReceivedMessage`, gets the message. A batch handler takes lists of both.
+The annotation of a handler's first parameter selects the type. A second parameter, if it has
+no annotation or that of `ReceivedMessage`, gets the message. A batch handler takes lists of both.
+
+A decorator hides which arguments reach the function. Applications assume that it passes them on.
+Consumers do not if it may supply or decode one, as in programs that are older than typed handlers.
 """
 
 from __future__ import annotations
@@ -89,7 +92,7 @@ def with_list_decoding(
 
 def with_strict_decoding(handler: Any) -> Callable[[ReceivedMessage], Any]:
     """Like `with_decoding`, but refuse a handler that would fail for every message."""
-    parameters = _parameters(handler, inspect.unwrap(unwrapped(handler)))
+    parameters = _parameters(handler)
     kind = typing.get_origin(parameters.annotation) or parameters.annotation
     if name := parameters.undefined:
         raise LocalProtocolError(f"the handler's annotation {name} is undefined: {_UNDEFINED}")
@@ -100,7 +103,10 @@ def with_strict_decoding(handler: Any) -> Callable[[ReceivedMessage], Any]:
         )
     try:
         arguments = [None] * (1 + (parameters.is_payload and parameters.takes_message))
-        inspect.signature(handler, annotation_format=Format.FORWARDREF).bind(*arguments)
+        outer = inspect.signature(
+            handler, follow_wrapped=False, annotation_format=Format.FORWARDREF
+        )
+        outer.bind(*arguments)
     except TypeError as error:
         raise LocalProtocolError(f"the handler cannot be called with a message: {error}") from None
     except ValueError:
@@ -132,13 +138,19 @@ def _decoder(parameters: _Parameters, *, is_manual: bool) -> Callable[[bytes], o
 
 
 def _parameters_or_warn(handler: Any) -> _Parameters:
-    """A wrapper that names its own parameter, perhaps to decode the body itself, decides."""
-    function = inspect.unwrap(unwrapped(handler), stop=_names_parameter)
-    is_wrapper = hasattr(function, "__wrapped__")
-    parameters = _Parameters(None, False) if is_wrapper else _parameters(handler, function)
+    parameters, function = _parameters(handler), unwrapped(handler)
     if name := parameters.undefined:
         text = "a handler gets ReceivedMessage, because its annotation is undefined; %s: name=%s"
         logger.warning(text, _UNDEFINED, name)
+    elif parameters.is_payload and hasattr(function, "__wrapped__"):
+        may_decode = hasattr(inspect.unwrap(function, stop=_names_parameter), "__wrapped__")
+        if may_decode or parameters.takes_message:
+            logger.warning(
+                "a handler's decorator gets ReceivedMessage; if it should get the decoded value, "
+                "call it from a plain function, or use Application.handler: type=%s",
+                parameters.annotation,
+            )
+            return _Parameters(None, False)
     return parameters
 
 
@@ -147,17 +159,17 @@ def _names_parameter(wrapper: Callable[..., object]) -> bool:
     return code is not None and not code.co_flags & inspect.CO_VARARGS
 
 
-def _parameters(handler: Any, function: object) -> _Parameters:
-    """Return a handler's parameters. `function` is the one whose module defines their types."""
+def _parameters(handler: Any) -> _Parameters:
     try:
         signature = inspect.signature(handler, annotation_format=Format.FORWARDREF)
     except TypeError, ValueError:  # a built-in function
         return _Parameters(None, False)
-    names = getattr(function, "__globals__", {})
+    names = getattr(inspect.unwrap(unwrapped(handler)), "__globals__", {})
     found = [each for each in signature.parameters.values() if each.kind in _POSITIONAL][:2]
     kinds = [_evaluated(each.annotation, names) for each in found]
     takes_message = len(found) == 2 and (
-        found[1].default is inspect.Parameter.empty or "ReceivedMessage" in str(kinds[1])
+        found[1].default is found[1].annotation is inspect.Parameter.empty
+        or "ReceivedMessage" in str(kinds[1])
     )
     return _Parameters(kinds[0] if kinds else None, takes_message)
 

@@ -1,7 +1,8 @@
 """The JSON form of typed message bodies: dataclasses, `msgspec.Struct`s and pydantic models.
 
 A body is plain UTF-8 JSON without a type name, so programs in any language can read and write it.
-pydantic is optional. It is looked up among the imported modules, where any model has put it.
+A value is sent only if it arrives unchanged. pydantic is optional. It is looked up among
+the imported modules, where any model has put it.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ import dataclasses
 import functools
 import sys
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import combinations, zip_longest
 from typing import Any, ClassVar, Final, Protocol
 
 import msgspec
@@ -19,7 +21,8 @@ import msgspec.inspect
 
 from dledger.errors import MessageDecodeError, MessageRejectedError
 
-_MASK: Final = b'"**********"'  # pydantic's replacement for a secret
+_CLASS_KEY: Final = "__class__"
+_REMEDY: Final = "correct the value or its class, or encode it yourself and send bytes"
 _ERRORS_MAX: Final = 3
 
 
@@ -62,20 +65,25 @@ def encode_body(body: object) -> bytes:
     """Return the bytes to store for a message's body.
 
     Raises:
-        MessageRejectedError: The body has another type than `Body`, or cannot be written as JSON.
+        MessageRejectedError: The body has another type than `Body`, or JSON would change it.
     """
     if isinstance(body, bytes | bytearray | memoryview):
         return bytes(body)
-    name = type(body).__name__
-    if not is_payload_class(type(body)):
+    kind: type = type(body)
+    name = kind.__name__
+    if not is_payload_class(kind):
         raise MessageRejectedError(
             f"a message body must be bytes, not {name}: encode it, or pass a dataclass, a "
             "msgspec.Struct or a pydantic model to send it as JSON"
         )
     try:
-        return _pydantic_json(body) if _is_pydantic(type(body)) else _ENCODER.encode(body)
-    except (TypeError, ValueError, RecursionError, msgspec.EncodeError) as error:
-        raise MessageRejectedError(f"cannot encode a {name} as JSON: {error}") from error
+        text = _pydantic_json(body) if _is_pydantic(kind) else _ENCODER.encode(body)
+        changed = _first_change(_content(body), _content(_own_decoder(kind)(text)), "$")
+    except (TypeError, NameError, ValueError, RecursionError, MessageDecodeError) as error:
+        raise MessageRejectedError(f"cannot send a {name} as JSON: {error}; {_REMEDY}") from error
+    if changed:
+        raise MessageRejectedError(f"{name} would arrive with another `{changed}`; {_REMEDY}")
+    return text
 
 
 def body_decoder(annotation: Any) -> Callable[[bytes], object]:
@@ -86,7 +94,8 @@ def body_decoder(annotation: Any) -> Callable[[bytes], object]:
     """
     name = annotation.__name__ if isinstance(annotation, type) else str(annotation)
     decode: Callable[[bytes], object]
-    if any(map(_is_pydantic, classes_in(annotation))):
+    if all(map(_is_pydantic, filter(is_payload_class, classes_in(annotation)))):
+        _check_union(annotation)
         adapter = sys.modules["pydantic"].TypeAdapter(annotation)
         adapter.rebuild()  # raises if a field's type is undefined
         decode = functools.partial(adapter.validate_json, by_name=True)
@@ -103,6 +112,59 @@ def body_decoder(annotation: Any) -> Callable[[bytes], object]:
     return decode_body
 
 
+_own_decoder: Final = functools.lru_cache(maxsize=1024)(body_decoder)
+
+
+def _content(value: object) -> object:
+    """Return a value as built-in types, without the losses of JSON or of its serializers."""
+    return msgspec.to_builtins(value, str_keys=True, order="deterministic", enc_hook=_other_content)
+
+
+def _other_content(value: Any) -> object:
+    if _is_pydantic(kind := type(value)):
+        return {**dict(value), _CLASS_KEY: kind.__qualname__.partition("[")[0]}
+    if hasattr(value, "get_secret_value"):
+        return value.get_secret_value()
+    if isinstance(value, Collection):
+        return dict(value) if isinstance(value, Mapping) else list(value)
+    has_text = any("__repr__" in vars(base) for base in kind.__mro__[:-1])
+    return str(value) if has_text else None
+
+
+def _first_change(sent: Any, decoded: Any, path: str) -> str:
+    """Return the path of the first difference between two results of `_content`, if any."""
+    if sent == decoded:
+        return ""
+    pairs: Iterable[tuple[str, object, object]]
+    if isinstance(sent, dict) and isinstance(decoded, dict):
+        if _CLASS_KEY in sent and _CLASS_KEY not in decoded:
+            return ""  # a model in a field of any type; the handler's annotation decides
+        pairs = ((f".{key}", sent.get(key), decoded.get(key)) for key in {**sent, **decoded})
+    elif isinstance(sent, list | tuple) and isinstance(decoded, list | tuple):
+        pairs = ((f"[{at}]", *pair) for at, pair in enumerate(zip_longest(sent, decoded)))
+    else:
+        return path
+    return next(filter(None, (_first_change(one, two, path + at) for at, one, two in pairs)), "")
+
+
+def _check_union(annotation: Any) -> None:
+    """Raise `TypeError` for a union in which pydantic would choose a model by its best fit."""
+    annotation = getattr(annotation, "__value__", annotation)
+    is_union = typing.get_origin(annotation) is typing.Union
+    models = [*filter(_is_pydantic, typing.get_args(annotation))] if is_union else []
+    for one, other in combinations(map(_literals, models), 2):
+        if not any(
+            name in other and values.isdisjoint(other[name]) for name, values in one.items()
+        ):
+            raise TypeError("give its models a Literal field with a different value in each")
+
+
+def _literals(model: Any) -> dict[str, set[object]]:
+    kinds = {name: field.annotation for name, field in model.__pydantic_fields__.items()}
+    is_literal = {name for name, kind in kinds.items() if typing.get_origin(kind) is typing.Literal}
+    return {name: set(typing.get_args(kinds[name])) for name in is_literal}
+
+
 def _is_pydantic(kind: object) -> bool:
     """Return whether `kind` is a pydantic model or a pydantic dataclass."""
     return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
@@ -115,17 +177,8 @@ def _adapter(kind: type) -> Any:
 
 def _pydantic_json(value: object) -> bytes:
     kind: type = type(value)
-    adapter = _adapter(kind)
-    text: bytes = adapter.dump_json(value, by_alias=True, round_trip=True)
-    if _MASK in text and _has_secret(adapter.dump_python(value, round_trip=True)):
-        raise ValueError("a secret would be sent as asterisks: give its field a serializer")
+    text: bytes = _adapter(kind).dump_json(value, by_alias=True, round_trip=True)
     return text
-
-
-def _has_secret(value: object) -> bool:
-    if isinstance(value, dict | list | tuple | set | frozenset):
-        return any(map(_has_secret, value.values() if isinstance(value, dict) else value))
-    return hasattr(value, "get_secret_value")
 
 
 def _encode_field(value: object) -> msgspec.Raw:

@@ -1,4 +1,4 @@
-"""Handling of SIGTERM and SIGINT that keeps the handlers of a host, such as a web server."""
+"""Handling of SIGTERM and SIGINT that passes them on to a host, such as a web server."""
 
 from __future__ import annotations
 
@@ -17,21 +17,17 @@ _SIGNALS: Final[tuple[int, ...]] = (signal.SIGTERM, signal.SIGINT)
 
 @contextmanager
 def stop_signals(on_signal: Callable[[signal.Signals], object]) -> Iterator[None]:
-    """Call `on_signal` for each signal, and then the handler that was installed before the block.
+    """Call `on_signal` for each signal during the block, and the earlier handlers after it.
 
-    An exception from that handler is raised after the block, so it cannot cut a shutdown short.
-    Outside the main thread, this has no effect.
+    Those may end the process, which must not cut a shutdown short. Outside the main thread, this
+    has no effect.
     """
     before: dict[int, Any] = {}
-    errors: list[BaseException] = []
+    received: dict[int, FrameType | None] = {}
 
     def handle(number: int, frame: FrameType | None) -> None:
+        received[number] = frame
         on_signal(signal.Signals(number))
-        if not _is_default(handler := before.get(number)):
-            try:
-                handler(number, frame)  # type: ignore[misc]
-            except BaseException as error:
-                errors.append(error)
 
     try:
         for number in _SIGNALS:
@@ -45,8 +41,9 @@ def stop_signals(on_signal: Callable[[signal.Signals], object]) -> Iterator[None
         for number, handler in before.items():
             if _unwrapped(signal.getsignal(number)) is handle:  # else a host has come later
                 signal.signal(number, signal.SIG_DFL if handler is None else handler)
-    if errors:
-        raise errors[0]
+        for number, frame in received.items():
+            if not _is_default(before[number]):
+                before[number](number, frame)
 
 
 def _is_default(handler: object) -> bool:

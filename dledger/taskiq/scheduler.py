@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from datetime import UTC, datetime, time, timedelta, timezone
 from typing import Final
 
+import msgspec
 import pycron
 from taskiq import AsyncBroker, ScheduledTask, ScheduleSource, TaskiqEvents, TaskiqScheduler
 from taskiq.schedule_sources import LabelScheduleSource
@@ -53,9 +54,9 @@ class DLedgerScheduler(TaskiqScheduler):
         for event in (TaskiqEvents.CLIENT_SHUTDOWN, TaskiqEvents.WORKER_SHUTDOWN):
             broker.add_event_handler(event, self._stop_sending)
 
-    async def _stop_sending(self, _state: object) -> None:
+    def _stop_sending(self, _state: object) -> None:
         for source in self._sources:
-            await source.stop_sending()
+            source.stop_sending()
 
     async def send_run(self, source: ScheduleSource, task: ScheduledTask, run: Run) -> None:
         """Send one run. Its id is no label, because a retry would have it too and be dropped."""
@@ -73,16 +74,17 @@ class _Source(ScheduleSource):
         self._senders: dict[tuple[str, str], asyncio.Task[None]] = {}  # by name and timing
 
     async def startup(self) -> None:
+        if task := asyncio.current_task():  # it runs Taskiq's loop, which ends by cancellation
+            task.add_done_callback(lambda _: self.stop_sending())
         await self._source.startup()
 
     async def shutdown(self) -> None:
         await self._source.shutdown()
 
-    async def stop_sending(self) -> None:
-        senders, self._senders = self._senders.values(), {}
-        for sender in senders:
+    def stop_sending(self) -> None:
+        for sender in self._senders.values():
             sender.cancel()
-        await asyncio.gather(*senders, return_exceptions=True)
+        self._senders = {}
 
     async def get_schedules(self) -> list[ScheduledTask]:
         """Start and stop senders to match the source. If that raises, they continue."""
@@ -101,18 +103,22 @@ class _Source(ScheduleSource):
             sender.cancel()
         return []
 
-    def _named(self, tasks: Iterable[ScheduledTask]) -> Iterator[tuple[str, ScheduledTask]]:
-        """`LabelScheduleSource` draws an id in each process, unless the label states one."""
-        counts = Counter[str]()
-        for task in tasks:
+    def _named(self, tasks: list[ScheduledTask]) -> Iterator[tuple[str, ScheduledTask]]:
+        """`LabelScheduleSource` draws an id in each process, unless the label states one.
+
+        Arguments are part of a name only where necessary, since they may differ between processes.
+        """
+        timings = [f"{it.task_name} {it.cron or it.interval or it.time}" for it in tasks]
+        shared, counts = Counter(timings), Counter[str]()
+        for task, timing in zip(tasks, timings, strict=True):
             name = task.schedule_id
             if isinstance(self._source, LabelScheduleSource):
                 declared = self._scheduler.broker.find_task(task.task_name)
                 labels = declared.labels.get("schedule", []) if declared else []
                 if all(label.get("schedule_id") != name for label in labels):
-                    timing = f"{task.task_name} {task.cron or task.interval or task.time}"
-                    counts[timing] += 1
-                    name = f"{timing} #{counts[timing]}"
+                    name = timing if shared[timing] == 1 else f"{timing} {_arguments(task)}"
+                    counts[name] += 1
+                    name += f" #{counts[name]}"
             yield name, task
 
     async def _send_runs(self, name: str, task: ScheduledTask, timing: str) -> None:
@@ -127,6 +133,11 @@ class _Source(ScheduleSource):
 
     async def _send(self, name: str, run: Run) -> None:
         await self._scheduler.send_run(self._source, self._schedules[name], run)
+
+
+def _arguments(task: ScheduledTask) -> str:
+    values = task.args, task.kwargs, task.cron_offset
+    return msgspec.json.encode(values, enc_hook=repr, order="deterministic").decode()
 
 
 def _cron(task: ScheduledTask) -> Timetable:

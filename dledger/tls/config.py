@@ -123,7 +123,7 @@ def client_tls(
     environ = os.environ if environ is None else environ
     if isinstance(given, TlsConfig):
         return given
-    if given is False:
+    if given == 0:  # also False
         return None
     word = environ.get(VARIABLE, "").strip().lower()
     if word not in _TRUE | _FALSE | {"permissive", "unverified"}:

@@ -242,6 +242,7 @@ class DeadLetters:
 
         Durability:
             As for `replay`. After an error, repeat the call; one message may be duplicated.
+            Concurrent calls can each replay the same letters.
         """
         count = 0
         for queue in await self.queues(group):

@@ -12,16 +12,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from dledger.client.admin.client import AsyncAdmin
-from dledger.client.application.registry import (
+from dledger.client.application.base import (
     EXIT_GRACE_S,
+    ApplicationBase,
+    ConsumerRun,
     Registration,
-    Registry,
-    Work,
     check_offers_batches,
 )
 from dledger.client.consumer.handler_results import awaited
 from dledger.client.consumer.handler_runner import AsyncHandler
-from dledger.client.consumer.leasing_consumer import LeasingConsumer
 from dledger.client.consumer.lite_consumer import AsyncLiteConsumer
 from dledger.client.consumer.push_consumer import AsyncBatchHandler, AsyncPushConsumer
 from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
@@ -34,14 +33,14 @@ from dledger.message.payloads import Payload
 from dledger.runtime.daemon_thread import in_own_thread
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.runtime.stop_signals import stop_signals
-lazy from dledger.django_connections import with_fresh_connections, with_fresh_connections_async
+lazy from dledger.django_connections import closing_connections, with_own_connections
 
 logger = logging.getLogger(__name__)
 
 AsyncConsumer = AsyncPushConsumer | AsyncSimpleConsumer | AsyncLiteConsumer
 
 
-class AsyncApplication(Registry, AsyncLifetime):
+class AsyncApplication(ApplicationBase, AsyncLifetime):
     """Handlers, schedules and asyncio clients that start and shut down together.
 
     Call `run` in a process of its own, or give `lifespan` to a web server. `async with` works too.
@@ -50,7 +49,7 @@ class AsyncApplication(Registry, AsyncLifetime):
 
     _awaits = True
 
-    @arguments_of(Registry)
+    @arguments_of(ApplicationBase)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._own: dict[asyncio.AbstractEventLoop, dict[object, Any]] = {}
@@ -70,7 +69,7 @@ class AsyncApplication(Registry, AsyncLifetime):
 
     def use[C: AsyncLifetime](self, client: C) -> C:
         """Register a client and return it. It starts before the consumers and closes after them."""
-        self._used.append(self._register_client(client, AsyncLifetime))
+        self._used.append(self._register_client(client))
         return client
 
     def consume[P: Payload](
@@ -80,9 +79,11 @@ class AsyncApplication(Registry, AsyncLifetime):
 
         It can be a push, simple or lite consumer. See its `run` for the arguments and errors.
         """
-        self._register_client(consumer, AsyncPushConsumer | LeasingConsumer)
+        self._register_client(consumer)
         check_handler(handler, "the handler", awaits=True)
-        self._added.append(Work(consumer, lambda: consumer.run(handler, concurrency=concurrency)))
+        self._added.append(
+            ConsumerRun(consumer, lambda: consumer.run(handler, concurrency=concurrency))
+        )
 
     def consume_batches[P: Payload](
         self,
@@ -94,12 +95,12 @@ class AsyncApplication(Registry, AsyncLifetime):
         concurrency: int = 1,
     ) -> None:
         """Register a consumer with a batch handler. See `AsyncPushConsumer.run_batches`."""
-        check_offers_batches(self._register_client(consumer, AsyncLifetime))
+        check_offers_batches(self._register_client(consumer))
         check_handler(handler, "the handler", awaits=True)
         consumer.batches(count_max, wait_s)  # validates the arguments
         options: dict[str, Any] = {"count_max": count_max, "wait_s": wait_s}
         run = functools.partial(consumer.run_batches, handler, concurrency=concurrency, **options)
-        self._added.append(Work(consumer, run))
+        self._added.append(ConsumerRun(consumer, run))
 
     async def start(self) -> None:
         """Start all clients, handlers and schedules. The brokers need not be running yet.
@@ -110,7 +111,7 @@ class AsyncApplication(Registry, AsyncLifetime):
         self._check_not_running()
         self._is_running, self._errors, self._runs = True, [], {}
         try:
-            for client in [*self._used, *self._services()]:
+            for client in [*self._used, *self._background_clients()]:
                 self._ends.push_async_callback(client.close)
                 await client.start()
             works = [*self._added, *map(self._work_of, self._handlers.values())]
@@ -126,6 +127,7 @@ class AsyncApplication(Registry, AsyncLifetime):
 
     def stop(self) -> None:
         """Stop receiving, and make `run` shut down as on SIGTERM. Call on the event loop."""
+        self._is_stopping = True
         self._stopping.set()
         for consumer in self._runs.values():
             consumer.stop()
@@ -139,7 +141,8 @@ class AsyncApplication(Registry, AsyncLifetime):
         try:
             await self._ends.aclose()
         finally:
-            self._is_running, self._stopping = False, asyncio.Event()
+            self._is_running = self._is_stopping = False
+            self._stopping = asyncio.Event()
             for client in self._own.pop(asyncio.get_running_loop(), {}).values():
                 await client.close()
         errors, self._errors = self._errors, []
@@ -159,8 +162,8 @@ class AsyncApplication(Registry, AsyncLifetime):
         """Start, run until SIGTERM, Ctrl-C, `stop` or the end of all consumers, and close.
 
         A second Ctrl-C ends the wait for handlers. Signal handlers that were installed before are
-        still called. A consumer's failure shuts the application down. The errors are those of
-        `start` and `close`.
+        called after the shutdown. A consumer's failure shuts the application down. The errors are
+        those of `start` and `close`.
         """
         loop, me = asyncio.get_running_loop(), asyncio.current_task()
         is_interrupted = False
@@ -169,7 +172,7 @@ class AsyncApplication(Registry, AsyncLifetime):
             nonlocal is_interrupted
             if not self._is_running:
                 return
-            if number == signal.SIGINT and self._stopping.is_set() and me is not None:
+            if number == signal.SIGINT and self._is_stopping and me is not None:
                 is_interrupted = True
                 me.cancel()
             logger.info("application stopping on a signal: signal=%s", number.name)
@@ -203,16 +206,15 @@ class AsyncApplication(Registry, AsyncLifetime):
             clients[kind] = client
         return clients[kind]  # type: ignore[no-any-return]
 
-    def _work_of(self, found: Registration) -> Work[AsyncConsumer]:
+    def _work_of(self, found: Registration) -> ConsumerRun[AsyncConsumer]:
         kind = AsyncLiteConsumer if found.is_lite else AsyncSimpleConsumer
         consumer, handler = kind(**found.arguments, **self._connection), found.handler
         if "django.db" in sys.modules:
-            renewing = with_fresh_connections_async if found.is_async else with_fresh_connections
-            handler = renewing(handler)
+            handler = (with_own_connections if found.is_async else closing_connections)(handler)
         handler = handler if found.is_async else _in_thread(handler)
-        return Work(consumer, lambda: consumer.run(handler, concurrency=found.concurrency))
+        return ConsumerRun(consumer, lambda: consumer.run(handler, concurrency=found.concurrency))
 
-    async def _work(self, work: Work[AsyncConsumer]) -> None:
+    async def _work(self, work: ConsumerRun[AsyncConsumer]) -> None:
         try:
             await work.run()
         except (SystemExit, KeyboardInterrupt) as error:  # it would stop the loop during shutdown

@@ -6,17 +6,22 @@ collisions. SQL filters are evaluated only on the broker.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from dledger.arguments import check_fields
 from dledger.errors import ConfigError
 from dledger.message import java_hash, trim, validate_topic
+from dledger.runtime.logs import limited_logger
+
+logger = limited_logger(__name__)
 
 MATCH_ALL = "*"
 TAG, SQL = "TAG", "SQL92"
 SQL_LENGTH_MAX = 4096
 TAGS_MAX = 1024
+_OTHER_SEPARATOR = re.compile(r"[,|]| or ", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,4 +112,6 @@ def subscribe(topic: str, expression: str | Sql, version: int) -> Subscription:
         raise ConfigError(
             f"subscriptions[{topic}]", expression, (f"must have at most {TAGS_MAX} tags")
         )
+    if tag := next(filter(_OTHER_SEPARATOR.search, tags), ""):
+        logger.warning("a filter has the single tag %r; to name several, join them with ||", tag)
     return Subscription(topic, " || ".join(tags), tags, version)

@@ -26,7 +26,7 @@ from typing import Any, NoReturn
 
 from dledger.arguments import check_types, checked_methods
 from dledger.client.cluster.routes import TopicRoute
-from dledger.client.cluster.session import OTHER_LOOP, ClientSession
+from dledger.client.cluster.session import ClientSession
 from dledger.client.config import ProducerConfig, nameserver_addresses
 from dledger.client.credentials import client_credentials
 from dledger.client.hooks import SendHook, SendHookRunner
@@ -78,7 +78,6 @@ from dledger.errors import (
     DLedgerError,
     FlowControlError,
     InvalidParameterError,
-    LocalProtocolError,
     NotAdmittedError,
     RequestTimeoutError,
     RouteNotFoundError,
@@ -406,7 +405,7 @@ class AsyncProducer(AsyncLifetime):
             or self._closing
             or (asyncio._get_running_loop() is not self._loop and self._session.is_elsewhere)
         ):
-            return self._send_from_outside(
+            return self._send_from_outside(  # type: ignore[no-any-return]
                 message,
                 queue=queue,
                 shard_key=shard_key,
@@ -444,27 +443,28 @@ class AsyncProducer(AsyncLifetime):
         # They read the error, after which asyncio would not log one that the application ignores.
         return _follow(future, CoroutineSendFuture(loop=self._loop))
 
-    def _send_from_outside(self, message: Message, **options: Any) -> SendFuture:
-        """Refuse a send, unless a thread without an event loop makes it to an open producer.
+    def _send_from_outside(self, message: Message, **options: Any) -> Any:
+        """Send from another thread, as in `run_coroutine_threadsafe(producer.send(...), loop)`.
 
-        That is the case with `asyncio.run_coroutine_threadsafe(producer.send(...), loop)`.
+        If that thread has an event loop, only the producer's loop can await the result.
         """
-        if (caller := asyncio._get_running_loop()) is not None:
-            refused = CoroutineSendFuture(loop=caller)
-            is_open = self._loop is not None and not self._closing
-            error = (
-                LocalProtocolError(OTHER_LOOP)
-                if is_open
-                else ClientClosedError(self._closed_reason)
-            )
-            refused.set_exception(error)
-            return refused
+        caller = asyncio._get_running_loop()
         if self._loop is None or self._closing:
-            raise ClientClosedError(self._closed_reason)
+            if caller is None:
+                raise ClientClosedError(self._closed_reason)
+            refused = CoroutineSendFuture(loop=caller)
+            refused.set_exception(ClientClosedError(self._closed_reason))
+            return refused
+        if caller is not None:
+            return self._send_when_awaited(message, options)
         check_messages([message])
         future, message = CoroutineSendFuture(loop=self._loop), snapshot(message)
         self._loop.call_soon_threadsafe(lambda: _follow(self.send(message, **options), future))
         return future
+
+    async def _send_when_awaited(self, message: Message, options: dict[str, Any]) -> SendResult:
+        self._session.check_loop()
+        return await self.send(message, **options)
 
     @inspect.markcoroutinefunction
     def send_half(
@@ -531,7 +531,7 @@ class AsyncProducer(AsyncLifetime):
             DLedgerError: As for `send`.
         """
         loop = self._check_open()
-        check_messages(messages)
+        check_messages(messages := list(messages))
         future: asyncio.Future[list[SendResult]] = loop.create_future()
         if priority is not None:
             messages = [prioritized(message, priority, queue, shard_key) for message in messages]

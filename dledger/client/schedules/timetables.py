@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator
-from datetime import UTC, date, datetime, time, timedelta, tzinfo
-from typing import Final, Protocol, Self
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from typing import Any, Final, Protocol, Self
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
@@ -115,10 +115,12 @@ class Cron:
 
 
 def _time_zone(zone: str | tzinfo) -> tzinfo:
-    if isinstance(zone, tzinfo):
+    """Other implementations of `tzinfo` give wrong offsets for the times that `Cron` builds."""
+    if isinstance(zone, ZoneInfo | timezone):
         return zone
+    name: Any = getattr(zone, "zone", zone)  # pytz
     try:
-        return UTC if zone == "UTC" else ZoneInfo(zone)
+        return UTC if name == "UTC" else ZoneInfo(name)
     except KeyError, OSError, TypeError, ValueError:
-        rule = "must be a name such as 'Europe/Berlin'; if it is, install the package tzdata"
+        rule = "must be a ZoneInfo, or a name such as 'Europe/Berlin' (which may need tzdata)"
         raise ConfigError("timezone", zone, rule) from None

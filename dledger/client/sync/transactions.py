@@ -69,6 +69,9 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
         super().__init__(f"producer {group}", make(), factory=make)
         self._plain: _InnerProducer | None = None
 
+    def __del__(self) -> None:
+        """Keep running: the checker works without a caller."""
+
     @property
     def group(self) -> str:
         """The producer group."""
@@ -78,9 +81,7 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
     def producer(self) -> Producer:
         """The underlying producer, for ordinary messages. It starts and closes with this client."""
         if self._plain is None or self._plain.below is not self._inner:
-            self._plain = self._owning(
-                _InnerProducer(self._inner.producer, self._loop, self._inner)
-            )
+            self._plain = _InnerProducer(self._inner.producer, self._loop, self._inner)
         return self._plain
 
     queues = blocking(AsyncTransactionProducer.queues)

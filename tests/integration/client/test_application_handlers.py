@@ -2,10 +2,13 @@
 
 import asyncio
 import dataclasses
+import gc
 import threading
+import weakref
 
 import pytest
 
+from broker.server import Broker
 from dledger import (
     Application,
     AsyncAdmin,
@@ -22,6 +25,7 @@ from dledger.attributes import KEEP_UNTIL_CONSUMED
 from dledger.errors import ConfigError, DLedgerError, LocalProtocolError, NotPermittedError
 from dledger.testing import LocalCluster
 from tests.support.cluster import cluster
+from tests.support.programs import stored
 from tests.support.users import cluster_with_users
 from tests.support.waiting import until, wait_until
 
@@ -109,6 +113,29 @@ async def test_a_failed_consumer_is_reported_while_the_others_continue(tmp_path,
             await app.close()
 
 
+@pytest.mark.virtual_time
+async def test_a_job_that_exits_fails_alone_and_a_limit_applies_after_an_outage(tmp_path):
+    attempts = []
+    async with cluster(tmp_path, 1) as running:
+        app = AsyncApplication(nameserver=running.nameserver)
+
+        @app.handler("t", group="g", retry_max=0)
+        async def report(message):
+            attempts.append(message.reconsume_times)
+            raise SystemExit(2)
+
+        await app.producer.send(Message("t", b""))
+        leader = await running.leader()
+        await leader.crash()
+        async with app:
+            await asyncio.sleep(100)
+            running.brokers[leader.config.replica_id] = restarted = Broker(leader.config)
+            await restarted.start()
+            await asyncio.sleep(100)
+            assert app.is_healthy
+    assert attempts == [0]
+
+
 def yield_():
     yield
 
@@ -176,6 +203,30 @@ async def test_a_blocking_application_applies_its_settings_after_an_outage(local
             return [it.retry_max for it in await admin.groups() if it.name == "outage"] == [3]
 
         await until(has_limit)
+
+
+def test_a_dropped_application_and_its_resources_keep_running(local):
+    class Pool:
+        def start(self):
+            started.append(weakref.ref(app))
+
+        def close(self):
+            pass
+
+    local.create_topic("dropped")
+    app, started = Application(nameserver=local.nameserver), []
+    app.use(Pool())
+    app.schedule("tick", Message("dropped", b""), every=0.1)
+    app.start()
+    app = None
+    gc.collect()
+    wait_until(lambda: stored(local, "dropped") > 5)
+    started[0]().close()
+
+
+def test_a_filter_with_commas_is_reported(caplog):
+    Application().handler("t", group="g", expression="paid, refunded")
+    assert "join them with ||" in caplog.text
 
 
 def test_a_retry_limit_that_the_user_may_not_set_is_refused(tmp_path, caplog):

@@ -65,6 +65,7 @@ def cluster():
 @contextlib.contextmanager
 def process(cluster, directory, *arguments, **variables):
     environment = os.environ | {"DLEDGER_NAMESERVER": cluster.nameserver} | variables
+    environment = {name: value for name, value in environment.items() if value is not None}
     command = [sys.executable, "-P", "-m", *arguments]
     with (directory / "output.log").open("w") as log:
         started = subprocess.Popen(command, cwd=directory, env=environment, stdout=log, stderr=log)
@@ -111,7 +112,7 @@ told, app = [], AsyncApplication(nameserver=nameserver)
 @app.handler(topic, group=topic)
 async def handle(message):
     os.kill(os.getpid(), signal.SIGTERM)
-    while not told:
+    while app.is_healthy:
         await asyncio.sleep(0.01)
     tell("finished")
 
@@ -149,6 +150,22 @@ app.handler(TOPIC, group=TOPIC)(lambda message: print("handled", flush=True))
         assert worker.wait(60) == 0, output()
 
 
+def test_dledger_run_lets_the_application_name_its_cluster(cluster, tmp_path):
+    (tmp_path / "jobs.py").write_text(f"""
+import os
+from dledger import *
+
+os.environ.setdefault("DLEDGER_NAMESERVER", "{cluster.nameserver}")  # as `load_dotenv` does
+assert os.environ["DLEDGER_NAMESERVER"] == "{cluster.nameserver}"
+app = Application()
+app.schedule("tick", Message("dotenv", b""), every=1)
+app.handler("dotenv", group="dotenv")(lambda message: print("handled", flush=True))
+""")
+    output = (tmp_path / "output.log").read_text
+    with process(cluster, tmp_path, "dledger", "run", "jobs", DLEDGER_NAMESERVER=None):
+        wait_until(lambda: "handled" in output(), output)
+
+
 @pytest.mark.parametrize(
     ("target", "status", "text"),
     [
@@ -173,25 +190,28 @@ def test_a_django_handler_gets_a_new_connection_after_its_own_has_broken(cluster
         "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'db'}}"
     )
     (tmp_path / "jobs.py").write_text(f"""
+import time
 from asgiref.sync import sync_to_async
 from django.db import connection
 from dledger import *
 
 def query():
     connection.cursor().execute("select 1")
+    time.sleep(0.3)  # while other jobs end
+    connection.connection.execute("select 1")
     connection.connection.close()
     print("handled", flush=True)
 
 app = {kind}()
 app.schedule("tick", Message("django-{kind}", b""), every=0.1)
 
-@app.handler("django-{kind}", group="django-{kind}")
+@app.handler("django-{kind}", group="django-{kind}", concurrency=2)
 {HANDLERS[kind]["handler"]} handle(message):
     {"query()" if kind == "Application" else "await sync_to_async(query)()"}
 """)
     output = (tmp_path / "output.log").read_text
     with process(cluster, tmp_path, "dledger", "run", "jobs", DJANGO_SETTINGS_MODULE="settings"):
-        wait_until(lambda: output().count("handled") >= 3, output)
+        wait_until(lambda: output().count("handled") >= 5, output)
     assert "handler failed" not in output()
 
 

@@ -1,6 +1,7 @@
 """Clients in a process that has other threads and event loops, or that forgets to close them."""
 
 import asyncio
+import functools
 import gc
 import inspect
 import threading
@@ -74,6 +75,17 @@ async def test_frameworks_and_threads_send_on_the_loop_of_the_producer(at):
 
         await asyncio.to_thread(send)
         await until(lambda: producer.statistics().sent == 3)
+
+
+async def test_another_event_loop_can_pass_a_send_to_the_producers_loop(at):
+    async def call():
+        return await asyncio.wrap_future(
+            asyncio.run_coroutine_threadsafe(producer.send(MESSAGE), loop)
+        )
+
+    loop = asyncio.get_running_loop()
+    async with AsyncProducer(**at) as producer:
+        assert (await asyncio.to_thread(asyncio.run, call())).message_id
 
 
 async def test_a_client_refuses_another_event_loop(at):
@@ -207,13 +219,17 @@ def test_a_part_of_a_client_keeps_it_open(at, caplog):
     admin.start()
     transactions.start()
     teams, producer = admin.teams(), transactions.producer
+    close = functools.partial(transactions._loop.stop_after, transactions._inner.close())
+    close = functools.partial(transactions._loop.call_soon, close)
     del admin, transactions
     gc.collect()
     assert producer.send(MESSAGE).message_id
     assert not teams.list()
     assert "dropped" not in caplog.text
     del teams, producer
-    wait_until(lambda: gc.collect() is not None and caplog.text.count("was dropped") == 2)
+    wait_until(lambda: gc.collect() is not None and caplog.text.count("was dropped") == 1)
+    assert "client='admin'" in caplog.text  # a checker works without a caller
+    close()
 
 
 async def test_a_producer_for_each_request_is_reported_unless_it_is_closed(at, caplog):

@@ -26,6 +26,7 @@ from dledger.taskiq import scheduler as taskiq_scheduler
 from dledger.testing import LocalCluster
 from tests.support.celery_workers import start_worker
 from tests.support.clocks import ManualClock
+from tests.support.programs import stored
 from tests.support.slow_tests import first_is_quick
 from tests.support.waiting import until, wait_until
 
@@ -179,10 +180,30 @@ def test_a_scheduled_celery_task_has_one_id_and_can_be_retried(cluster):
         clock = ManualClock(3_600_500)
 
     with app, start_worker(app):
-        assert [Early(app).tick() for _ in range(3)] == [1.0] * 3
+        for scheduler in [Early(app) for _ in range(3)]:
+            wait_until(lambda scheduler=scheduler: scheduler.tick() == 1.0)
+            scheduler.close()
         wait_until(lambda: len(calls) == 2)
     assert calls == [(Run("hourly", 3_600_000).task_id, retries) for retries in (0, 1)]
     assert len(stored_runs(cluster.nameserver, "beat")) == 2
+
+
+def test_a_full_queue_holds_up_no_other_entry(cluster):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic("full", keep_until_consumed=True, backlog_messages_max=1)
+    app = Celery(broker=f"dledger://{cluster.nameserver}", set_as_current=False)
+    app.conf.broker_transport_options = {"send_timeout": 20}
+    app.conf.beat_schedule = {
+        queue: {"task": "tick", "schedule": 0.1, "options": {"queue": queue}}
+        for queue in ("full", "free")
+    }
+    cluster.create_topic("free")
+    with app, contextlib.closing(beat.Scheduler(app)) as scheduler:
+        wait_until(lambda: scheduler.tick() >= 0 and stored(cluster, "free") >= 10)
+        assert stored(cluster, "full") == 1
+        with Admin(nameserver=cluster.nameserver) as admin:
+            admin.retention().set("full", backlog_messages_max=0)
+        wait_until(lambda: not scheduler._sending)
 
 
 def test_a_crontab_keeps_its_meaning_and_time_zone():
@@ -207,6 +228,22 @@ def test_celery_refuses_what_it_could_not_send_once(cluster):
         app.conf.beat_schedule = {"dawn": {"task": "tick", "schedule": Irregular()}}
         with pytest.raises(ConfigError, match="an interval or a crontab"):
             beat.Scheduler(app)
+
+
+def test_taskiq_names_do_not_depend_on_the_position_of_a_label():
+    def names(*tenants):
+        broker = DLedgerBroker("127.0.0.1:1")
+        labels = [{"interval": 60, "args": [tenant]} for tenant in tenants]
+        broker.register_task(print_all, "invoice", schedule=labels)
+        [source] = DLedgerScheduler(broker, [LabelScheduleSource(broker)]).sources
+        asyncio.run(source.startup())
+        return {
+            it.args[0]: name for name, it in source._named([*source._source.schedules.values()])
+        }
+
+    def print_all(_tenant): ...
+
+    assert names("bob", "eve").items() < names("ann", "bob", "eve").items()
 
 
 def test_a_taskiq_expression_keeps_its_meaning_and_offset():
@@ -241,6 +278,7 @@ async def test_taskiq_schedulers_send_a_single_run_once_and_it_can_be_retried(cl
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
+    await until(lambda: not any(each.sources[0]._senders for each in schedulers))
     for scheduler in schedulers:
         await scheduler.shutdown()
     assert sorted(calls) == ["a", "a", "b", "b"]

@@ -2,7 +2,7 @@
 
 import bisect
 import functools
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -65,6 +65,13 @@ def test_a_year_of_due_times_agrees_with_a_search_by_minute(zone):
                 assert after(at) == expected[bisect.bisect(expected, at)], (expression, at)
 
 
+def test_a_zone_of_pytz_is_used_by_its_name():
+    class Pytz(tzinfo):
+        zone = "Europe/Berlin"
+
+    assert Cron("0 9 * * *", Pytz()).after(YEAR.start) == YEAR.start + 8 * HOUR
+
+
 def test_seconds_and_further_conditions():
     assert Cron("*/20 * * * * *", UTC).after(20_000) == 40_000
     leap_monday = Cron.of_fields([5], [6], "UTC", lambda d: f"{d:%m%d%u}" == "02291")
@@ -80,6 +87,7 @@ def test_seconds_and_further_conditions():
         (lambda: Cron("0 0 1 1 *", UTC, lambda _: False), "matches no date"),
         (lambda: Cron("* * * * *", "Berlin"), "timezone = 'Berlin'"),
         (lambda: Cron("* * * * *", "Europe"), "timezone = 'Europe'"),
+        (lambda: Cron("* * * * *", tzinfo()), "must be a ZoneInfo"),
         (lambda: Interval(0), "at least 0.1"),
         (lambda: Runs("a", Interval(1), 0, 86_400), "catch_up_s"),
     ],

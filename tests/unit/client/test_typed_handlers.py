@@ -111,12 +111,34 @@ def test_a_second_parameter_gets_the_message():
         with_decoding(handler_for(Order), is_manual=True)
 
 
-def test_a_wrapper_that_decodes_the_message_itself_still_gets_it():
+def test_a_wrapper_that_decodes_the_message_itself_still_gets_it(caplog):
     @functools.wraps(handle := handler_for(Order))
     def wrapper(message):
         return handle(Order(**json.loads(message.body)))
 
     assert with_decoding(wrapper)(MESSAGE) == Order(7)
+    assert "decorator gets ReceivedMessage" in caplog.text
+
+
+def test_a_decorator_can_supply_an_argument():
+    def supplying(*first, **others):
+        def decorate(function):
+            return functools.wraps(function)(lambda *given: function(*first, *given, **others))
+
+        return decorate
+
+    @supplying(Order(0))
+    def before(settings: Order, message: ReceivedMessage):
+        return message
+
+    @supplying(session=None)
+    def after(order: Order, session: Service):
+        return order
+
+    assert with_decoding(before)(MESSAGE) is MESSAGE
+    assert with_decoding(after)(MESSAGE) == with_strict_decoding(after)(MESSAGE) == Order(7)
+    with pytest.raises(LocalProtocolError, match="session"):
+        with_strict_decoding(after.__wrapped__)
 
 
 @pytest.mark.parametrize("handler", [handler_for("Unknown"), lazily_undefined])

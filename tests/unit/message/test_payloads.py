@@ -4,10 +4,13 @@ import dataclasses
 import datetime
 import decimal
 import json
+import math
 import pathlib
 import threading
 import uuid
+from collections.abc import Sequence
 from typing import Annotated, Literal
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -63,6 +66,32 @@ class Envelope[T](msgspec.Struct):
     content: T
 
 
+class Renamed(pydantic.BaseModel):
+    cents: int = pydantic.Field(0, serialization_alias="amount")
+
+
+class Twin(pydantic.BaseModel):
+    cents: int
+
+
+class Either(pydantic.BaseModel):
+    value: Renamed | Twin
+
+
+@dataclasses.dataclass(eq=False)
+class Limit:
+    cents: float | None
+    names: Sequence[str] = ("a", "b")
+    tags: frozenset[str] = frozenset("abcdef")
+    at: datetime.datetime = datetime.datetime(2027, 10, 31, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"))
+
+
+class Page(pydantic.BaseModel):
+    url: pydantic.HttpUrl
+    path: pathlib.Path
+    sizes: dict[int, float]
+
+
 type Event = Created | Cancelled
 NOON = datetime.datetime(2027, 1, 1, 12, tzinfo=datetime.UTC)
 
@@ -74,6 +103,9 @@ NOON = datetime.datetime(2027, 1, 1, 12, tzinfo=datetime.UTC)
         (Event, Cancelled(1)),
         (Camel, Camel(orderId=1)),
         (Annotated[Camel | Login, pydantic.Field(discriminator="kind")], Camel(orderId=1)),
+        (Camel | Login, Login(password="x")),
+        (Page, Page(url="https://example.com", path="/a", sizes={1: 2})),
+        (Envelope[Camel], Envelope(Camel(orderId=1))),
         (Validated, Validated(3)),
         (Nested, Nested([Camel(orderId=1)], Nested([]))),
         (Envelope[Created], Envelope(Created(1))),
@@ -83,6 +115,10 @@ NOON = datetime.datetime(2027, 1, 1, 12, tzinfo=datetime.UTC)
 )
 def test_a_value_survives_its_encoding(annotation, value):
     assert body_decoder(annotation)(encode_body(value)) == value
+
+
+def test_an_equivalent_value_is_not_refused():
+    assert json.loads(encode_body(Limit(1)))["names"] == ["a", "b"]
 
 
 def test_a_body_is_plain_json():
@@ -122,8 +158,12 @@ def test_an_invalid_body_has_a_reason_without_its_values(annotation, body, reaso
         ({"id": 1}, "must be bytes, not dict"),
         (Created, "must be bytes"),
         (Envelope(threading.Lock()), "unsupported type lock"),
-        (Login(password=pydantic.SecretStr("x")), "asterisks"),
-        (Envelope([Login(password=pydantic.SecretStr("x"))]), "asterisks"),
+        (Login(password=pydantic.SecretStr("x")), r"another `\$.password`"),
+        (Renamed(cents=500), r"another `\$.cents`"),
+        (Nested([Camel.model_construct(order_id=0)]), "greater than 0"),
+        (Limit(math.inf), r"another `\$.cents`"),
+        (Created("7"), "Expected `int`, got `str`"),
+        (Either(value=Twin(cents=0)), r"another `\$.value.__class__`"),
     ],
 )
 def test_a_body_that_would_not_arrive_intact_is_refused(body, reason):
@@ -131,7 +171,9 @@ def test_a_body_that_would_not_arrive_intact_is_refused(body, reason):
         encode_body(body)
 
 
-@pytest.mark.parametrize("annotation", [Envelope[list[pathlib.Path]], Plain | Nested])
+@pytest.mark.parametrize(
+    "annotation", [Envelope[list[pathlib.Path]], Plain | Nested, Plain | Camel, Renamed | Twin]
+)
 def test_a_type_that_no_body_could_have_is_refused(annotation):
     with pytest.raises(TypeError):
         body_decoder(annotation)

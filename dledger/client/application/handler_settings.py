@@ -28,10 +28,11 @@ logger = logging.getLogger(__name__)
 
 _RETENTION_SETTINGS: Final = frozenset({KEEP_UNTIL_CONSUMED, RESERVE_HOURS, RETENTION_MS})
 _START_S: Final = 3.0
-_PAUSE_MAX_S: Final = 30.0
+_TOPIC_PAUSE_S: Final = 30.0
+_LIMIT_PAUSE_S: Final = 0.25  # after an outage, the limit must apply before the first retry
 
 
-class Declarations(AsyncLifetime):
+class HandlerSettings(AsyncLifetime):
     """Applies each setting once, as soon as the cluster responds. It starts and closes its admin.
 
     Args:
@@ -53,10 +54,11 @@ class Declarations(AsyncLifetime):
         """
         await self._admin.start()
         for topic in self._kept_topics:
-            self._tasks.spawn(_repeat(partial(self._keep, topic), topic), f"keep topic {topic}")
+            keeping = _repeat(partial(self._keep, topic), topic, _TOPIC_PAUSE_S)
+            self._tasks.spawn(keeping, f"keep topic {topic}")
         limits = [
             self._tasks.spawn(
-                _repeat(partial(self._limit_retries, group, retry_max), group),
+                _repeat(partial(self._limit_retries, group, retry_max), group, _LIMIT_PAUSE_S),
                 f"set retry_max of {group}",
             )
             for group, retry_max in self._retry_limits.items()
@@ -93,7 +95,7 @@ class Declarations(AsyncLifetime):
             await self._admin.create_group(GroupConfig(name=group, retry_max=retry_max))
 
 
-async def _repeat(apply: Callable[[], Awaitable[None]], name: str) -> None:
+async def _repeat(apply: Callable[[], Awaitable[None]], name: str, pause_max_s: float) -> None:
     """Call `apply` until it succeeds or is not permitted."""
     reported: type[DLedgerError] | None = None
     for failures in itertools.count(1):
@@ -109,4 +111,4 @@ async def _repeat(apply: Callable[[], Awaitable[None]], name: str) -> None:
                 reported = type(error)
         else:
             return
-        await asyncio.sleep(backoff_s(failures, 0.5, _PAUSE_MAX_S))
+        await asyncio.sleep(backoff_s(failures, 0.5, pause_max_s))

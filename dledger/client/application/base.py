@@ -1,16 +1,17 @@
-"""The handlers and schedules that an application declares. No I/O."""
+"""The registration of an application's handlers and schedules. No I/O."""
 
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable, Sequence
-from types import UnionType
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, ClassVar, Final, NamedTuple
 
 from dledger.arguments import checked_methods
 from dledger.client.admin.client import AsyncAdmin
-from dledger.client.application.declarations import Declarations
+from dledger.client.application.handler_settings import HandlerSettings
 from dledger.client.config import SimpleConsumerConfig
+from dledger.client.consumer.fatal_errors import is_from_signal
 from dledger.client.consumer.filters import MATCH_ALL, Sql
 from dledger.client.consumer.lite_consumer import AsyncLiteConsumer
 from dledger.client.consumer.simple_consumer import AsyncSimpleConsumer
@@ -26,7 +27,7 @@ from dledger.clock import Clock, SystemClock
 from dledger.errors import ConfigError, LocalProtocolError
 from dledger.message import Message, ReceivedMessage, validate_topic
 from dledger.message.payloads import encode_body
-from dledger.runtime.lifecycle import AsyncLifetime
+from dledger.runtime.lifecycle import AsyncLifetime, Lifetime
 from dledger.tls.config import TlsConfig
 
 EXIT_GRACE_S: Final = 1.0  # for handlers to exit after the drain timeout
@@ -35,7 +36,7 @@ _UNUSED_ADDRESS: Final = "127.0.0.1:9876"  # for a consumer that only validates 
 type AnyHandler = Callable[[Any], object] | Callable[[Any, ReceivedMessage], object]
 
 
-class Work[C](NamedTuple):
+class ConsumerRun[C](NamedTuple):
     """A consumer, and the call that runs its handler."""
 
     consumer: C
@@ -60,7 +61,7 @@ def check_offers_batches(consumer: object) -> None:
 
 
 @checked_methods
-class Registry:
+class ApplicationBase:
     """The base of both application classes."""
 
     _awaits: ClassVar[bool]
@@ -89,12 +90,12 @@ class Registry:
             "clock": clock,
         }
         self._used: list[Any] = []
-        self._added: list[Work[Any]] = []
+        self._added: list[ConsumerRun[Any]] = []
         self._handlers: dict[tuple[str, str], Registration] = {}  # by group and topic
         self._schedules: dict[str, Schedule] = {}
         self._kept_topics: dict[str, None] = {}
         self._retry_limits: dict[str, int] = {}
-        self._is_running = False
+        self._is_running = self._is_stopping = False
         self._errors: list[BaseException] = []
 
     def __repr__(self) -> str:
@@ -110,7 +111,7 @@ class Registry:
     @property
     def is_healthy(self) -> bool:
         """Whether it is running, and no consumer has ended with an error. Outages do not count."""
-        return self._is_running and not self._errors
+        return self._is_running and not (self._is_stopping or self._errors)
 
     def handler[H: AnyHandler](
         self,
@@ -129,7 +130,8 @@ class Registry:
 
         The handler takes a `ReceivedMessage` or a decoded value, and is run by a simple consumer;
         see `AsyncSimpleConsumer.run`. A new group starts at the oldest message. A plain function
-        runs in a thread. Django's database connections are renewed as they are for a request.
+        runs in a thread. `sys.exit` fails only the job. Django's database connections are
+        renewed as they are for a request.
 
         Args:
             topic: The topic to consume.
@@ -164,7 +166,7 @@ class Registry:
         def register(handler: H) -> H:
             self._check_not_running()
             check_handler(handler, "the handler", awaits=self._awaits)
-            decoding = with_strict_decoding(handler)
+            decoding = _without_exit(with_strict_decoding(handler), is_async=is_async(handler))
             if (group, topic) in self._handlers:
                 rule = f"already has a handler for topic {topic}: give each handler its own group"
                 raise ConfigError("group", group, rule)
@@ -197,7 +199,7 @@ class Registry:
         gets the property `due_at`, which holds its due time in ISO 8601.
 
         Args:
-            name: Identifies the schedule within its topic, in all processes.
+            name: Identifies the schedule, and must be the same in all processes.
             message: The message to send.
             cron: A cron expression with five fields, or six with the seconds first.
             timezone: The time zone of `cron`, by default UTC.
@@ -224,16 +226,15 @@ class Registry:
         refuse_dedup_id(delayed(message, None, 0), "scheduled")
         self._schedules[name] = Schedule(name, snapshot(message), timetable, catch_up_s)
 
-    def _register_client[C](self, client: C, kind: type | UnionType) -> C:
+    def _register_client[C](self, client: C) -> C:
         """Return a client if this application can run it, or raise `LocalProtocolError`."""
         self._check_not_running()
-        if not isinstance(client, kind):
-            wanted = "asyncio clients" if self._awaits else "blocking clients"
-            other = "Application" if self._awaits else "AsyncApplication"
-            raise LocalProtocolError(
-                f"{type(self).__name__} cannot run {type(client).__name__}: it takes {wanted}, "
-                f"and {other} takes the others"
-            )
+        name = f"{type(self).__name__} cannot run {type(client).__name__}"
+        if not (hasattr(client, "start") and hasattr(client, "close")):
+            raise LocalProtocolError(f"{name}: pass an object with `start` and `close`")
+        if isinstance(client, Lifetime) if self._awaits else is_async(client.start):
+            kinds = "asyncio clients, and " if self._awaits else "blocking clients, and Async"
+            raise LocalProtocolError(f"{name}: it takes {kinds}Application takes the others")
         return client
 
     def _check_not_running(self) -> None:
@@ -242,13 +243,35 @@ class Registry:
                 "the application is running: start it once, after all handlers are registered"
             )
 
-    def _services(self) -> list[AsyncLifetime]:
+    def _background_clients(self) -> list[AsyncLifetime]:
         """Return new clients for the background work."""
         services: list[AsyncLifetime] = []
         if self._kept_topics or self._retry_limits:
             admin = AsyncAdmin(**self._connection)
-            services.append(Declarations(self._kept_topics, self._retry_limits, admin))
+            services.append(HandlerSettings(self._kept_topics, self._retry_limits, admin))
         if self._schedules:
             producer = AsyncProducer("scheduler", **self._connection)
             services.append(Scheduler([*self._schedules.values()], producer, self._clock))
         return services
+
+
+def _without_exit(
+    handler: Callable[[ReceivedMessage], Any], *, is_async: bool
+) -> Callable[[ReceivedMessage], Any]:
+    """Keep a job, such as one that calls `argparse`, from ending the process of a web server."""
+
+    async def await_call(message: ReceivedMessage) -> object:
+        with _exit_as_error():
+            return await handler(message)
+
+    return await_call if is_async else _exit_as_error()(handler)
+
+
+@contextmanager
+def _exit_as_error() -> Iterator[None]:
+    try:
+        yield
+    except SystemExit as error:
+        if is_from_signal(error):
+            raise
+        raise RuntimeError(f"the handler called sys.exit({error.code!r})") from error

@@ -13,17 +13,17 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from dledger.client.application.registry import (
+from dledger.client.application.base import (
     EXIT_GRACE_S,
+    ApplicationBase,
+    ConsumerRun,
     Registration,
-    Registry,
-    Work,
     check_offers_batches,
 )
 from dledger.client.handler_validation import check_handler
 from dledger.client.sync.admin import Admin
 from dledger.client.sync.background_loop import BlockingClient
-from dledger.client.sync.consumer import BlockingConsumer, Handler
+from dledger.client.sync.consumer import Handler
 from dledger.client.sync.lite_consumer import LiteConsumer
 from dledger.client.sync.primitives import OneShotEvent, join_thread
 from dledger.client.sync.producer import Producer
@@ -34,14 +34,15 @@ from dledger.message.payloads import Payload
 from dledger.runtime.daemon_thread import in_own_thread, join
 from dledger.runtime.lifecycle import Lifetime
 from dledger.runtime.stop_signals import stop_signals
-lazy from dledger.django_connections import with_fresh_connections
+lazy from dledger.django_connections import renewing_connections
 
 logger = logging.getLogger(__name__)
 
 Consumer = PushConsumer | SimpleConsumer | LiteConsumer
+_running: set[Application] = set()  # or the clients of one that is dropped would close
 
 
-class Application(Registry, Lifetime):
+class Application(ApplicationBase, Lifetime):
     """Handlers, schedules and blocking clients that start and shut down together.
 
     Handlers run in threads. Call `run` in a process of its own, or give `lifespan` to a web server.
@@ -51,14 +52,13 @@ class Application(Registry, Lifetime):
 
     _awaits = False
 
-    @arguments_of(Registry)
+    @arguments_of(ApplicationBase)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._own: dict[int, dict[object, Any]] = {}  # by process id
         self._consumers: list[Consumer] = []
         self._ends = contextlib.ExitStack()
         self._waiters: deque[OneShotEvent] = deque()
-        self._is_stopping = False
 
     @property
     def producer(self) -> Producer:
@@ -72,7 +72,7 @@ class Application(Registry, Lifetime):
 
     def use[C: Lifetime](self, client: C) -> C:
         """Register and return a client, which starts before the consumers and closes after them."""
-        self._used.append(self._register_client(client, Lifetime))
+        self._used.append(self._register_client(client))
         return client
 
     def consume[P: Payload](
@@ -82,9 +82,11 @@ class Application(Registry, Lifetime):
 
         It can be a push, simple or lite consumer. See its `run` for the arguments and errors.
         """
-        self._register_client(consumer, BlockingConsumer)
+        self._register_client(consumer)
         check_handler(handler, "the handler", awaits=False)
-        self._added.append(Work(consumer, lambda: consumer.run(handler, concurrency=concurrency)))
+        self._added.append(
+            ConsumerRun(consumer, lambda: consumer.run(handler, concurrency=concurrency))
+        )
 
     def consume_batches[P: Payload](
         self,
@@ -96,20 +98,22 @@ class Application(Registry, Lifetime):
         concurrency: int = 1,
     ) -> None:
         """Register a consumer with a handler of message lists. See `PushConsumer.run_batches`."""
-        check_offers_batches(self._register_client(consumer, Lifetime))
+        check_offers_batches(self._register_client(consumer))
         check_handler(handler, "the handler", awaits=False)
         consumer.batches(count_max, wait_s)  # validates the arguments
         options: dict[str, Any] = {"count_max": count_max, "wait_s": wait_s}
         run = functools.partial(consumer.run_batches, handler, concurrency=concurrency, **options)
-        self._added.append(Work(consumer, run))
+        self._added.append(ConsumerRun(consumer, run))
 
     def start(self) -> None:
         """Start all clients, handlers and schedules, and return. See `AsyncApplication.start`."""
         self._check_not_running()
         self._is_running, self._errors = True, []
         threads: list[threading.Thread] = []
+        _running.add(self)
+        self._ends.callback(_running.discard, self)
         try:
-            services = [BlockingClient(type(each).__name__, each) for each in self._services()]
+            services = [BlockingClient("application", each) for each in self._background_clients()]
             for client in [*self._used, *services]:
                 self._ends.callback(client.close)
                 client.start()
@@ -189,14 +193,14 @@ class Application(Registry, Lifetime):
                 client.close()
         return found  # type: ignore[no-any-return]
 
-    def _work_of(self, found: Registration) -> Work[Consumer]:
+    def _work_of(self, found: Registration) -> ConsumerRun[Consumer]:
         kind = LiteConsumer if found.is_lite else SimpleConsumer
         consumer, handler = kind(**found.arguments, **self._connection), found.handler
         if "django.db" in sys.modules:
-            handler = with_fresh_connections(handler)
-        return Work(consumer, lambda: consumer.run(handler, concurrency=found.concurrency))
+            handler = renewing_connections(handler)
+        return ConsumerRun(consumer, lambda: consumer.run(handler, concurrency=found.concurrency))
 
-    def _work(self, work: Work[Consumer], left: deque[Work[Consumer]]) -> None:
+    def _work(self, work: ConsumerRun[Consumer], left: deque[ConsumerRun[Consumer]]) -> None:
         try:
             work.run()
         except BaseException as error:
