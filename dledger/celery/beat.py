@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import logging
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -89,6 +90,10 @@ class Scheduler(beat.Scheduler):
         ids = {DEDUP_ID_OPTION: run.dedup_id, DELIVER_AT_OPTION: run.due_ms / 1000}
         entry.options = {"task_id": run.task_id, **entry.options, **ids}
         try:
+            task = self.app.tasks.get(entry.task)
+            expires = entry.options.get("expires", getattr(task, "expires", None))
+            if expires and isinstance(expires, int | float):  # it counts from the due time
+                entry.options["expires"] = datetime.fromtimestamp(run.due_ms / 1000 + expires, UTC)
             self.app.set_current()
             with self.app.connection_for_write() as connection:  # the pool has a limit
                 self.apply_async(entry, self.Producer(connection), advance=False)

@@ -21,7 +21,8 @@ from typing import Any, Final, NamedTuple
 from dledger.client.handler_validation import unwrapped
 from dledger.errors import LocalProtocolError
 from dledger.message import Message, ReceivedMessage
-from dledger.message.payloads import Payload, body_decoder, classes_in, is_payload_class
+from dledger.message.payload_types import Payload, classes_in, is_payload_class
+from dledger.message.payloads import body_decoder
 
 logger = logging.getLogger(__name__)
 

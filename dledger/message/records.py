@@ -45,7 +45,7 @@ from dledger.lite import check_lite_name
 from dledger.message.compression import DECOMPRESSED_BYTES_MAX, decompress_body
 from dledger.message.delivery_state import DeliveryState, Rejection, settler_of
 from dledger.message.ids import format_host, offset_message_id, pack_host
-from dledger.message.payloads import Body
+from dledger.message.payload_types import Body
 from dledger.message.properties import RESERVED_PROPERTIES, Property, decode_properties
 
 logger = logging.getLogger(__name__)

@@ -29,7 +29,7 @@ from dledger.client.producer.producer import AsyncProducer
 from dledger.client.sync.wrappers import arguments_of
 from dledger.errors import LocalProtocolError
 from dledger.message import ReceivedMessage
-from dledger.message.payloads import Payload
+from dledger.message.payload_types import Payload
 from dledger.runtime.daemon_thread import in_own_thread
 from dledger.runtime.lifecycle import AsyncLifetime
 from dledger.runtime.stop_signals import stop_signals

@@ -93,6 +93,7 @@ class HandlerSettings(AsyncLifetime):
             await self._admin.jobs().set_retry_max(group, retry_max)
         except GroupNotFoundError:
             await self._admin.create_group(GroupConfig(name=group, retry_max=retry_max))
+            await self._admin.jobs().set_retry_max(group, retry_max)  # raises if any is down
 
 
 async def _repeat(apply: Callable[[], Awaitable[None]], name: str, pause_max_s: float) -> None:

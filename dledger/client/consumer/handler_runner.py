@@ -24,7 +24,7 @@ from dledger.client.handler_validation import FailureLog, check_ran
 from dledger.client.hooks import AsyncHookError, HandleHook, Incoming, around, handle_hooks
 from dledger.client.typed_handlers import MessageHandler
 from dledger.errors import ConfigError, LocalProtocolError
-from dledger.message.payloads import Payload
+from dledger.message.payload_types import Payload
 
 type AsyncHandler[P: Payload = Any] = MessageHandler[P, Awaitable[object] | None]
 _WORK: ContextVar[Work | None] = ContextVar("work of the handler call", default=None)

@@ -54,7 +54,7 @@ from dledger.errors import (
 from dledger.jobs import Ending
 from dledger.message import Message, ReceivedMessage, validate_group
 from dledger.message.delivery_state import DeliveryState, Phase, next_delivery_number
-from dledger.message.payloads import Payload
+from dledger.message.payload_types import Payload
 from dledger.remoting.bodies.dedup import AckAndSend
 from dledger.remoting.bodies.pop import Outcome
 from dledger.runtime.lifecycle import AsyncLifetime, shielded, start_task

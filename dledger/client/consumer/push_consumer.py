@@ -41,7 +41,7 @@ from dledger.client.typed_handlers import ListHandler, with_decoding, with_list_
 from dledger.clock import Clock, SystemClock
 from dledger.errors import ClientClosedError, ConfigError, LocalProtocolError
 from dledger.message import ReceivedMessage, validate_group
-from dledger.message.payloads import Payload
+from dledger.message.payload_types import Payload
 from dledger.model import ConsumeFrom, MessageModel, MessageQueue
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import AsyncLifetime, start_task

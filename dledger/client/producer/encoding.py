@@ -34,7 +34,8 @@ from dledger.message import (
     encode_properties,
     message_properties,
 )
-from dledger.message.payloads import encode_body, is_payload_class
+from dledger.message.payload_types import is_payload_class
+from dledger.message.payloads import encode_body
 from dledger.message.records import DELAY_PROPERTIES
 from dledger.runtime.logs import limited_logger
 

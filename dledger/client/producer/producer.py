@@ -92,7 +92,8 @@ from dledger.message import (
     validate_group,
     validate_topic,
 )
-from dledger.message.payloads import Body, encode_body
+from dledger.message.payload_types import Body
+from dledger.message.payloads import encode_body
 from dledger.model import MessageQueue
 from dledger.runtime import forks
 from dledger.runtime.lifecycle import AsyncLifetime, start_task

@@ -14,8 +14,12 @@ from dledger.client.schedules.runs import WAIT_MAX_MS, Run, Runs, report_failure
 from dledger.client.schedules.timetables import Timetable
 from dledger.client.tasks import TaskSet
 from dledger.clock import Clock
+from dledger.codes import TTL_PROPERTY
 from dledger.message import Message
 from dledger.runtime.lifecycle import AsyncLifetime
+from dledger.runtime.logs import limited_logger
+
+logger = limited_logger(__name__)
 
 DUE_PROPERTY: Final = "due_at"
 
@@ -84,4 +88,10 @@ class Scheduler(AsyncLifetime):
         """With `deliver_at`, a scheduler whose clock is ahead does not make a run early."""
         properties = {**message.properties, DUE_PROPERTY: run.due_at}
         message = msgspec.structs.replace(message, properties=properties)
+        if ttl_ms := properties.get(TTL_PROPERTY):  # it counts from the due time
+            left_ms = run.due_ms + int(ttl_ms) - self._clock.wall_ms()
+            if left_ms <= 0:
+                logger.warning("skipping a run that has expired: run=%s", run.dedup_id)
+                return
+            message = message.with_ttl(min(left_ms, int(ttl_ms)) / 1000)
         await self._producer.send(message, dedup_id=run.dedup_id, deliver_at=run.due_ms / 1000)

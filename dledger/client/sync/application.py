@@ -30,7 +30,7 @@ from dledger.client.sync.producer import Producer
 from dledger.client.sync.push_consumer import BatchHandler, PushConsumer
 from dledger.client.sync.simple_consumer import SimpleConsumer
 from dledger.client.sync.wrappers import arguments_of
-from dledger.message.payloads import Payload
+from dledger.message.payload_types import Payload
 from dledger.runtime.daemon_thread import in_own_thread, join
 from dledger.runtime.lifecycle import Lifetime
 from dledger.runtime.stop_signals import stop_signals

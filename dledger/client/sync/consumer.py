@@ -33,7 +33,7 @@ from dledger.client.sync.primitives import ActivityCounter
 from dledger.client.typed_handlers import MessageHandler, with_decoding
 from dledger.errors import ClientClosedError, LocalProtocolError
 from dledger.message import ReceivedMessage
-from dledger.message.payloads import Payload
+from dledger.message.payload_types import Payload
 from dledger.message.read_tracking import watch
 
 _STEP_S: Final = 0.1

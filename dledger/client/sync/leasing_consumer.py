@@ -20,7 +20,7 @@ from dledger.client.sync.consumer import (
     Handler,
     NeverRuns,
 )
-from dledger.message.payloads import Payload
+from dledger.message.payload_types import Payload
 from dledger.runtime.daemon_thread import in_own_thread
 
 

@@ -19,7 +19,7 @@ from dledger.client.sync.wrappers import arguments_of, blocking, direct
 from dledger.client.typed_handlers import ListHandler, with_list_decoding
 from dledger.errors import ClientClosedError
 from dledger.message import ReceivedMessage
-from dledger.message.payloads import Payload
+from dledger.message.payload_types import Payload
 from dledger.model import MessageQueue
 
 __all__ = ["Handler", "PullConsumer", "PushConsumer"]

@@ -22,6 +22,7 @@ from dledger import (
     SimpleConsumer,
 )
 from dledger.attributes import KEEP_UNTIL_CONSUMED
+from dledger.codes import TTL_PROPERTY
 from dledger.errors import ConfigError, DLedgerError, LocalProtocolError, NotPermittedError
 from dledger.testing import LocalCluster
 from tests.support.cluster import cluster
@@ -165,6 +166,20 @@ async def test_schedulers_store_each_run_once_and_never_early(tmp_path):
             await asyncio.sleep(50)
     assert len({due for due, _ in seen}) == len(seen) == 10
     assert all(late_ms < 2000 for _, late_ms in seen)
+
+
+@pytest.mark.virtual_time
+async def test_the_time_to_live_of_a_run_counts_from_its_due_time(tmp_path):
+    async with cluster(tmp_path, 1) as running:
+        app = AsyncApplication(nameserver=running.nameserver)
+        await app.admin.create_topic("t", queue_count=1)
+        await asyncio.sleep(120 - app._clock.wall_ms() / 1000 % 100)
+        for ttl_s in (10, 50):
+            app.schedule(f"{ttl_s}", Message("t", b"").with_ttl(ttl_s), every=100)
+        subscriptions = {"subscriptions": {"t": "*"}, "nameserver": running.nameserver}
+        async with app, AsyncSimpleConsumer("g", **subscriptions) as consumer:
+            [message] = [each async for each in consumer.messages(idle_timeout_s=5)]
+    assert 29_000 < int(message.properties[TTL_PROPERTY]) < 31_000
 
 
 @pytest.fixture(scope="module")

@@ -19,6 +19,7 @@ from taskiq.schedule_sources import LabelScheduleSource
 
 from dledger import Admin, PullConsumer
 from dledger.celery import beat
+from dledger.celery.payload import to_payload
 from dledger.client.schedules.runs import Run
 from dledger.errors import ConfigError
 from dledger.taskiq import DLedgerBroker, DLedgerScheduler
@@ -164,6 +165,10 @@ def cluster():
         yield running
 
 
+class Early(beat.Scheduler):
+    clock = ManualClock(3_600_500)
+
+
 def test_a_scheduled_celery_task_has_one_id_and_can_be_retried(cluster):
     app = Celery(broker=f"dledger://{cluster.nameserver}", set_as_current=False)
     app.conf.update(task_default_queue="beat", broker_transport_options={"confirm_publish": False})
@@ -176,9 +181,6 @@ def test_a_scheduled_celery_task_has_one_id_and_can_be_retried(cluster):
         if not task.request.retries:
             task.retry(countdown=0)
 
-    class Early(beat.Scheduler):
-        clock = ManualClock(3_600_500)
-
     with app, start_worker(app):
         for scheduler in [Early(app) for _ in range(3)]:
             wait_until(lambda scheduler=scheduler: scheduler.tick() == 1.0)
@@ -186,6 +188,16 @@ def test_a_scheduled_celery_task_has_one_id_and_can_be_retried(cluster):
         wait_until(lambda: len(calls) == 2)
     assert calls == [(Run("hourly", 3_600_000).task_id, retries) for retries in (0, 1)]
     assert len(stored_runs(cluster.nameserver, "beat")) == 2
+
+
+def test_celerys_expires_counts_from_the_due_time(cluster):
+    app = Celery(broker=f"dledger://{cluster.nameserver}", set_as_current=False)
+    options = {"queue": "expiring", "expires": 60}
+    app.conf.beat_schedule = {"late": {"task": "tick", "schedule": 3600, "options": options}}
+    with app, contextlib.closing(Early(app)) as scheduler:
+        wait_until(lambda: scheduler.tick() == 1.0)
+    [message] = stored_runs(cluster.nameserver, "expiring")
+    assert to_payload(message)["headers"]["expires"] == "1970-01-01T01:01:00+00:00"
 
 
 def test_a_full_queue_holds_up_no_other_entry(cluster):

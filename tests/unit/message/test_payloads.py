@@ -3,13 +3,14 @@
 import dataclasses
 import datetime
 import decimal
+import enum
 import json
 import math
 import pathlib
 import threading
 import uuid
 from collections.abc import Sequence
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -92,6 +93,27 @@ class Page(pydantic.BaseModel):
     sizes: dict[int, float]
 
 
+class Row(pydantic.BaseModel):
+    model_config = pydantic.ConfigDict(table=True)  # as SQLModel marks it
+    cents: int
+
+
+class Role(enum.Enum):
+    READ, WRITE = "r", "w"
+
+
+class Everyday(pydantic.BaseModel):
+    roles: set[Role]
+    keys: dict[bool, str]
+    discount: decimal.Decimal = 0
+    details: dict[Any, Any] = {}
+
+    @pydantic.field_validator("roles", mode="before")
+    @classmethod
+    def copied(cls, roles):
+        return roles.copy()
+
+
 type Event = Created | Cancelled
 NOON = datetime.datetime(2027, 1, 1, 12, tzinfo=datetime.UTC)
 
@@ -119,6 +141,14 @@ def test_a_value_survives_its_encoding(annotation, value):
 
 def test_an_equivalent_value_is_not_refused():
     assert json.loads(encode_body(Limit(1)))["names"] == ["a", "b"]
+    details = {
+        7: NOON,
+        "price": decimal.Decimal("1.50"),
+        "ids": {uuid.UUID(int=1)},
+        "in": Twin(cents=1),
+    }
+    value = Everyday(roles={*Role}, keys={True: "a"}, details=details)
+    assert json.loads(encode_body(value))["details"]["7"] == "2027-01-01T12:00:00Z"
 
 
 def test_a_body_is_plain_json():
@@ -142,8 +172,9 @@ def test_a_byte_order_mark_spacing_and_unknown_fields_are_ignored(annotation):
         (Nested, b'{"orders": [{"orderId": -4711}]}', r"greater than 0.*\$.orders\[0\]"),
         (Camel, b"two apples 4711", "Invalid JSON"),
         (Validated, b'{"count": -4711}', r"greater than 0 - at `\$.count`"),
+        (Everyday, b'{"roles": 4711}', "no attribute 'copy'"),
     ],
-    ids=range(7),
+    ids=range(8),
 )
 def test_an_invalid_body_has_a_reason_without_its_values(annotation, body, reason):
     with pytest.raises(MessageDecodeError, match=reason) as caught:
@@ -163,7 +194,10 @@ def test_an_invalid_body_has_a_reason_without_its_values(annotation, body, reaso
         (Nested([Camel.model_construct(order_id=0)]), "greater than 0"),
         (Limit(math.inf), r"another `\$.cents`"),
         (Created("7"), "Expected `int`, got `str`"),
-        (Either(value=Twin(cents=0)), r"another `\$.value.__class__`"),
+        (Either(value=Twin(cents=0)), r"another `\$.value`"),
+        (Envelope([Login(password=pydantic.SecretStr("x"))]), r"`\$.content\[0\].password`"),
+        (Envelope(Renamed(cents=500)), r"`\$.content.cents`"),
+        (Row(cents=1), "without table=True"),
     ],
 )
 def test_a_body_that_would_not_arrive_intact_is_refused(body, reason):
@@ -172,7 +206,15 @@ def test_a_body_that_would_not_arrive_intact_is_refused(body, reason):
 
 
 @pytest.mark.parametrize(
-    "annotation", [Envelope[list[pathlib.Path]], Plain | Nested, Plain | Camel, Renamed | Twin]
+    "annotation",
+    [
+        Envelope[list[pathlib.Path]],
+        Plain | Nested,
+        Plain | Camel,
+        Renamed | Twin,
+        Annotated[list[Camel | Twin], "text"],
+        Envelope[Row],
+    ],
 )
 def test_a_type_that_no_body_could_have_is_refused(annotation):
     with pytest.raises(TypeError):
