@@ -42,7 +42,10 @@ _REPEATABLE = frozenset(
         RequestCode.GET_EARLIEST_MESSAGE_STORE_TIME,
     }
 )
-_BYTES_PER_UNIT = 2048  # of the scheduler's work, to receive, store and replicate them
+# Estimates of the work outside a request's steps, for `Scheduler.charge`.
+_SEND_UNITS = 12
+_CHANGE_UNITS = 400  # an administrative change takes a transaction of its own on each replica
+_BYTES_PER_UNIT = 1536
 _SUBJECT_FIELDS = ("consumerGroup", "group", "destGroup", "topic", "b")  # "b": the topic of a send
 
 
@@ -91,7 +94,9 @@ class Dispatcher:
                 return
         if self._scheduler.teams.by_name and (name := _subject(command)):
             self._scheduler.assign(connection, name)
-            self._scheduler.charge(len(command.body) / _BYTES_PER_UNIT)
+            units = _SEND_UNITS * (command.code in SENDS)
+            units += _CHANGE_UNITS * any(each.changes for each in route.requires)
+            self._scheduler.charge(units + len(command.body) / _BYTES_PER_UNIT)
         # Read barrier: a send may be acknowledged before it is applied. Other sends need no
         # barrier, because the appender tracks the offsets and ids of unapplied messages.
         if command.code not in SENDS and command.code != RequestCode.SEND_DEDUPLICATED:

@@ -196,6 +196,7 @@ class GrpcSendHandlers:
         context = self._context
         name = message.topic.name
         context.scheduler.assign(cast("Connection", call.client), name)
+        context.scheduler.charge(2)
         topic = context.store.topic(name)
         try:
             if topic is None or name in FORBIDDEN_SEND_TOPICS:

@@ -205,6 +205,7 @@ class OffsetHandlers:
             else:
                 self._record_activity(*queue_ref, offset)
 
+        self._context.scheduler.charge(6)
         self._catalog.ensure_group(header.consumer_group, with_group)
 
     def _confirm(

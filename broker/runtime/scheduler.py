@@ -6,8 +6,8 @@ once `is_spent`. Steps run at once until they have used a *time slice*. Further 
 loop iterations, so Raft's messages and timers never wait behind a backlog of requests.
 
 The next turn goes to the team that has used the least time, and within a team to each connection in
-turn. Some steps cannot be divided, and a send needs several iterations. So while another team makes
-requests, a team that exceeds its `SHARE` of the time also has to pause.
+turn. A send needs several iterations, so a team that exceeds a `Share` also pauses after another
+team's request.
 
 The simulation's clock stands still during a step. Each unit of work therefore counts as at least
 `UNIT_S`, which makes steps wait there too, in a reproducible order.
@@ -22,7 +22,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import closing
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from broker.tasks import Steps
 from dledger.clock import Clock
@@ -33,7 +33,6 @@ SLICE_S: Final = 0.005
 SHARED_SLICE_S: Final = 0.001  # while another team is active
 UNIT_S: Final = 0.00001
 ACTIVE_S: Final = 0.5  # a team is active for this long after a request
-SHARE: Final = 0.25
 BURST_S: Final = 0.2  # a team can save its share of this much time
 PAUSE_MAX_S: Final = 0.5
 PATIENCE_S: Final = 1.0  # a coroutine pauses only this long, or its client would time out
@@ -45,6 +44,24 @@ type _Team = str | None
 type _Step = Callable[[], object]
 
 
+class Share(NamedTuple):
+    """A limit on the time that a team uses while another is active.
+
+    Attributes:
+        fraction: The part of the time that the team's steps may take.
+        step_min_s: Shorter steps do not count.
+        pause_s: For this long after another team's request, a team that exceeds it pauses.
+    """
+
+    fraction: float
+    step_min_s: float
+    pause_s: float
+
+
+ALL_STEPS: Final = Share(1 / 3, 0.0, 0.02)  # lets the other team's request finish
+LONG_STEPS: Final = Share(0.25, 0.003, ACTIVE_S)  # lets most of its requests find the loop free
+
+
 class Scheduler:
     """The order and timing of a replica's steps. Implements `remoting.server.Scheduler`."""
 
@@ -52,8 +69,8 @@ class Scheduler:
         self._now = clock.monotonic
         self.teams = teams
         self._waiting: dict[_Team, OrderedDict[object, deque[_Step]]] = {}  # by connection
-        # When each team's share will have covered the time that it has used.
-        self._covered_s: defaultdict[_Team, float] = defaultdict(lambda: -math.inf)
+        # When each team's shares will have covered the time that it has used.
+        self._covered_s: defaultdict[tuple[_Team, Share], float] = defaultdict(lambda: -math.inf)
         self._latest: _Team = None  # the team of the latest request
         self._latest_s = self._previous_s = -math.inf  # its time, and that of another team's
         self._used = 0.0  # the fraction of a slice, since the last turn began
@@ -161,20 +178,22 @@ class Scheduler:
             return False
         return self._latest is None or self._ready_s(team) <= self._now()
 
-    def _shared_until_s(self, team: _Team) -> float:
-        """Return the time until which a team other than this one is active."""
-        return ACTIVE_S + (self._previous_s if team == self._latest else self._latest_s)
+    def _other_s(self, team: _Team) -> float:
+        """Return the time of the latest request of another team."""
+        return self._previous_s if team == self._latest else self._latest_s
 
     def _ready_s(self, team: _Team) -> float:
         """Return when a team's pause ends."""
-        covered_s = -math.inf if team == _OVERDUE else self._covered_s[team]
-        return min(covered_s, self._shared_until_s(team))
+        other_s = -math.inf if team == _OVERDUE else self._other_s(team)
+        return max(
+            [min(self._covered_s[team, it], other_s + it.pause_s) for it in (ALL_STEPS, LONG_STEPS)]
+        )
 
     def _execute[T](self, team: _Team, step: Callable[[], T]) -> T:
         if self._is_running:
             return step()
         began_s = self._began_s = self._now()
-        is_shared = began_s < self._shared_until_s(team)
+        is_shared = began_s < self._other_s(team) + ACTIVE_S
         self._slice_s = SHARED_SLICE_S if is_shared else SLICE_S
         self._is_running, self._team, self._counted_s, self._later_s = True, team, UNIT_S, 0.0
         try:
@@ -182,11 +201,13 @@ class Scheduler:
         finally:
             self._is_running, now_s = False, self._now()
             cost_s = max(now_s - began_s, self._counted_s)
-            covered_s = max(self._covered_s[self._team], began_s - BURST_S)
-            if not is_shared:  # time that nobody else wanted is not owed
-                covered_s = min(covered_s, began_s)
-            covered_s += (cost_s + self._later_s) / SHARE
-            self._covered_s[self._team] = min(covered_s, now_s + PAUSE_MAX_S)
+            for share in (ALL_STEPS, LONG_STEPS):
+                covered_s = max(self._covered_s[self._team, share], began_s - BURST_S)
+                if not is_shared:  # time that nobody else wanted is not owed
+                    covered_s = min(covered_s, began_s)
+                if cost_s + self._later_s >= share.step_min_s:
+                    covered_s += (cost_s + self._later_s) / share.fraction
+                self._covered_s[self._team, share] = min(covered_s, now_s + PAUSE_MAX_S)
             self._used += cost_s / self._slice_s
             if self._used >= 1:
                 self._schedule_turn()
@@ -211,7 +232,8 @@ class Scheduler:
         while self._waiting and self._used < 1:
             now_s = self._now()
             order = {
-                it: (max(self._ready_s(it), now_s), self._covered_s[it]) for it in self._waiting
+                it: (max(self._ready_s(it), now_s), self._covered_s[it, ALL_STEPS])
+                for it in self._waiting
             }
             team = min(order, key=order.__getitem__)
             if (delay_s := order[team][0] - now_s) > 0:

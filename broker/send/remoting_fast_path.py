@@ -153,6 +153,7 @@ class RemotingFastPath(SendBatcher[_Batch]):
         if number == first:
             return False
         self._context.scheduler.assign(connection, last.topic.name if last else "")
+        self._context.scheduler.charge(2 * (number - first))
         batch.shares.append((connection, number - first, size))
         batch.stored_bytes = stored_bytes
         connection.add_inflight(number - first, size)

@@ -10,7 +10,6 @@ from broker.runtime.scheduler import (
     ACTIVE_S,
     BURST_S,
     PATIENCE_S,
-    SHARE,
     SLICE_S,
     UNIT_S,
     Scheduler,
@@ -99,17 +98,21 @@ async def test_a_connection_that_serves_two_teams_keeps_its_order():
     assert rig.done == names
 
 
-@pytest.mark.parametrize(("is_shared", "share"), [(True, SHARE), (False, 1)])
-async def test_a_team_is_held_to_its_share_only_while_another_is_active(is_shared, share):
+@pytest.mark.parametrize(
+    ("step_s", "interval_s", "share"),
+    [(0.01, 0.05, 0.25), (0.01, None, 1), (0.001, 0.01, 1 / 3), (0.001, 0.2, 0.9)],
+    ids=["long steps", "alone", "beside a busy team", "beside a quiet team"],
+)
+async def test_the_share_of_a_team_with_a_backlog(step_s, interval_s, share):
     rig = Rig()
     shop, began_s = rig.peer_of("shop"), rig.now()
-    for _ in range(1000):
-        rig.request(shop, "shop", 0.01)
+    for _ in range(5000):
+        rig.request(shop, "shop", step_s)
     while rig.now() < began_s + 4:
-        if is_shared:
-            rig.request(rig.peer_of("bank"), "bank")
-        await asyncio.sleep(ACTIVE_S / 10)
-    assert 0.01 * rig.done.count("shop") == pytest.approx(4 * share, abs=BURST_S)
+        if interval_s:
+            rig.scheduler.assign(Peer(), "bank")
+        await asyncio.sleep(interval_s or 0.05)
+    assert step_s * rig.done.count("shop") == pytest.approx(4 * share, abs=BURST_S)
 
 
 async def test_a_generator_ends_before_later_requests_of_its_connection():
