@@ -44,6 +44,7 @@ from broker.replicated.pop_table import (
     put_run,
     queue_key,
     queue_row,
+    restart_popping,
     retry_count,
     run_row,
     set_time,
@@ -263,6 +264,8 @@ def apply_pops(batch: WriteBatch, command: PopBatch) -> tuple[Popped, ...]:
         if not checked._fits():
             return None
         if part.seen_cursor < 0 and retry_count(batch.rows, queue.key):
+            # Otherwise the old cursor would be valid again if the offset moved back to its floor.
+            restart_popping(batch.rows, queue.key)
             drops_left -= drop_runs(batch.rows, queue.key, drops_left)
             return None if retry_count(batch.rows, queue.key) else checked
         return checked

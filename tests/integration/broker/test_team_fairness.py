@@ -11,8 +11,11 @@ import pytest
 from broker.append.validation import MessageEncoder
 from broker.filters.sql import SqlFilter
 from broker.monitoring import consume_stats, metrics
+from broker.pop import retry_sweeper
 from broker.pop.selection import QueueView
 from broker.replicated import pop_table
+from broker.replicated.commands import encode_entry
+from broker.replicated.pop_commands import Part, PopMessages
 from broker.replicated.pop_table import RUNS_DROPPED_MAX
 from broker.runtime.group_filters import GroupFilters
 from broker.runtime.message_reader import MessageReader
@@ -76,6 +79,14 @@ class Stage:
         response = await self.client.send(topic, body, code=Code.SEND_BATCH_MESSAGE)
         assert response.code == 0, response.remark
         return int(response.ext["queueOffset"])
+
+    async def postpone(self, count):
+        """Let messages wait an hour for their retry."""
+        options = {"subscriptions": {"shop": "*"}, "consume_from": "earliest"}
+        async with AsyncSimpleConsumer("shop", **options, **self.place) as worker:
+            for left in range(count, 0, -32):
+                jobs = await worker.receive(min(left, 32))
+                await asyncio.gather(*(worker.change_invisible_duration(it, 3600) for it in jobs))
 
     async def check_beside(self, load):
         """Run a load, and check that the other team's sends stay quick. Return its result."""
@@ -208,11 +219,7 @@ async def test_waiting_retries_are_removed_a_few_at_a_time(tmp_path, monkeypatch
     count, removed, delete = 3 * RUNS_DROPPED_MAX + 1, [], pop_table._delete_run
     async with Stage(tmp_path, count=1) as stage:
         await stage.fill(count + 1)
-        options = {"subscriptions": {"shop": "*"}, "consume_from": "earliest"}
-        async with AsyncSimpleConsumer("shop", **options, **stage.place) as worker:
-            for left in range(count, 0, -32):
-                jobs = await worker.receive(min(left, 32))
-                await asyncio.gather(*(worker.change_invisible_duration(it, 3600) for it in jobs))
+        await stage.postpone(count)
         assert len(await Popper(stage.client, "shop", "shop").pop()) == 1
         rows = stage.leader.store.rows
         assert len(rows.scan(POP, b"T")) == count
@@ -230,6 +237,37 @@ async def test_waiting_retries_are_removed_a_few_at_a_time(tmp_path, monkeypatch
         await until(lambda: not any(rows.scan(POP, kind) for kind in (b"T", b"N", b"E", b"D")))
         assert len(rows.scan(POP, b"r")) == len(leases)
         assert max(map(removed.count, removed)) <= RUNS_DROPPED_MAX
+
+
+async def test_an_offset_that_is_moved_back_during_the_removal_loses_no_retries(tmp_path):
+    count = 3 * RUNS_DROPPED_MAX
+    async with Stage(tmp_path, count=1) as stage:
+        await stage.fill(count)
+        await stage.postpone(count)
+        (queue,), store = await stage.admin.queues("shop"), stage.leader.store
+        await stage.admin.set_committed("shop", queue, count)
+        restart = Part("shop", 0, -1, count, begin=count, stop=count, start=count, bits=b"")
+        await stage.leader.raft.submit(encode_entry(PopMessages("shop", 1, 1, "", [restart])))
+        assert 0 < len(store.rows.scan(POP, b"T")) < count
+        await stage.admin.set_committed("shop", queue, 0)
+        popper, offsets = Popper(stage.client, "shop", "shop"), []
+        while leases := await popper.pop(count=32):
+            offsets += [message.queue_offset for message, _ in leases]
+        assert offsets == list(range(count))
+
+
+async def test_the_sweep_spares_the_retries_of_a_recreated_group(tmp_path, monkeypatch):
+    monkeypatch.setattr(retry_sweeper, "has_dropped_retries", lambda _: False)
+    async with Stage(tmp_path, count=1) as stage:
+        await stage.fill(2 * RUNS_DROPPED_MAX)
+        await stage.postpone(2 * RUNS_DROPPED_MAX)
+        await stage.admin.delete_group("shop")
+        await stage.postpone(5)
+        rows = stage.leader.store.rows
+        assert pop_table.has_dropped_retries(rows)
+        await stage.leader.raft.submit(encode_entry(pop_table.SweepRetries()))
+        assert not pop_table.has_dropped_retries(rows)
+        assert len(rows.scan(POP, b"T")) == 5
 
 
 @pytest.mark.parametrize(("limit", "value"), [("LAGS_MAX", 6), ("LAG_QUEUES_MAX", 6)])
