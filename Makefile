@@ -213,7 +213,7 @@ site: $(STAMP)
 # Needs Helm, which tests/setup.sh installs.
 .PHONY: manifests
 manifests: $(STAMP)
-	$(BIN)/python -m deploy.helm.generate
+	PYTHONPATH=. $(BIN)/python -m deploy.helm.generate
 
 # A cluster with stuck messages in a browser, into docs/console; needs Chromium.
 .PHONY: screenshots

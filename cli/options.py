@@ -47,6 +47,7 @@ YesOption = Annotated[
 ExplicitYesOption = Annotated[
     bool, typer.Option("--yes", help="Skip the confirmation. Required if standard input is empty.")
 ]
+JsonLogOption = Annotated[bool, typer.Option("--json", help="Log one JSON object per line.")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 
 

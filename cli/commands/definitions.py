@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -87,19 +88,10 @@ def apply(
 
     async def change_all(admin: PartialAdmin) -> None:
         cluster, latest = await compare(admin)
-        for number, change in enumerate(latest):
+        for change in latest:
             if change not in changes and await cluster.losses(change):
                 raise CommandError(f"{change.name} has changed meanwhile: run this again")
-            try:
-                await cluster.apply(change)
-            except DLedgerError as error:
-                text = f"{change.section}.{change.name}: {getattr(error, 'remark', error)}"
-                done = f"{number} of {len(latest)} changes were made; run this again for the others"
-                code = ExitCode.FAILED if error.definite else ExitCode.UNKNOWN
-                raise CommandError(f"{text} ({done})", code) from error
-            if change.section == "users" and change.is_new:
-                rotation = command_line("user rotate", change.name)
-                print_notice(f"user {change.name} needs a secret: run `{rotation}`")
+        await _make_changes(cluster, latest)
 
     changes, has_losses = run_admin(nameserver, show)
     if changes and not check:
@@ -113,6 +105,33 @@ def apply(
         print_line(f"{len(changes):,} of {total:,} definitions {'differ' if check else 'changed'}")
     if changes and check:
         raise typer.Exit(ExitCode.DIFFERENT)
+
+
+async def _make_changes(cluster: ClusterDefinitions, changes: list[Change]) -> None:
+    """Repeat refused changes while others succeed: a topic may need its team's new quota."""
+    remaining = changes
+    while remaining:
+        refusals = [await _attempt(cluster, change) for change in remaining]
+        if all(refusals):
+            total = f"{len(remaining):,} of {len(changes):,} changes were refused"
+            raise CommandError("; ".join([*filter(None, refusals[:_LISTED_MAX]), total]))
+        remaining = [*compress(remaining, refusals)]
+
+
+async def _attempt(cluster: ClusterDefinitions, change: Change) -> str | None:
+    """Make a change, or return why it is refused. Raise `CommandError` after any other error."""
+    try:
+        await cluster.apply(change)
+    except DLedgerError as error:
+        text = f"{change.section}.{change.name}: {getattr(error, 'remark', error)}"
+        if error.definite and not error.retryable:
+            return text
+        code = ExitCode.FAILED if error.definite else ExitCode.UNKNOWN
+        raise CommandError(f"{text} (run this again for the remaining changes)", code) from error
+    if change.section == "users" and change.is_new:
+        rotation = command_line("user rotate", change.name)
+        print_notice(f"user {change.name} needs a secret: run `{rotation}`")
+    return None
 
 
 def _difference(change: Change) -> Iterator[str]:

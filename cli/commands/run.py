@@ -11,8 +11,16 @@ from typing import Annotated
 import typer
 
 from cli.errors import UsageError
-from cli.options import DEFAULT_DATA, NAMESERVER_VARIABLE, DataOption, NameserverOption, nameservers
+from cli.options import (
+    DEFAULT_DATA,
+    NAMESERVER_VARIABLE,
+    DataOption,
+    JsonLogOption,
+    NameserverOption,
+    nameservers,
+)
 from dledger.client.config import FALLBACK_VARIABLE
+from dledger.runtime.logs import FORMAT_VARIABLE
 
 
 class LogLevel(StrEnum):
@@ -39,6 +47,7 @@ def run(
     ] = LogLevel.INFO,
     data: DataOption = DEFAULT_DATA,
     nameserver: NameserverOption = None,
+    json_output: JsonLogOption = False,
 ) -> None:
     """Run an application's handlers and schedules until SIGTERM or Ctrl-C.
 
@@ -53,6 +62,8 @@ def run(
     # Unless an option names the cluster, the application may do so, as with `load_dotenv`.
     is_named = bool(nameserver) or data != DEFAULT_DATA
     environment = {**os.environ, NAMESERVER_VARIABLE if is_named else FALLBACK_VARIABLE: addresses}
+    if json_output:
+        environment[FORMAT_VARIABLE] = "json"
     command = [sys.executable, "-P", "-m", "dledger.programs.run_application"]
     command += [f"{module}:{name or 'app'}", log_level]
     if sys.platform == "win32":  # its `exec` would detach the process from the console

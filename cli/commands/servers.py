@@ -14,7 +14,7 @@ import typer
 
 from cli.cluster.processes import server_environment
 from cli.errors import CommandError, UsageError
-from cli.options import read_plan
+from cli.options import JsonLogOption, read_plan
 from cli.path_options import directory_option, file_option
 from dledger.runtime.logs import FORMAT_VARIABLE, LOG_FILE_VARIABLE
 from dledger.runtime.private_files import make_folder, open_private
@@ -31,7 +31,6 @@ PlanFile = Annotated[
 LogFile = Annotated[
     Path | None, file_option("--log-file", "Log to this file. At 16 MiB it is rotated to .log.1.")
 ]
-JsonLogOption = Annotated[bool, typer.Option("--json", help="Log one JSON object per line.")]
 
 
 Listen = Annotated[

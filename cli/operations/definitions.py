@@ -215,6 +215,7 @@ class ClusterDefinitions:
 
     async def _apply_topic(self, name: str, after: Entry, *, is_new: bool) -> None:
         admin, count = self._admin, after.get("queues")
+        await admin.retention().check_supported(name, _stored(after), self._brokers)
         if is_new:
             is_parent = after.get("message_type") == lite.TYPE
             brokers = after.get("broker_groups", None if is_parent else self._brokers)

@@ -14,8 +14,10 @@ warmUpSeconds: 45
 commonLabels: {}
 commonAnnotations: {}
 
-# Added to the security context of each pod. On OpenShift, which assigns the ids, set it to null.
-podSecurityContext: {runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}
+# The platform assigns the user and group ids. Otherwise they are 10001.
+openShift: false
+# Added to the security context of each pod.
+podSecurityContext: {}
 
 # The account of all pods. They use no Kubernetes API, and mount no token for it.
 serviceAccount:

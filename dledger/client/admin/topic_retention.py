@@ -128,15 +128,7 @@ class TopicRetention:
             raise TopicNotFoundError(f"broker group {missing[0]} has no topic {topic}")
         if not changes:
             return
-        levels = {
-            ATTRIBUTES[name].level: name for name, text in changes.items() if text is not None
-        }
-        if level := max(levels, default=0):
-            for name in names:
-                if not await self._knows(name, _PROBES[level], topic):
-                    raise InvalidParameterError(
-                        f"broker group {name} would ignore {levels[level]}: upgrade it first"
-                    )
+        await self.check_supported(topic, changes, names)
 
         async def change(stage: Mapping[str, str | None], name: str) -> None:
             await Topology(self._session).change(name, configs[name], stage)
@@ -146,6 +138,20 @@ class TopicRetention:
                 await self._session.change_groups(partial(change, stage), names)
             else:
                 await fan_out(names, partial(change, stage))
+
+    async def check_supported(
+        self, topic: str, changes: Mapping[str, str | None], names: Sequence[str]
+    ) -> None:
+        """Raise `InvalidParameterError` if one of the broker groups would ignore an attribute."""
+        levels = {
+            ATTRIBUTES[name].level: name for name, text in changes.items() if text is not None
+        }
+        if level := max(levels, default=0):
+            for name in names:
+                if not await self._knows(name, _PROBES[level], topic):
+                    raise InvalidParameterError(
+                        f"broker group {name} would ignore {levels[level]}: upgrade it first"
+                    )
 
     async def waiting_for(self, topic: str) -> dict[str, list[str]]:
         """Return the sorted names of the consumer groups that a topic waits for, by broker group.

@@ -65,6 +65,14 @@ class TransactionState(Enum):
     UNKNOWN = 0
 
 
+def validate_checker(checker: object) -> None:
+    """Refuse an unusable checker. Released versions accept `None`, so it causes only a warning."""
+    if checker is None:
+        logger.warning("no transaction checker: a message whose commit is lost is not published")
+    else:
+        check_handler(checker, "the checker", awaits=True)
+
+
 class TransactionResult(msgspec.Struct, frozen=True):
     """Result of a transactional send.
 
@@ -125,7 +133,7 @@ class AsyncTransactionProducer(AsyncLifetime):
         Raises:
             ConfigError, InvalidParameterError: An argument is invalid.
         """
-        check_handler(checker, "the checker", awaits=True)
+        validate_checker(checker)
         self._checker = checker
         self._producer = AsyncProducer(
             group,

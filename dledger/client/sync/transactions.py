@@ -14,6 +14,7 @@ from dledger.client.producer.transactions import (
     AsyncTransactionProducer,
     TransactionResult,
     TransactionState,
+    validate_checker,
 )
 from dledger.client.results import SendResult
 from dledger.client.sync.background_loop import BackgroundLoop, BlockingClient
@@ -49,7 +50,7 @@ class TransactionProducer(BlockingClient[AsyncTransactionProducer]):
         config: ProducerConfig | None = None,
     ) -> None:
         """Validate the arguments without connecting. See `AsyncTransactionProducer`."""
-        check_handler(checker, "the checker", awaits=True)
+        validate_checker(checker)
 
         async def check(message: ReceivedMessage) -> TransactionState:
             return await in_thread(lambda: checker(message), f"check {group}")

@@ -4,7 +4,6 @@ import itertools
 import json
 import math
 import random
-from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -12,7 +11,6 @@ from msgspec.structs import replace
 from dledger import Admin, DLedgerError, GroupConfig, Message, Producer
 from dledger.attributes import QUOTA_MESSAGES, RESERVE_HOURS
 from dledger.message.trace import TRACE_TOPIC
-from dledger.testing import LocalCluster
 from tests.support.commands import run_command
 from tests.support.sending_ways import fail_at_first_refusal
 from tests.support.users import cluster_with_users
@@ -122,9 +120,8 @@ def test_a_team_sees_only_itself_and_cannot_change_its_quotas(rights, run, name)
     assert "no teams" in run("shop", "team list")
 
 
-def test_a_rate_keeps_its_owner_when_a_manager_extends_the_topic(tmp_path, monkeypatch):
-    monkeypatch.setattr("tests.support.users.LocalCluster", partial(LocalCluster, groups=2))
-    with cluster_with_users(tmp_path, replicas=1) as rights:
+def test_a_rate_keeps_its_owner_when_a_manager_extends_the_topic(tmp_path):
+    with cluster_with_users(tmp_path, replicas=1, groups=2) as rights:
         rate = {QUOTA_MESSAGES: "5"}
         with Admin(**rights.own) as root, Admin(**rights.user("m", ("Topic:t", "All"))) as manager:
             root.create_topic("t", broker_names=["broker-a"])

@@ -10,6 +10,8 @@ from dledger import Admin, GroupConfig, Message, Producer
 from dledger.model import TopicConfig
 from dledger.testing import LocalCluster
 from tests.support.commands import run_command
+from tests.support.ports import free_port_base
+from tests.support.released import Released
 from tests.support.users import cluster_with_users
 
 EVERYTHING = """
@@ -233,6 +235,17 @@ def test_a_mistake_in_the_file_is_refused_before_any_change(admin, apply, text, 
     assert "early" not in [*admin.topics(), *(group.name for group in admin.groups())]
 
 
+def test_a_change_may_need_a_later_one(admin, apply):
+    teams = "[teams.pay]\nprefixes = {}\n[teams.shop]\nprefixes = {}\ntopics = {}\n"
+    apply(teams.format(["pay"], ["shop", "billing"], 1) + "[topics.shop-a]")
+    later = teams.format(["pay", "billing"], ["shop"], 2) + "[topics.shop-b]\n"
+    apply(later)
+    apply(later, "--check")
+    shown = apply(later + "[topics.shop-c]\n[topics.unowned]", code=1)
+    assert "topics.shop-c: " in shown and "1 of 2 changes were refused" in shown
+    assert "unowned" in admin.topics()
+
+
 def test_the_empty_file_of_a_failed_export_does_not_pass_the_check(apply):
     assert "is empty" in apply("", "--check", code=2)
     apply("[topics]", "--check")
@@ -251,3 +264,14 @@ def test_nothing_is_exported_or_applied_while_a_broker_group_is_down(tmp_path):
         for words in (["export"], ["apply", file]):
             done = run_command(*words, nameserver=cluster.nameserver, code=1)
             assert not done.stdout and b"broker-b" in done.stderr
+
+
+@pytest.mark.slow
+def test_a_setting_that_a_released_broker_would_ignore_is_refused(tmp_path):
+    (file := tmp_path / "dledger.toml").write_text("[topics.orders]\nprotected = true")
+    cluster = Released(tmp_path / "old", "19a7b61f").create(tmp_path / "d", free_port_base(), {})
+    try:
+        done = run_command("apply", file, nameserver=cluster.nameserver, code=1)
+        assert b"would ignore protected" in done.stderr
+    finally:
+        cluster.stop()

@@ -144,10 +144,11 @@ app.schedule("tick", Message(TOPIC, b""), every=1)
 app.handler(TOPIC, group=TOPIC)(lambda message: print("handled", flush=True))
 """)
     output = (tmp_path / "output.log").read_text
-    with process(cluster, tmp_path, "dledger", "run", "store/jobs.py") as worker:
+    with process(cluster, tmp_path, "dledger", "run", "store/jobs.py", "--json") as worker:
         wait_until(lambda: "handled" in output(), output)
         worker.terminate()
         assert worker.wait(60) == 0, output()
+    assert '"message": "application starting: store.jobs:app' in output()
 
 
 def test_dledger_run_lets_the_application_name_its_cluster(cluster, tmp_path):

@@ -29,7 +29,7 @@ KINDS = {
 ASYNC_ONLY = {
     *("failures", "handlers_outside", "hooked", "inspector", "reader", "send_half"),
     *("flush", "session", "topology", "wait_room"),
-    *("deliveries", "interventions", "migration", "waiting"),
+    *("deliveries", "interventions", "migration", "nameservers", "waiting"),
 }
 SYNC_ONLY = {"interpreter_ends", "forked", "order", "set_order", "submit"}
 FOR_TESTS = {"clock", "unique_keys"}

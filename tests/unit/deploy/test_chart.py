@@ -37,7 +37,7 @@ EXTRAS = {
     "nameservers": {"env": [LOG_FORMAT]},
     "serviceAccount": {"create": True, "annotations": {"role": "backup"}},
     "networkPolicy": {"enabled": True, "clients": CLIENTS},
-    "podSecurityContext": None,
+    "openShift": True,
     "backup": BACKUP,
 }
 

@@ -61,6 +61,7 @@ from dledger.remoting.bodies.queue_stats import (
     TopicStats,
     decode_consume_stats,
     decode_offset_table,
+    decode_topic_stats,
     encode_consume_stats,
     encode_offset_table,
     encode_topic_stats,
@@ -77,7 +78,7 @@ from dledger.remoting.bodies.routes import (
     encode_topic_route,
 )
 from dledger.remoting.lenient_json import parse_lenient_json
-from tests.support.wire import decode_broker_member_group, decode_direct_result, decode_topic_stats
+from tests.support.wire import decode_broker_member_group, decode_direct_result
 
 # --- lenient JSON -------------------------------------------------------------------
 

@@ -50,6 +50,9 @@ automountServiceAccountToken: false
 serviceAccountName: {{ quote . }}
 {{- end }}
 {{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if not $root.Values.openShift }}
+{{- $context = merge $context (dict "runAsUser" 10001 "runAsGroup" 10001 "fsGroup" 10001) }}
+{{- end }}
 securityContext:
   {{- mergeOverwrite $context ($root.Values.podSecurityContext | default dict) | toYaml | nindent 2 }}
 {{- with $root.Values.imagePullSecrets }}
