@@ -11,7 +11,6 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.retention_policy import policy_of
 from broker.offsets.commit_batcher import OffsetCommits
 from broker.replicated.commands import encode_entry
-from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import Key, PendingResets, ResetOffsets, ResetsFollowed
 from broker.replicated.pop_commands import Ack, Acked, AckMessages
@@ -117,8 +116,7 @@ class ResetHandlers:
         if skips and explicit:
             await self._skip(command, header.group, topic, queue_ids[0], explicit - 1)
         else:
-            provisional = bool(header.provisional)
-            await self._propose(command, header.group, topic.name, targets, provisional=provisional)
+            await self._propose(command, header.group, topic.name, targets)
             if explicit is not None:
                 self._check_still_stored(topic, queue_ids[0], explicit)
         name = self._context.config.broker_name
@@ -275,16 +273,13 @@ class ResetHandlers:
         topic: str,
         targets: list[tuple[int, int]],
         skip: OffsetEvent | None = None,
-        *,
-        provisional: bool = False,
     ) -> None:
         acked = {
             at: await self._acked_before(group, topic, at, to) for at, to in targets if not skip
         }
         self._context.gate.check()
-        provisional = provisional and self._context.store.level >= Level.GROUP_FILTERS
-        if not provisional:
-            self._catalog.ensure_group_soon(group)
+        self._warn_of_new_group(group, topic)
+        self._catalog.ensure_group_soon(group)
         self._context.scheduler.charge(10 * len(targets))
         self._commits.flush()  # earlier commits must not undo the reset
         events = []
@@ -297,14 +292,26 @@ class ResetHandlers:
             f"queue{at}={self._commits.latest(store, group, topic, at)}->{offset}"
             for at, offset in targets
         )
-        reset = ResetOffsets(group, topic, targets, events, provisional)
-        await self._context.raft.submit(encode_entry(reset))
+        await self._context.raft.submit(encode_entry(ResetOffsets(group, topic, targets, events)))
         self._context.audit(
             command, f"moved the offsets of group {group} in topic {topic}: {moves}"
         )
         logger.info(
             "consumer offsets reset: group=%s topic=%s new_offsets=%s", group, topic, targets[:64]
         )
+
+    def _warn_of_new_group(self, group: str, name: str) -> None:
+        """Warn if a reset creates a group for which a topic will keep messages or refuse sends."""
+        store = self._context.store
+        if group == name or store.group(group) is not None or (topic := store.topic(name)) is None:
+            return
+        if (policy := policy_of(topic)).keep_until_consumed or policy.has_backlog_limit:
+            logger.warning(
+                "an offset reset makes a topic wait for a new consumer group; delete the group if "
+                "its name is a mistake: group=%s topic=%s",
+                group,
+                name,
+            )
 
     def _reset_event(
         self, group: str, name: str, queue_id: int, offset: int, acked: int

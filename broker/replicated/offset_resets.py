@@ -68,7 +68,6 @@ class ResetOffsets(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     """Command that resets a consumer group's offsets in a topic, and adds to their histories.
 
     Either list may be empty. `events` are (queue ID, event) pairs and need `Level.TOPIC_POLICIES`.
-    With `is_provisional` (`Level.GROUP_FILTERS`), the topic does not begin to wait for the group.
 
     Result: the number of offsets stored; 0 if the topic does not exist.
     """
@@ -77,7 +76,6 @@ class ResetOffsets(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     topic: _Name
     offsets: list[tuple[_QueueId, _Offset]]
     events: list[tuple[_QueueId, OffsetEvent]] = []
-    is_provisional: bool = False
 
 
 class ResetsFollowed(msgspec.Struct, frozen=True, array_like=True):
@@ -115,7 +113,7 @@ def apply_reset(batch: WriteBatch, command: ResetOffsets, changed: list[tuple[in
         changed.append((topic.topic_id, queue_id))
         if batch.level >= Level.USERS:
             restart_popping(batch.rows, queue_key(command.group, topic.topic_id, queue_id))
-    if command.offsets and not command.is_provisional:
+    if command.offsets:
         topic_groups.enter(batch, command.topic, command.group)
     return batch.put_consumer_offsets(
         ConsumerOffset(command.group, command.topic, queue_id, offset)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 
@@ -13,11 +13,12 @@ import typer
 from cli.commands.confirmation import confirm_or_abort, print_loss, show_loss
 from cli.errors import CommandError, UsageError
 from cli.operations import losses
-from cli.operations.reset import Target, UnknownGroup, check_group, describe_undo, plan_reset
+from cli.operations.reset import Target, check_group, describe_undo, plan_reset
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOption
 from cli.output import duration, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin, warn_of_omissions
 from cli.unreachable import covered
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger.errors import DLedgerError, InvalidParameterError, PermissionDeniedError
 from dledger.model import ConsumeFrom, MessageQueue
 from dledger.units import parse_time_ms
@@ -148,6 +149,16 @@ BrokerGroup = Annotated[
     str | None,
     typer.Option("--broker-group", help=("Reset only this broker group's queues.")),
 ]
+Create = Annotated[
+    bool,
+    typer.Option(
+        "--create",
+        help=(
+            "Confirm a new consumer group. A topic that is kept until consumed, or has a "
+            "backlog limit, requires that."
+        ),
+    ),
+]
 
 
 @app.command("reset")
@@ -159,10 +170,7 @@ def reset(
         int | None, typer.Option("--queue", help="Reset only the queue with this ID.")
     ] = None,
     broker_group: BrokerGroup = None,
-    create: Annotated[
-        bool,
-        typer.Option("--create", help="Have the topic wait for a new consumer group."),
-    ] = False,
+    create: Create = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
@@ -194,20 +202,18 @@ def reset(
             for _, name, queue_id in sorted(target.keys() - queues):
                 raise InvalidParameterError(f"{topic} has no available queue {name}:{queue_id}")
         await print_loss(admin)
-        provisional = not create and await _warn_if_unknown(admin, group, topic)
+        if not create:
+            await _check_group(admin, group, [topic])
         await _print_effects(admin, group, topic, target, chosen.__contains__, nameserver)
         if isinstance(target, dict):
             from dledger.client.cluster.fan_out import fan_out
 
             named = {f"{each.broker_name}:{each.queue_id}": (each, target[each]) for each in chosen}
-            move = partial(admin.move_offset, group, provisional=provisional)
-            await fan_out(named, lambda name: move(*named[name]))
+            await fan_out(named, lambda name: admin.move_offset(group, *named[name]))
             return target
         offsets: dict[MessageQueue, int] = {}
         for one in [None] if queue is None and broker_group is None else chosen:
-            offsets |= await admin.reset_offsets(
-                group, topic, target, queue=one, provisional=provisional
-            )
+            offsets |= await admin.reset_offsets(group, topic, target, queue=one)
         return offsets
 
     needs = None if broker_group is None else [broker_group]
@@ -241,6 +247,7 @@ def clone(
         str, typer.Option("--to-group", help=("Consumer group to copy the offsets to."))
     ],
     topic: Annotated[str, typer.Option("--topic", help="Copy only this topic's offsets.")] = "",
+    create: Create = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
 ) -> None:
@@ -256,8 +263,12 @@ def clone(
                 f"consumer group {source} has no offsets {f'of {topic} ' if topic else ''}to copy"
             )
         await print_loss(admin)
-        await _warn_if_unknown(admin, target)
-        for name in sorted({queue.topic for queue in offsets}):
+        topics = sorted({queue.topic for queue in offsets})
+        if not create:
+            # The source's own topics do not begin to wait for the target, unless they are named.
+            own = () if topic else (RETRY_PREFIX + source, DEAD_LETTER_PREFIX + source)
+            await _check_group(admin, target, [name for name in topics if name not in own])
+        for name in topics:
             await _print_effects(admin, target, name, offsets, offsets.__contains__, nameserver)
         await admin.clone_offsets(source, target, topic)
 
@@ -358,15 +369,14 @@ def release(
         print_line(f"{topic} was not waiting for {group}")
 
 
-async def _warn_if_unknown(admin: AsyncAdmin, group: str, topic: str = "") -> bool:
-    """Warn of a consumer group that does not exist. Return whether its reset is provisional."""
+async def _check_group(admin: AsyncAdmin, group: str, topics: Iterable[str]) -> None:
+    """Warn of a consumer group that does not exist. Raises like `check_group`."""
     try:
-        unknown = await check_group(admin, group, topic)
+        warnings = await check_group(admin, group, topics)
     except PermissionDeniedError:  # a reset needs no permission to see the group
-        unknown = UnknownGroup()
-    if unknown.warning:
-        print_notice(f"warning: {unknown.warning}")
-    return unknown.is_provisional
+        warnings = [f"You may not see whether {group} exists. If it does not, it is created."]
+    for warning in warnings:
+        print_notice(f"warning: {warning}")
 
 
 async def _print_effects(

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from broker.messages.retention_policy import policy_of
+from broker.system_topics import is_tool_group
 from cli.diagnosis.causes import plural
 from cli.operations.losses import Offsets, ask
 from cli.shell_quoting import command_line
-from dledger.errors import GroupNotFoundError
+from dledger.codes import RETRY_PREFIX
+from dledger.errors import GroupNotFoundError, InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue
+from dledger.offset_history import EventKind
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
+    from dledger.remoting.bodies.backlogs import QueueBacklog
 
 type Target = ConsumeFrom | int | Offsets  # a number is a time in ms since the epoch
 
@@ -29,36 +32,58 @@ class Move(NamedTuple):
     to: int
 
 
-class UnknownGroup(NamedTuple):
-    """The warning for a consumer group that does not exist, and whether its reset is provisional.
+async def check_group(admin: AsyncAdmin, group: str, topics: Iterable[str]) -> list[str]:
+    """Return the warning, if any, for a consumer group that is about to get offsets in some topics.
 
-    A typo must not make a topic keep messages or refuse sends for a group that nobody runs.
+    A group is new if it does not exist, or has only offsets from resets that no consumer has
+    followed. Only the operator knows whether its name is a typo.
+
+    Raises:
+        InvalidParameterError: A topic would begin to keep messages or refuse sends for a new group.
     """
-
-    warning: str = ""
-    is_provisional: bool = False
-
-
-async def check_group(admin: AsyncAdmin, group: str, topic: str = "") -> UnknownGroup:
-    """Look up a consumer group that is about to get offsets in a topic, or by a clone."""
-    with suppress(GroupNotFoundError):
-        await admin.inspector().group(group)
-        return UnknownGroup()
-    if group == topic or await admin.consumer_progress(group):  # a task queue precedes its group
-        return UnknownGroup()
-    is_sure = None not in (await ask(admin, admin.waiting().backlog(group))).values()
-    near = difflib.get_close_matches(group, [each.name for each in await admin.groups()], n=1)
-    text = f"Consumer group {group} does not exist{'' if is_sure else ' in those that respond'}."
-    text += "".join(f" Did you mean {name}?" for name in near)
-    policies = map(policy_of, (await admin.topic(topic)).values() if topic and is_sure else ())
-    if any(each.keep_until_consumed or each.has_backlog_limit for each in policies):
-        return UnknownGroup(
-            f"{text} It will start at these offsets, but until then {topic} keeps no messages for "
-            "it, unless you reset it with --create.",
-            is_provisional=True,
-        )
+    # A task queue precedes its group.
+    others = [topic for topic in topics if topic not in (group, RETRY_PREFIX + group)]
+    if not others or is_tool_group(group):
+        return []
+    backlogs = await ask(admin, admin.waiting().backlog(group))
+    reports = [*filter(None, backlogs.values())]
+    queues = [queue for report in reports for queue in report.queues if queue.offset >= 0]
+    if any(report.members for report in reports) or not all(map(_is_only_reset, queues)):
+        return []
+    if not queues and await _exists(admin, group):
+        return []
+    text = f"Consumer group {group} {'has never consumed' if queues else 'does not exist'}"
+    text += " in the broker groups that respond." if None in backlogs.values() else "."
+    names = [each.name for each in await admin.groups() if each.name != group]
+    text += "".join(f" Did you mean {it}?" for it in difflib.get_close_matches(group, names, n=1))
+    for topic in others:
+        if await _would_pin(admin, group, topic):
+            raise InvalidParameterError(
+                f"nothing was done: {topic} would keep its messages for a new group. {text} If you "
+                "mean a new group, run the command with --create"
+            )
     removal = command_line("consumer delete", group=group)
-    return UnknownGroup(f"{text} It is created, and topics wait for it. To remove it: {removal}")
+    return [] if queues else [f"{text} It is created. To remove it: {removal}"]
+
+
+def _is_only_reset(queue: QueueBacklog) -> bool:
+    return queue.is_moving and all(event.kind == EventKind.RESET for event in queue.history)
+
+
+async def _exists(admin: AsyncAdmin, group: str) -> bool:
+    try:
+        await admin.inspector().group(group)
+    except GroupNotFoundError:
+        return False
+    return True
+
+
+async def _would_pin(admin: AsyncAdmin, group: str, topic: str) -> bool:
+    """Return whether a kept or limited topic would begin to wait for a consumer group."""
+    policies = map(policy_of, (await admin.topic(topic)).values())
+    if not any(each.keep_until_consumed or each.has_backlog_limit for each in policies):
+        return False
+    return not any(group in each for each in (await admin.retention().waiting_for(topic)).values())
 
 
 async def plan_reset(

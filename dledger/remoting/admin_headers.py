@@ -164,18 +164,13 @@ class LocateMessageResponse(Struct, kw_only=True):
 
 
 class ResetOffsetHeader(Struct, kw_only=True):
-    """Header of the INVOKE_BROKER_TO_RESET_OFFSET request.
-
-    Attributes:
-        provisional: dledger's extension: neither create the group nor have the topic wait for it.
-    """
+    """Header of the INVOKE_BROKER_TO_RESET_OFFSET request."""
 
     group: str
     topic: str
     timestamp_ms: Int64 = field(name="timestamp")
     queue_id: Int32 | None = field(name="queueId", default=None)
     offset: Int64 | None = None
-    provisional: bool | None = None
 
 
 class CloneGroupOffsetHeader(Struct, kw_only=True):

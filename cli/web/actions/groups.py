@@ -43,8 +43,7 @@ def _target(values: Values) -> ConsumeFrom | int:
 async def _preview_reset(admin: AsyncAdmin, values: Values) -> Preview:
     group, topic, target = values["group"], values["topic"], _target(values)
     moves, effects = await plan_reset(admin, group, topic, target)
-    unknown = await check_group(admin, group, topic)
-    effects = [*filter(None, [unknown.warning]), *effects]
+    effects = [*await check_group(admin, group, [topic]), *effects]
     effects.append("Messages that arrive after this preview are not skipped.")
     to_text = f"{target}ms" if isinstance(target, int) else values["to"]
     return Preview(
@@ -75,10 +74,7 @@ async def _reset(admin: AsyncAdmin, values: Values) -> str:
         if not has_passed:  # moving it back would deliver messages again
             targets[queue] = max(move.to, low)
             made.append(move._replace(at=None if at is None else max(at, low)))
-    provisional = (await check_group(admin, group, topic)).is_provisional
-    await asyncio.gather(
-        *(admin.move_offset(group, *target, provisional=provisional) for target in targets.items())
-    )
+    await asyncio.gather(*(admin.move_offset(group, *target) for target in targets.items()))
     done = f"The offsets of {group} were reset in {plural(len(targets), 'queue')} of {topic}."
     return " ".join([done, *describe_undo(group, topic, made)])
 

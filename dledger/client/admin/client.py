@@ -666,18 +666,16 @@ class AsyncAdmin(AsyncLifetime):
         to: ConsumeFrom | int | str,
         *,
         queue: MessageQueue | None = None,
-        provisional: bool = False,
     ) -> dict[MessageQueue, int]:
         """Reset a consumer group's offsets in all queues of a topic, or in one queue.
 
         Args:
-            group: The consumer group. Its members may be online or offline.
+            group: The consumer group. Its members may be online or offline. If it does not exist,
+                it is created, and the topic waits for it.
             topic: The topic whose offsets to reset.
             to: `EARLIEST`, `LATEST`, or a time in ms since the epoch. A time selects the first
                 message stored at or after it.
             queue: Reset only this queue.
-            provisional: Only store the offsets for the group's first start. Do not create it, and
-                do not have the topic begin to wait for it. Ignored below feature level 5.
 
         Returns:
             The next offset to consume, by queue.
@@ -703,13 +701,11 @@ class AsyncAdmin(AsyncLifetime):
             raise InvalidParameterError(
                 f"invalid reset time {to}: expected ms since the epoch, 0 or more"
             )
-        return await self._resets.reset(group, topic, to, queue, provisional=provisional)
+        return await self._resets.reset(group, topic, to, queue)
 
-    async def move_offset(
-        self, group: str, queue: MessageQueue, offset: int, *, provisional: bool = False
-    ) -> None:
+    async def move_offset(self, group: str, queue: MessageQueue, offset: int) -> None:
         """Reset a consumer group to an exact offset in one queue. See `reset_offsets`."""
-        await self._resets.reset(group, queue.topic, 0, queue, offset, provisional=provisional)
+        await self._resets.reset(group, queue.topic, 0, queue, offset)
 
     async def clone_offsets(
         self, source: str, target: str, topic: str = "", *, offline: bool = True

@@ -40,7 +40,6 @@ class OffsetResets:
         queue: MessageQueue | None = None,
         offset: int | None = None,
         audit: Mapping[str, str] | None = None,
-        provisional: bool = False,
     ) -> dict[MessageQueue, int]:
         """Reset a consumer group's offsets to a time, or one queue's offset to a given value.
 
@@ -50,7 +49,6 @@ class OffsetResets:
             queue: Reset only this queue.
             offset: The target offset, instead of a time. Requires `queue`.
             audit: The result of `Operation.fields`, if the reset is part of another operation.
-            provisional: As for `AsyncAdmin.reset_offsets`.
 
         Returns:
             The next offset to consume, by queue.
@@ -62,7 +60,6 @@ class OffsetResets:
             timestamp_ms=timestamp_ms,
             queue_id=None if queue is None else queue.queue_id,
             offset=offset,
-            provisional=provisional or None,
         )
 
         async def move(name: str) -> dict[MessageQueue, int]:

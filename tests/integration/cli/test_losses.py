@@ -15,6 +15,7 @@ from dledger import (
     TransactionProducer,
     TransactionState,
 )
+from dledger.errors import InvalidParameterError
 from dledger.testing import LocalCluster
 from tests.support.commands import run_command
 from tests.support.failed_jobs import fail_jobs
@@ -207,24 +208,58 @@ def test_no_topic_waits_for_a_misspelled_group(cluster, admin, producer, topic, 
     queues = fill(admin, producer, topic, **options)
     admin.create_group(GroupConfig(name="shipping"))
     admin.set_committed("shipping", queues[0], 1)
-    for where in ("--to earliest", "--to latest --broker-group broker-a", "--to broker-b:1=2"):
-        printed = notices(cluster, f"consumer reset --group shiping --topic {topic} {where}")
-        assert "warning: Consumer group shiping does not exist. Did you mean shipping?" in printed
-    shown = in_console(cluster, "reset", applies=True, group="shiping", topic=topic, to="latest")
-    assert "does not exist" in shown[0]
+    reset = f"consumer reset --group shiping --topic {topic}"
+    for line in (
+        f"{reset} --to earliest",
+        f"{reset} --to latest --broker-group broker-a",
+        f"{reset} --to broker-b:1=2",
+        "consumer clone --from-group shipping --to-group shiping",
+    ):
+        printed = " ".join(notices(cluster, line, 1).split())
+        assert "Consumer group shiping does not exist. Did you mean shipping?" in printed
+        assert "--create" in printed
+    with pytest.raises(InvalidParameterError, match=r"does not exist.*--create"):
+        in_console(cluster, "reset", applies=True, group="shiping", topic=topic, to="latest")
     assert waiting_for(cluster, topic) == {"shipping"}
-    notices(cluster, "consumer delete --group shiping")
     assert admin.committed("shiping", queues[0]) is None
 
 
-def test_a_new_group_starts_where_it_was_reset_to(cluster, admin, producer):
+def test_a_reset_in_an_ordinary_topic_does_not_confirm_a_group(cluster, admin, producer):
+    queues = fill(admin, producer, "clicks")
+    fill(admin, producer, "invoices", keep_until_consumed=True)
+    reset = "consumer reset --group biling --to earliest --topic"
+    assert "warning: Consumer group biling does not exist" in notices(cluster, f"{reset} clicks")
+    notices(cluster, "consumer pause --group biling")  # scripts rely on the group's creation
+    assert "has never consumed" in notices(cluster, f"{reset} invoices", 1)
+    assert waiting_for(cluster, "invoices") == set()
+
+    admin.create_group(GroupConfig(name="declared"))
+    notices(cluster, "consume clicks --group running --from earliest --count 12")
+    assert admin.committed("running", queues[0]) == 3
+    notices(cluster, "consumer reset --group running --topic clicks --to earliest")
+    for group in ("declared", "running"):
+        notices(cluster, f"consumer reset --group {group} --topic invoices --to earliest")
+    assert waiting_for(cluster, "invoices") == {"declared", "running"}
+
+
+def test_a_kept_topic_waits_for_every_new_group_that_gets_offsets(cluster, admin, producer, caplog):
     fill(admin, producer, "audits", keep_until_consumed=True)
-    notices(cluster, "consumer reset --group first --topic audits --to earliest")
+    reset = "consumer reset --group first --topic audits --to earliest"
+    assert "warning" not in notices(cluster, f"{reset} --create")
+    assert "warning" not in notices(cluster, reset)
+    notices(cluster, "consumer clone --from-group first --to-group second --create")
+    admin.reset_offsets("third", "audits", "earliest")
+    assert "its name is a mistake: group=third topic=audits" in caplog.text
+    assert waiting_for(cluster, "audits") == {"first", "second", "third"}
     notices(cluster, "consume audits --group first --from latest --count 12")
-    assert "warning" not in notices(
-        cluster, "consumer reset --group second --topic audits --to earliest --create"
-    )
-    assert waiting_for(cluster, "audits") == {"first", "second"}
+
+
+def test_a_new_group_can_free_a_kept_topic_that_has_none(cluster, admin, producer):
+    fill(admin, producer, "unread", keep_until_consumed=True)
+    reset = "consumer reset --group nobody --topic unread --to latest"
+    assert "--create" in notices(cluster, reset, 1)
+    notices(cluster, f"{reset} --create")
+    assert waiting_for(cluster, "unread") == {"nobody"}
 
 
 @pytest.mark.parametrize(
