@@ -236,7 +236,7 @@ _TABLE: Final = (
     Attribute(
         PROTECTED,
         Switch(),
-        "Refuse to delete or purge the topic, or to give up its unconsumed messages sooner.",
+        "Refuse to delete or purge the topic, or to shorten the lifetime of its messages.",
         default="Off",
         level=5,
         argument="protected",

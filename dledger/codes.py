@@ -392,6 +392,9 @@ EXT_TRACEBACK = "dlTraceback"
 EXT_DEAD = "dlDead"  # the message that was sent back has become a dead letter
 EXT_RENEWAL = "dlRenewal"
 EXT_OUTPUT = "dlOutput"
+# Of GET_BROKER_CONFIG: check the changes in the body as UPDATE_BROKER_CONFIG would, and respond
+# with the settings after them, but change nothing. Only older brokers omit it from the response.
+EXT_PREVIEW = "dlPreview"
 EXT_DELAYED = "dlDelayed"
 EXT_DUE_MS = "dlDueMs"
 EXT_LOSSES_ONLY = "dlLossesOnly"  # GET_RETENTION_RISKS may omit what GET_FINDINGS reports

@@ -10,14 +10,16 @@ from msgspec.structs import replace
 from broker.access.permissions import GET, UPDATE, on_cluster
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
+from broker.messages.retention_policy import log_limits
 from broker.replicated.commands import encode_entry, encode_put_topic
 from broker.replicated.feature_levels import Level
 from broker.replicated.live_settings import LiveSettings, PutSettings, Scope, parse_properties
 from broker.service import Service
-from dledger.codes import AUTO_CREATE_TOPIC
+from dledger.codes import AUTO_CREATE_TOPIC, EXT_PREVIEW
 from dledger.codes import RequestCode as Code
 from dledger.config import flatten_config
 from dledger.errors import InvalidParameterError
+from dledger.lifetime import check_change
 from dledger.remoting.bodies.config_tables import DataVersion, encode_data_version
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
@@ -37,33 +39,28 @@ class SettingsHandlers:
 
     @handles(Code.GET_BROKER_CONFIG, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def show(self, connection: Connection, command: Command) -> None:
-        """Respond with the effective settings in the Java properties format."""
-        lines = sorted(f"{name}={value}" for name, value in flatten_config(self._context.config))
-        text = "\n".join([*lines, ""])
-        version = encode_data_version(DataVersion()).decode()
-        connection.reply(command, 0, {"version": version}, body=text.encode())
+        """Respond with the effective settings in the Java properties format. See `EXT_PREVIEW`."""
+        config, ext = self._context.config, {"version": encode_data_version(DataVersion()).decode()}
+        if EXT_PREVIEW in command.ext:
+            config, ext[EXT_PREVIEW] = self._live.after(self._checked(command)[0]), "true"
+        lines = sorted(f"{name}={value}" for name, value in flatten_config(config))
+        connection.reply(command, 0, ext, body="\n".join([*lines, ""]).encode())
 
     @handles(Code.UPDATE_BROKER_CONFIG, at=HandledBy.HERE, requires=[on_cluster(UPDATE)])
     async def update(self, connection: Connection, command: Command) -> None:
         """Change settings at runtime. The request body is in the Java properties format.
 
         Raises:
-            InvalidParameterError: A setting or value is invalid. Nothing was changed.
+            InvalidParameterError: A setting or value is invalid, or a protected topic could lose
+                messages sooner. Nothing was changed.
             NotLeaderError: The settings apply to the whole broker group, and this replica is not
                 the leader.
 
         Durability: settings of the whole broker group are committed and applied before the
         response. Settings of a single replica last until that replica stops.
         """
-        if len(command.body) > BODY_BYTES_MAX:
-            raise InvalidParameterError(
-                f"the settings in the request exceed the limit of {BODY_BYTES_MAX} bytes"
-            )
-        try:
-            changes = parse_properties(bytes(command.body).decode())
-        except UnicodeDecodeError as error:
-            raise InvalidParameterError("the settings are not UTF-8 text") from error
-        if self._live.check(changes) is Scope.GROUP:
+        changes, scope = self._checked(command)
+        if scope is Scope.GROUP:
             put = PutSettings(sorted(changes.items()))
             await self._context.raft.submit(encode_entry(put))
             if "default_queue_count" in changes:
@@ -78,6 +75,22 @@ class SettingsHandlers:
         logger.info("broker settings changed at run time: %s", text)
         self._context.audit(command, f"set {text}")
         connection.reply(command)
+
+    def _checked(self, command: Command) -> tuple[dict[str, str], Scope]:
+        """Return the changes in a request's body, and their scope. Raises like `update`."""
+        if len(command.body) > BODY_BYTES_MAX:
+            raise InvalidParameterError(
+                f"the settings in the request exceed the limit of {BODY_BYTES_MAX} bytes"
+            )
+        try:
+            changes = parse_properties(bytes(command.body).decode())
+        except UnicodeDecodeError as error:
+            raise InvalidParameterError("the settings are not UTF-8 text") from error
+        scope = self._live.check(changes)
+        before, after = (log_limits(self._live.after(each).store) for each in ({}, changes))
+        for topic in self._context.store.topics.values():
+            check_change(topic, topic, before, after)
+        return changes, scope
 
     async def _change_template(self) -> None:
         """Apply `default_queue_count` to the topic from which auto-created topics are copied."""

@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
+from broker.config import StoreSection
 from dledger.attribute_types import FOREVER_MS
 from dledger.attributes import (
     BACKLOG_BYTES_MAX,
@@ -15,15 +16,16 @@ from dledger.attributes import (
     DEDUP_WINDOW_MS,
     PROTECTED,
     RETENTION_MS,
-    check_unprotected,
     value_of,
 )
 from dledger.codes import DEAD_LETTER_PREFIX
+from dledger.lifetime import LogLimits
 from dledger.model import TopicConfig
 from dledger.retention import (
     DEAD_LETTER_BYTES_MAX,
     DEAD_LETTERS_MAX,
     DEFAULT_DEDUP_WINDOW_MS,
+    HOUR_MS,
     RetentionPolicy,
     default_policy,
     parse_policy,
@@ -32,8 +34,8 @@ from dledger.retention import (
 __all__ = [
     "RetentionPolicy",
     "attributes_to_adopt",
-    "check_change",
     "keeps_less",
+    "log_limits",
     "policy_of",
     "protections",
 ]
@@ -104,11 +106,10 @@ def keeps_less(
     return not own.keep_until_consumed and (other.keep_until_consumed or is_shorter)
 
 
-def check_change(before: TopicConfig, after: TopicConfig, default_ms: float) -> None:
-    """Raise `InvalidParameterError` if a topic that stays protected would keep less."""
-    is_protected = value_of(after.attributes, PROTECTED)
-    if is_protected and keeps_less(after, default_ms, before, default_ms):
-        check_unprotected(before, "shorten the retention or time to live of")
+def log_limits(store: StoreSection) -> LogLimits:
+    """Return the settings of a broker group that limit the lifetime of its messages."""
+    size_bytes = store.retention_bytes or math.inf
+    return LogLimits(store.retention_hours * HOUR_MS, size_bytes, -store.retention_free_bytes)
 
 
 @functools.lru_cache(maxsize=4096)

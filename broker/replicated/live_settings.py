@@ -107,7 +107,12 @@ class LiveSettings:
 
     def current(self) -> BrokerConfig:
         """Return the effective configuration."""
-        config, changes = self._base, stored_settings(self._rows) | self._local
+        return self.after({})
+
+    def after(self, further: Mapping[str, str]) -> BrokerConfig:
+        """Return the configuration that would be effective after validated changes."""
+        config, stated = self._base, {**stored_settings(self._rows), **self._local, **further}
+        changes = {name: value for name, value in stated.items() if value != DEFAULT}
         if isinstance(config.store.retention_hours, Omitted):
             changes.setdefault(_RETENTION, str(self._recorded_hours()))
         for name, value in changes.items():

@@ -29,7 +29,7 @@ from broker.access.permissions import (
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import check_parent
-from broker.messages.retention_policy import check_change
+from broker.messages.retention_policy import log_limits
 from broker.replicated.bindings import has_bindings, is_routed
 from broker.replicated.feature_levels import LevelTooLowError
 from broker.runtime.bulk_changes import change_each
@@ -66,6 +66,7 @@ from dledger.errors import (
     InvalidParameterError,
     TopicNotFoundError,
 )
+from dledger.lifetime import check_change
 from dledger.message import validate_topic
 from dledger.model import MessageQueue, TopicConfig
 from dledger.remoting.admin_headers import topic_header
@@ -455,7 +456,7 @@ class TopicHandlers:
         )
         check_parent(existing, config, self._context.store.level)
         if existing is not None:
-            check_change(existing, config, self._context.config.store.retention_hours * HOUR_MS)
+            check_change(existing, config, log_limits(self._context.config.store))
         return config
 
 

@@ -14,13 +14,12 @@ from cli.cluster import probe
 from cli.commands.cluster import PlanOption, load
 from cli.commands.confirmation import confirm_losses
 from cli.errors import CommandError, ExitCode, UsageError
-from cli.operations.retention_change import losses_by_default
+from cli.operations.retention_change import LOG_SETTINGS, losses_by_settings
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption
-from cli.output import print_json, print_line, print_table
+from cli.output import print_json, print_line, print_notice, print_table
 from cli.path_options import file_option
 from cli.runner import run_admin
 from dledger.codes import RequestCode, ResponseCode
-from dledger.units import parse_quantity
 
 app = typer.Typer(help="Show and change brokers' settings.", no_args_is_help=True)
 
@@ -119,7 +118,7 @@ def set_(
     plan. Other settings apply only to the contacted replica, until it stops. The value `default`
     resets a setting. Changes to a plan take effect when the replicas restart, and every host has
     its own copy of the plan. Without --cluster and --address, a retention that would at once delete
-    unconsumed messages needs a confirmation.
+    messages needs a confirmation.
     """
     changes = dict(map(_setting, settings))
     if cluster is not None:
@@ -133,9 +132,12 @@ def set_(
         addresses = change_plan(cluster, changes)
         text = f"{cluster} was changed: restart the replicas one at a time"
     else:
-        hours = "" if yes else changes.get("store.retention_hours", "")
-        age_ms = parse_quantity("age_ms", hours) or parse_quantity("age_ms", f"{hours}h")
-        addresses = [address] if address else _leaders(nameserver, group, age_ms, changes=True)
+        if address and LOG_SETTINGS & changes.keys():
+            print_notice(
+                f"Cluster: that of {address}. Messages that are deleted at once: unknown; omit "
+                "--address to count them."
+            )
+        addresses = [address] if address else _leaders(nameserver, group, changes, yes=yes)
         _change_all(addresses, changes)
         text = f"settings changed at {', '.join(addresses)}"
     if json_output:
@@ -225,16 +227,16 @@ def _from_replica(address: str) -> dict[str, str]:
 def _leaders(
     nameserver: str | None,
     group: str | None = None,
-    retention_ms: float | None = None,
+    settings: Mapping[str, str] | None = None,
     *,
-    changes: bool = False,
+    yes: bool = False,
 ) -> list[str]:
-    """Return the leaders' addresses, after the user has confirmed the losses of a new retention."""
-    if retention_ms:
-        losses = partial(losses_by_default, retention_ms=retention_ms, broker_name=group)
-        confirm_losses(nameserver, losses)
+    """Return the leaders' addresses, after the user has confirmed the losses of new settings."""
+    if settings and LOG_SETTINGS & settings.keys():
+        losses = partial(losses_by_settings, changes=settings, broker_name=group)
+        confirm_losses(nameserver, losses, yes=yes)
     needs = None if group is None else [group]
-    info = run_admin(nameserver, lambda admin: admin.cluster(), changes=changes, needs=needs)
+    info = run_admin(nameserver, lambda admin: admin.cluster(), changes=bool(settings), needs=needs)
     found = [
         data.addresses[0]
         for name, data in sorted(info.brokers.items())

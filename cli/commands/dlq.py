@@ -215,6 +215,7 @@ def delete(
     counts: dict[DeadLetterQueue, int] = {}
 
     async def select(admin: PartialAdmin) -> None:
+        await admin.retention().check_unprotected(DEAD_LETTER_PREFIX + group, "purge")
         for queue in await dead_letter_queues(admin, group):
             wanted = queue.count - queue.waiting if replayed else queue.count
             counts[queue] = wanted if count is None else min(wanted, count - sum(counts.values()))

@@ -318,6 +318,8 @@ class WorkQueueClient:
         Each broker group checks the conditions as it deletes its part. Return False if one of them
         has kept the queue. The other parts are then created again, if the user may do so.
         """
+        for topic in (queue, RETRY_PREFIX + queue):
+            await self.admin.retention().check_unprotected(topic, "delete")
         self._topics.discard(queue)
         self._priorities.pop(queue, None)
         self._delivery_limits.pop(queue, None)
@@ -330,7 +332,6 @@ class WorkQueueClient:
                 return True
             if if_empty or if_unused:
                 return False
-        await self.admin.retention().check_unprotected(queue, "delete")
         await self._unbind(queue)
         if not if_empty:  # otherwise any task has arrived since the check
             # The consumer group stays: without its offsets, running workers would repeat old tasks.
@@ -510,6 +511,8 @@ class WorkQueueClient:
             for each in await self.admin.consumer_progress(group, topic)
             if PopSource(topic, each.queue.broker_name) in sources
         ]
+        for topic in dict.fromkeys(each.queue.topic for each in backlogs if each.lag):
+            await self.admin.retention().check_unprotected(topic, "purge")
         return sum([await _discard(receiver, each) for each in backlogs])
 
 

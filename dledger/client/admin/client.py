@@ -55,7 +55,7 @@ from dledger.client.credentials import client_credentials
 from dledger.client.results import QueueBounds, QueueProgress, TopicDescription
 from dledger.client.retry import Step, classify_error
 from dledger.clock import Clock, SystemClock
-from dledger.codes import Permission, RequestCode, ResponseCode
+from dledger.codes import RETRY_PREFIX, Permission, RequestCode, ResponseCode
 from dledger.dedup import check_dedup_id
 from dledger.errors import (
     BrokerResponseError,
@@ -335,6 +335,7 @@ class AsyncAdmin(AsyncLifetime):
                 if error.code != ResponseCode.TOPIC_NOT_EXIST:
                     raise
 
+        await self.retention().check_unprotected(name, "delete")
         await self._session.change_groups(delete)
         await delete_route(self._session, name)
 
@@ -611,6 +612,7 @@ class AsyncAdmin(AsyncLifetime):
 
     async def delete_group(self, name: str, *, clean_offsets: bool = True) -> None:
         """Delete a consumer group and, if `clean_offsets` is true, its committed offsets."""
+        await self.retention().check_unprotected(RETRY_PREFIX + name, "delete")
         header = DeleteGroupHeader(group=name, clean_offset=clean_offsets)
         await self._change_on_leaders(RequestCode.DELETE_SUBSCRIPTION_GROUP, header)
 

@@ -11,6 +11,7 @@ from dledger.client.cluster.binding_requests import change_bindings
 from dledger.client.cluster.routes import parse_order
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import (
+    EXT_PREVIEW,
     EXT_RETIRED,
     FENCED,
     FORGOTTEN_GROUPS_NAMESPACE,
@@ -65,8 +66,22 @@ class Migration:
 
     async def set_settings(self, broker_name: str, settings: Mapping[str, str]) -> None:
         """Change replicated settings of one broker group."""
-        body = "".join(f"{name}={value}\n" for name, value in settings.items()).encode()
+        body = _properties(settings)
         await self._session.call_leader(broker_name, Code.UPDATE_BROKER_CONFIG, None, body)
+
+    async def preview_settings(
+        self, broker_name: str, changes: Mapping[str, str]
+    ) -> dict[str, str] | None:
+        """Return a leader's settings as they would be after any changes; None if it is too old.
+
+        Raises:
+            BrokerResponseError: It would refuse the changes.
+        """
+        ext = {EXT_PREVIEW: True} if changes else {}
+        body = _properties(changes)
+        response = await self._session.call_leader(broker_name, Code.GET_BROKER_CONFIG, ext, body)
+        settings = (line.partition("=")[::2] for line in bytes(response.body).decode().splitlines())
+        return dict(settings) if ext.keys() <= response.ext.keys() else None
 
     async def create_team(self, broker_name: str, team: Team) -> None:
         """Create a team in one broker group."""
@@ -242,3 +257,7 @@ class Migration:
 
     async def _key_values(self, namespace: str) -> dict[str, str]:
         return await key_values(self._session.request_nameserver, namespace)
+
+
+def _properties(settings: Mapping[str, str]) -> bytes:
+    return "".join(f"{name}={value}\n" for name, value in settings.items()).encode()

@@ -2,26 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from dledger import retention
 from dledger.arguments import checked_methods
 from dledger.attributes import (
     ATTRIBUTES,
+    PROTECTED,
     TopicOptions,
     changes_for,
     check_unprotected,
     in_stages,
+    value_of,
 )
 from dledger.client.admin.backlogs import query_leaders
 from dledger.client.admin.topology import Topology
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.session import ClientSession
 from dledger.codes import EXT_DEFAULT_RETENTION_MS, RequestCode, ResponseCode
-from dledger.errors import BrokerResponseError, InvalidParameterError, TopicNotFoundError
+from dledger.errors import (
+    BrokerResponseError,
+    DLedgerError,
+    InvalidParameterError,
+    TopicNotFoundError,
+)
+from dledger.lifetime import Lifetime, LogLimits, check_change
+from dledger.model import TopicConfig
 from dledger.remoting.bodies.config_tables import decode_topic_config
 from dledger.remoting.bodies.lists import decode_group_list
 from dledger.remoting.bodies.topic_groups import EXT_RELEASED, ReleaseTopicHeader
@@ -37,6 +49,34 @@ _PROBES: Final = {
     4: RequestCode.GET_TOPIC_GROUPS,
     5: RequestCode.GET_GROUP_FILTER,
 }
+
+
+def lifetimes_after(
+    configs: Mapping[str, TopicConfig],
+    changes: Mapping[str, str | None],
+    default_ms: Mapping[str, int],
+    broker_names: Iterable[str],
+) -> dict[str, tuple[Lifetime, Lifetime]]:
+    """Return a topic's lifetime before and after a change of its attributes, by broker group.
+
+    Raises:
+        InvalidParameterError: It is shorter, and any of `configs` protects the topic.
+    """
+
+    def changed(topic: TopicConfig, texts: Mapping[str, str | None]) -> TopicConfig:
+        merged = {**topic.attributes, **texts}
+        return replace(topic, attributes={name: text for name, text in merged.items() if text})
+
+    found, protection = {}, {PROTECTED: "true"} if _is_protected(configs) else {}
+    for name in broker_names:
+        before, log = changed(configs[name], protection), LogLimits(default_ms.get(name, math.inf))
+        check_change(before, after := changed(before, changes), log)
+        found[name] = Lifetime.of(before, log), Lifetime.of(after, log)
+    return found
+
+
+def _is_protected(configs: Mapping[str, TopicConfig]) -> bool:
+    return any(value_of(each.attributes, PROTECTED) for each in configs.values())
 
 
 @checked_methods
@@ -130,6 +170,9 @@ class TopicRetention:
             return
         await self.check_supported(topic, changes, names)
 
+        if _is_protected(configs):
+            lifetimes_after(configs, changes, await self.default_ms(topic), names)
+
         async def change(stage: Mapping[str, str | None], name: str) -> None:
             await Topology(self._session).change(name, configs[name], stage)
 
@@ -196,12 +239,16 @@ class TopicRetention:
         return any((await self._session.change_groups(release)).values())
 
     async def check_unprotected(self, topic: str, action: str) -> None:
-        """Raise `InvalidParameterError` if a broker group that responds protects a topic."""
+        """Raise `InvalidParameterError` if a broker group that responds protects a topic.
+
+        Call it before deleting anything: a broker group may have missed the protection.
+        """
         code, header = RequestCode.GET_TOPIC_CONFIG, {"topic": topic}
-        with suppress(BrokerResponseError):
-            parts = await query_leaders(self._session, code, header, decode_topic_config)
-            for config in parts.found.values():
-                check_unprotected(config, action)
+        configs: Mapping[str, TopicConfig] = {}
+        with suppress(DLedgerError):
+            configs = (await query_leaders(self._session, code, header, decode_topic_config)).found
+        for config in configs.values():
+            check_unprotected(config, action)
 
     async def _knows(self, broker_name: str, code: RequestCode, topic: str) -> bool:
         try:

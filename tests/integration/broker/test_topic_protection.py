@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from dledger import Admin, AsyncAdmin, GroupConfig, Message, Producer
+from dledger import Admin, AsyncAdmin, GroupConfig, Message, Producer, lite
 from dledger.client.admin.topology import Topology
 from dledger.client.workqueue import WorkQueueClient
 from dledger.codes import Refusal, RequestCode
@@ -49,7 +49,7 @@ def stored(admin, topic):
 def test_a_topic_is_deleted_only_after_its_protection_has_ended(admin, topic, producer):
     admin.create_topic(topic, protected=True)
     producer.send(Message(topic, b"x"))
-    with pytest.raises(BrokerResponseError, match=REFUSED) as refusal:
+    with pytest.raises(DLedgerError, match=REFUSED) as refusal:
         admin.delete_topic(topic)
     assert refusal.value.definite
     assert refusal.value.refusal is Refusal.PROTECTED
@@ -70,15 +70,76 @@ async def test_a_list_with_a_protected_topic_deletes_none(tmp_path):
         assert {"plain", "safe"} <= broker.store.topics.keys()
 
 
+@pytest.mark.virtual_time
 @pytest.mark.parametrize(
-    "change", [{"retention_s": 60}, {"retention_s": 0}, {"ttl_s": 60}], ids=str
+    ("topic", "attributes", "change"),
+    [
+        ("t", "+retention.ms=999999999", "+retention.ms=60000"),
+        ("t", "+retention.ms=999999999", "-retention.ms"),
+        ("t", "+keep.until.consumed=true", "+reserve.time=1"),
+        ("t", "+keep.until.consumed=true", "-keep.until.consumed"),
+        ("t", "+retention.ms=999999999", "+retention.ms=60000,+keep.until.consumed=true"),
+        ("t", "+message.ttl.dead.letter=true", "+message.ttl.ms=60000"),
+        ("t", "+message.ttl.dead.letter=true", "-message.ttl.dead.letter"),
+        ("t", "+message.type=LITE", "+lite.wait.only.for.subscribers=true"),
+        ("t", "+message.type=LITE", f"+{lite.EXPIRATION}=5"),
+        ("%DLQ%g", "+backlog.messages.max=9", "+backlog.messages.max=8"),
+        ("%DLQ%g", "+backlog.messages.max=9", "+backlog.bytes.max=1024"),
+    ],
 )
-def test_a_protected_topic_is_not_purged_by_its_settings(admin, topic, change):
-    admin.create_topic(topic, protected=True, retention_s=30 * 86_400)
-    with pytest.raises(BrokerResponseError, match=REFUSED):
-        admin.create_topic(topic, **change)
-    admin.create_topic(topic, retention_s=60 * 86_400, backlog_messages_max=5)
-    admin.create_topic(topic, protected=False, **change)
+async def test_no_attribute_shortens_the_lifetime_in_a_protected_topic(
+    tmp_path, topic, attributes, change
+):
+    async with single_broker(tmp_path) as (_, client):
+        await client.create_topic(topic, attributes=f"{attributes},+protected=true")
+        header = {"topic": topic, "attributes": change}
+        answer = await client.call(RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+        assert "because it is protected" in answer.remark
+        await client.create_topic(topic, attributes=f"{change},+protected=false")
+
+
+@pytest.mark.virtual_time
+async def test_nor_does_a_setting_of_the_broker(tmp_path):
+    async with single_broker(tmp_path) as (_, client):
+
+        async def is_refused(setting):
+            answer = await client.call(RequestCode.UPDATE_BROKER_CONFIG, {}, setting.encode())
+            assert answer.code == 0 or "because it is protected" in answer.remark
+            return answer.code != 0
+
+        await client.create_topic("t", attributes="+protected=true")
+        assert not await is_refused("store.retention_hours=30d")
+        for setting in ("hours=1", "hours=default", "bytes=1GiB", "free_bytes=1TiB"):
+            assert await is_refused(f"store.retention_{setting}")
+        await client.create_topic("t", attributes="+reserve.time=720,+backlog.messages.max=5")
+        assert not await is_refused("store.retention_hours=1")
+
+
+def test_a_broker_group_that_has_missed_the_protection_deletes_nothing(cluster, admin, topic):
+    admin.create_group(GroupConfig(name=topic))
+    for name in (topic, f"%RETRY%{topic}"):
+        admin.create_topic(name, protected=False)  # so that broker-a adopts nothing
+        admin.create_topic(name, protected=True, broker_names=["broker-b"])
+    before = admin.topic(topic)
+
+    async def delete_queue():
+        client = WorkQueueClient({"nameserver": cluster.nameserver}, "app")
+        await client.start()
+        try:
+            await client.delete(topic)
+        finally:
+            await client.close()
+
+    for mistake in (
+        lambda: admin.delete_topic(topic),
+        lambda: admin.delete_group(topic),
+        lambda: admin.create_topic(topic, retention_s=60),
+        lambda: asyncio.run(delete_queue()),
+    ):
+        with pytest.raises(DLedgerError, match=REFUSED):
+            mistake()
+        assert admin.topic(topic) == before
+        assert len(admin.topic(f"%RETRY%{topic}")) == 2
 
 
 def test_fewer_queues_hide_no_unconsumed_message_of_a_protected_topic(admin, topic, producer):
@@ -105,7 +166,7 @@ def test_the_topics_of_a_consumer_group_can_be_protected(cluster, admin):
     admin.create_group(GroupConfig(name="g"))
     for topic in ("%RETRY%g", "%DLQ%g"):
         admin.create_topic(topic, queue_count=1, protected=True)
-    with pytest.raises(BrokerResponseError, match=REFUSED):
+    with pytest.raises(DLedgerError, match=REFUSED):
         admin.delete_group("g")
     with pytest.raises(BrokerResponseError, match=REFUSED):
         asyncio.run(delete_dead_letters())

@@ -141,6 +141,35 @@ def test_a_protected_topic_is_refused_before_any_question(cluster, admin):
     notices(cluster, "topic delete vault")
 
 
+def test_every_shorter_setting_of_the_brokers_is_counted_or_refused():
+    with (
+        LocalCluster(replicas=1, groups=2) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        Producer(nameserver=cluster.nameserver) as producer,
+    ):
+        fill(admin, producer, "t")
+        assert not notices(cluster, "config set store.retention_hours=30d")
+        cluster.advance(days=5)
+        admin.create_topic("safe", protected=True, broker_names=["broker-b"])
+        assert "safe, because it is" in notices(cluster, "config set store.retention_hours=1", 1)
+        assert set(admin.retention().default_ms("t").values()) == {30 * 86_400_000}
+        admin.create_topic("safe", protected=False, broker_names=["broker-b"])
+        for setting, count in (
+            ("bytes=1GiB", "Stored messages in broker-b, which may be deleted sooner: 6."),
+            ("hours=default --yes", "Deleted at once: 12."),
+            ("bytes=1", "Deleted at once in broker-b: up to the oldest"),
+        ):
+            printed = notices(cluster, f"config set store.retention_{setting}")
+            assert printed.startswith("Cluster: DefaultCluster")
+            assert count in printed
+
+
+def test_a_parent_that_stops_waiting_for_a_group_is_counted(cluster, admin, producer):
+    admin.create_topic("rooms", lite=True, keep_until_consumed=True)
+    producer.send(Message("rooms", b"x").with_lite_topic("ann"))
+    assert "sooner: 1." in notices(cluster, "topic update rooms --wait-only-for-subscribers")
+
+
 def test_a_broker_group_that_is_down_makes_counts_unknown():
     with LocalCluster(replicas=1, groups=2) as cluster:
         with (

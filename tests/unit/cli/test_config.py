@@ -37,8 +37,8 @@ def test_rejection_by_a_later_broker_group_reports_a_partial_change(refusing, ca
 
 
 def test_an_unreachable_broker_group_reports_a_partial_change(refusing, monkeypatch):
-    def leaders(*_args, changes, **_options):
-        unreachable.record_unreachable({"broker-b": "it is down"}, changes=changes)
+    def leaders(_nameserver, _group, settings, **_options):
+        unreachable.record_unreachable({"broker-b": "it is down"}, changes=bool(settings))
         return ["a:1"]
 
     monkeypatch.setattr(config, "_leaders", leaders)
