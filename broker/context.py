@@ -20,10 +20,9 @@ from broker.runtime.fence import Fence, RetiredError
 from broker.runtime.group_filters import GroupFilters
 from broker.runtime.job_statistics import JobStatistics
 from broker.runtime.message_ages import MessageAges
-from broker.runtime.missed_switch import MissedSwitchGuard
+from broker.runtime.numbering import Numbering
 from broker.runtime.quotas import Quotas
 from broker.runtime.recent_releases import RecentReleases
-from broker.runtime.rewinds import Rewinds
 from broker.runtime.scheduler import Scheduler
 from broker.runtime.statistics import Counters, Statistics
 from broker.runtime.team_usage import TeamUsage
@@ -86,7 +85,7 @@ class BrokerContext:
         state_repairs: Returns the number of replaced files of the state, by kind.
         short_replicas: Returns those of some replicas whose disks are too small to vote.
         deletes_early: Returns whether this replica would delete messages early if it were leader.
-        rewinds: The check of consumers' positions after a forced switch.
+        numbering: Converts between the store's queue offsets and those that clients see.
         filters: The consumer groups' filters.
         message_ages: The ages of stored messages, for their time to live.
         timer_bodies: The messages of pending timers.
@@ -128,8 +127,7 @@ class BrokerContext:
     state_repairs: Callable[[], dict[str, int]] = dict
     short_replicas: Callable[[Iterable[str]], Awaitable[list[str]]] = _none_is_short
     deletes_early: Callable[[], bool] = bool
-    missed_switch: MissedSwitchGuard = field(init=False)
-    rewinds: Rewinds = field(init=False)
+    numbering: Numbering = field(init=False)
     filters: GroupFilters = field(init=False)
     message_ages: MessageAges = field(init=False)
     timer_bodies: TimerBodies = field(init=False)
@@ -143,8 +141,7 @@ class BrokerContext:
     scheduler: Scheduler = field(init=False)
 
     def __post_init__(self) -> None:
-        self.missed_switch = MissedSwitchGuard(self.store, self.clients, self.raft)
-        self.rewinds = Rewinds(self.store, self.clients, self.missed_switch)
+        self.numbering = Numbering(self.store)
         self.filters = GroupFilters(self.store, self.log, self.raft, self.clients, self.clock)
         self.message_ages = MessageAges(self.store, self.log, self.clock, self.group_clock)
         self.timer_bodies = TimerBodies(self.store.timers, self.log)

@@ -25,10 +25,6 @@ class RaftView(Protocol):
     @property
     def leader_id(self) -> str | None: ...  # noqa: D102
     @property
-    def may_have_missed_switch(self) -> bool: ...  # noqa: D102
-    @property
-    def reaches_standby(self) -> bool: ...  # noqa: D102
-    @property
     def is_serving(self) -> bool: ...  # noqa: D102
     @property
     def commit_index(self) -> int: ...  # noqa: D102

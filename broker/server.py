@@ -44,7 +44,8 @@ from broker.repair.startup import repair_closed_log
 from broker.repair.superseded import serve_repairs
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.command_levels import check_proposal
-from broker.replicated.commands import encode_digest
+from broker.replicated.commands import encode_digest, encode_entry
+from broker.replicated.forced_switch import RewindConsumers
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.teams import read_teams
 from broker.runtime.statistics import Counters
@@ -512,6 +513,7 @@ class Broker:
         installer = self._make_installer(stores)
         raft = self._make_raft(log, machine, installer)
         raft.check_command = partial(check_proposal, store)
+        raft.generation_command = lambda at_ms: encode_entry(RewindConsumers(at_ms))
         context = make_context(
             config,
             clock,

@@ -442,9 +442,9 @@ def make_services(
     )
     lite_sweeper = LiteSweeper(context, lite_subscriptions, lite)
     listeners = (
+        context.numbering,  # first, because the others respond with offsets
         context.usage,
         context.team_usage,
-        context.rewinds,
         context.filters,
         peers,
         admission,

@@ -1,7 +1,7 @@
 """Handler for CHANGE_BINDINGS, a dledger extension. Leader only.
 
-While offsets are doubted after a forced switch, a new rule may restore a lost one. It therefore
-applies from the first message after the switch.
+Soon after a forced switch or a restore, a new rule may replace a lost one. It therefore applies from
+the first message of the new generation.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from broker.pull.admission import readable_topic
 from broker.replicated import bindings
 from broker.replicated.commands import encode_entry
 from broker.replicated.feature_levels import Level
-from broker.replicated.forced_switch import are_offsets_doubted
+from broker.replicated.forced_switch import recent_generation
 from broker.replicated.pop_table import queue_key, queue_row
 from broker.replicated.topic_generations import generation_of
 from broker.topics.initial_offsets import encode_initial_offsets
@@ -242,7 +242,7 @@ class BindingHandlers:
         rewinds = known is not None and bool(new - old) and self._may_rewind(change)
         is_new = not (change.from_start or is_late or known is not None)
         first_offsets = [
-            context.rewinds.start_offset(source.topic_id, at, high) if is_new or rewinds else low
+            context.numbering.start_offset(source.topic_id, at, high) if is_new or rewinds else low
             for at, (low, high) in enumerate(self._bounds(source))
         ]
         for at, offset in enumerate(change.since[: len(first_offsets)] if rewinds else ()):
@@ -265,7 +265,7 @@ class BindingHandlers:
         """Return whether a new rule also applies to messages that the others have been through."""
         store = self._context.store
         is_undo = bool(change.since) and store.level >= Level.DATA_IN_LOG
-        return is_undo or are_offsets_doubted(store.rows)
+        return is_undo or recent_generation(store.rows) is not None
 
     def _bounds(self, topic: TopicConfig) -> list[tuple[int, int]]:
         bounds = self._context.store.queue_bounds

@@ -31,6 +31,7 @@ from dledger.codes import (
     EXT_OFFSET_EPOCH,
     EXT_ONLY,
     EXT_WALL_MS,
+    LANGUAGE,
     ONLY_FIRST,
 )
 from dledger.codes import RequestCode as Code
@@ -109,8 +110,6 @@ class OffsetHandlers:
             offset, epoch = self._resets.target(key), offset_epoch(store.rows, key)
         if offset is None:
             offset = store.consumer_offset(header.consumer_group, header.topic, header.queue_id)
-        if offset is None and topic is not None:
-            self._context.rewinds.record_start(connection.id, command, key)
         if offset is None and header.set_zero_if_not_found is not False:
             if topic is not None and reads_whole(header.consumer_group, topic.name):
                 offset = store.queue_bounds(topic.topic_id, header.queue_id)[0]
@@ -124,7 +123,7 @@ class OffsetHandlers:
             raise NotFoundError("Not found, maybe this group consumer boot first")
         queue = GroupQueue(header.consumer_group, header.topic, header.queue_id)
         report = self._crashes.claim(connection.id, queue) if EXT_CLAIM in command.ext else b""
-        ext = {"offset": str(offset), EXT_OFFSET_EPOCH: str(epoch)}
+        ext = {"offset": str(self._context.numbering.outward(offset)), EXT_OFFSET_EPOCH: str(epoch)}
         connection.reply(command, 0, ext, body=report)
 
     @handles(
@@ -139,8 +138,7 @@ class OffsetHandlers:
         * a commit with an older offset epoch (header field EXT_OFFSET_EPOCH)
         * a commit for a topic that has since been deleted and re-created
         * a conditional commit (header field EXT_ONLY) whose condition does not hold
-
-        An offset that may predate a forced switch is lowered; see `Rewinds`.
+        * a consumer's commit of an offset from another generation (see `Numbering`)
 
         Raises:
             DLedgerError: The request was refused.
@@ -154,29 +152,24 @@ class OffsetHandlers:
                 f"commitOffset must not be negative, got {header.commit_offset}"
             )
 
-        if EXT_BY_HAND in command.ext:
-            self._check_no_pending_reset(header, topic)
-        if self._is_outdated(
-            header.consumer_group, topic, header.queue_id, header.commit_offset, header.offset_epoch
+        numbering, is_by_hand = self._context.numbering, EXT_BY_HAND in command.ext
+        convert = numbering.inward if is_by_hand else numbering.current
+        wanted = convert(topic.topic_id, header.queue_id, header.commit_offset)
+        if is_by_hand:
+            self._check_no_pending_reset(header, topic, wanted)
+        if wanted is None or self._is_outdated(
+            header.consumer_group, topic, header.queue_id, wanted, header.offset_epoch
         ):
             self._context.tasks.spawn(self._ignore(connection, command), "outdated-offset")
             return
 
-        offset = header.commit_offset
-        if EXT_BY_HAND not in command.ext:
-            key = header.consumer_group, topic.topic_id, header.queue_id
-            is_start = command.ext.get(EXT_ONLY) == ONLY_FIRST  # which precedes the heartbeat
-            may_push = not (is_start or header.has_own_start)
-            rewound = self._context.rewinds.target(
-                connection.id, command, key, topic, offset, header.offset_epoch, may_push=may_push
-            )
-            offset = offset if rewound is None else rewound
+        offset = wanted
         if self._skips_future_messages(topic, header.queue_id, offset):
             raise self._beyond_end_error(topic, header.queue_id, offset)
 
         def committed(error: DLedgerError | None) -> None:
             if error is None:
-                self._confirm(connection, command, header, offset)
+                self._confirm(connection, command, header, numbering.outward(offset))
             else:
                 respond(connection, command, error, self._redirect)
 
@@ -234,11 +227,12 @@ class OffsetHandlers:
         self._history.starts(group, topic, queue_id, offset)
 
     def _check_no_pending_reset(
-        self, header: UpdateConsumerOffsetHeader, topic: TopicConfig
+        self, header: UpdateConsumerOffsetHeader, topic: TopicConfig, offset: int | None
     ) -> None:
         """Raise `InvalidParameterError` if a pending offset reset would undo a commit."""
         target = self._resets.target((header.consumer_group, topic.topic_id, header.queue_id))
-        if target not in (None, header.commit_offset):
+        if target is not None and target != offset:
+            target = self._context.numbering.outward(target)
             raise InvalidParameterError(
                 f"{header.consumer_group} has yet to follow a reset to offset {target} in queue "
                 f"{header.queue_id} of {topic.name}: replace that reset, as move_offset does"
@@ -247,14 +241,14 @@ class OffsetHandlers:
     def _skips_future_messages(self, topic: TopicConfig, queue_id: int, offset: int) -> bool:
         """Return whether a commit is beyond the queue's end, where that is not allowed.
 
-        RocketMQ's lite pull consumer follows a forced switch, but repeats the commit of its lost
-        offset until the queue gets a message. That can outlast the doubt about offsets.
+        After a forced switch without a base, it may be the offset of a lost message.
         """
         store = self._context.store
         is_checked = policy_of(topic).keep_until_consumed or epoch_of_switch(store.rows) > 0
         return is_checked and offset > store.queue_bounds(topic.topic_id, queue_id)[1]
 
     def _beyond_end_error(self, topic: TopicConfig, queue_id: int, offset: int) -> DLedgerError:
+        offset = self._context.numbering.outward(offset)
         if self._context.store.applied_index < self._context.raft.commit_index:
             # A follower may have served the messages already.
             return FlowControlError(
@@ -335,17 +329,23 @@ class OffsetHandlers:
         header = command.header(GetMaxOffsetHeader)
         await self._context.raft.read_barrier()
         _, offset_max = self._bounds(header.topic, header.queue_id)
-        self._context.missed_switch.record_lookup(
-            connection.id, command, header.topic, header.queue_id, offset_max
-        )
+        offset_max = self._context.numbering.outward(offset_max)
         now_ms = self._context.clock.wall_ms()
         connection.reply(command, 0, {"offset": str(offset_max), EXT_WALL_MS: str(now_ms)})
 
     @handles(Code.GET_MIN_OFFSET, at=HandledBy.LEADER, requires=[on_topic(USE)])
     def min_offset(self, connection: Connection, command: Command) -> None:
-        """Respond with the offset of a queue's oldest retained message."""
-        header = command.header(GetMinOffsetHeader)
+        """Respond with the offset of a queue's oldest retained message.
+
+        RocketMQ's clients refuse to seek below it, so they get the message's earliest offset.
+        """
+        header, numbering = command.header(GetMinOffsetHeader), self._context.numbering
         offset_min, _ = self._bounds(header.topic, header.queue_id)
+        if command.client_language == LANGUAGE:
+            offset_min = numbering.outward(offset_min)
+        else:
+            topic_id = self._context.existing_topic(header.topic).topic_id
+            offset_min = numbering.lowest(topic_id, header.queue_id, offset_min)
         connection.reply(command, 0, {"offset": str(offset_min)})
 
     @handles(Code.SEARCH_OFFSET_BY_TIMESTAMP, at=HandledBy.LEADER, requires=[on_topic(USE)])
@@ -358,10 +358,7 @@ class OffsetHandlers:
         offset = self._reader.search_by_time(
             topic, header.queue_id, header.timestamp_ms, upper=upper
         )
-        self._context.missed_switch.record_lookup(
-            connection.id, command, topic.name, header.queue_id, offset
-        )
-        connection.reply(command, 0, {"offset": str(offset)})
+        connection.reply(command, 0, {"offset": str(self._context.numbering.outward(offset))})
 
     @handles(Code.GET_EARLIEST_MESSAGE_STORE_TIME, at=HandledBy.LEADER, requires=[on_topic(USE)])
     def earliest_store_time(self, connection: Connection, command: Command) -> None:

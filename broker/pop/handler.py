@@ -553,7 +553,7 @@ class PopHandlers(Service):
             else:
                 queue = GroupQueue(request.group, topic.name, queue_id)
                 end = end_at_subscription(self._context, self._reader, queue, request.since_ms)
-            return self._context.rewinds.start_offset(topic.topic_id, queue_id, end)
+            return self._context.numbering.start_offset(topic.topic_id, queue_id, end)
 
         return QueueView(store, criteria, topic, queue_id, first_offset, pending)
 
@@ -691,7 +691,8 @@ class PopHandlers(Service):
             self.polls.fail(request, error)
 
     def _respond(self, request: PopRequest, runs: list[Run], pop_ms: int) -> None:
-        ext = response_fields(request, runs, pop_ms)
+        numbering = self._context.numbering
+        ext = response_fields(request, runs, pop_ms, numbering.base)
         if not runs:
             self._context.statistics.found_nothing()
             code, ext[EXT_POP_ID] = ResponseCode.POLLING_TIMEOUT, "0"
@@ -699,6 +700,8 @@ class PopHandlers(Service):
             request.connection.reply(request.command, int(code), ext, "NO_MESSAGE_IN_QUEUE")
             return
         body = body_of(runs, self._context.log.read)
+        if numbering.base:
+            body = [numbering.messages(each) for each in body]
         group, topic = request.group, request.topic.name
         count = sum([len(run.messages) for run in runs])
         self._context.statistics.fetched(group, topic, count, sum(map(len, body)))

@@ -20,8 +20,10 @@ from dledger.message import (
 _CAPABILITIES: Final = f"{RequestCode.POLLING_INFO:d},{RequestCode.ACKS_CONFIRMED:d}"
 
 
-def response_fields(request: PopRequest, runs: Sequence[Run], pop_ms: int) -> dict[str, str]:
-    """Return the response fields, from which a client builds its receipt handles."""
+def response_fields(
+    request: PopRequest, runs: Sequence[Run], pop_ms: int, base: int = 0
+) -> dict[str, str]:
+    """Return the fields from which a client builds its receipt handles. `base` is `Numbering`'s."""
     topic, order, asked = request.topic.name, request.criteria.order, request.command.ext
     revive_queue = STOCK_REVIVE_QUEUE if request.is_stocked else ORDER_REVIVE_QUEUE if order else 0
     ext = {
@@ -34,13 +36,15 @@ def response_fields(request: PopRequest, runs: Sequence[Run], pop_ms: int) -> di
         ext[EXT_CAPABILITIES] = _CAPABILITIES
     if not runs:
         return ext
-    ext["startOffsetInfo"] = encode_start_offsets([(topic, at, start) for at, start, _ in runs])
+    ext["startOffsetInfo"] = encode_start_offsets([(topic, at, base + it) for at, it, _ in runs])
     if EXT_STOCK not in asked:  # only RocketMQ's clients need it
         ext["msgOffsetInfo"] = encode_message_offsets(
-            (topic, run.queue_id, [message.offset for message in run.messages]) for run in runs
+            (topic, run.queue_id, [base + it.offset for it in run.messages]) for run in runs
         )
     if order:
-        counts = [(topic, at, it.offset, it.earlier) for at, _, found in runs for it in found]
+        counts = [
+            (topic, at, base + it.offset, it.earlier) for at, _, found in runs for it in found
+        ]
         if counts := [each for each in counts if each[-1]]:
             ext["orderCountInfo"] = encode_order_counts(counts)
     return ext

@@ -28,7 +28,6 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.expiry import UNITS_PER_CHECK, ExpiryFilter
 from broker.messages.read_budget import ReadBudget
 from broker.messages.retention_policy import policy_of
-from broker.pull import prefetched_messages
 from broker.pull.admission import (
     charge_quota,
     check_group,
@@ -41,16 +40,17 @@ from broker.pull.admission import (
 from broker.pull.expired_messages import ExpiredMessages
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
-from broker.replicated.offset_resets import PendingResets, is_fenced, is_unknown_epoch
+from broker.replicated.offset_resets import PendingResets, is_fenced
 from broker.runtime.group_filters import Holdback
-from broker.runtime.rewinds import UnknownEpochError
+from broker.runtime.numbering import BASES
 from broker.runtime.waiting_requests import WaitingRequest
 from broker.service import Service
+from broker.system_topics import is_tool_group
 from broker.task_health import FATAL_ERRORS
 from broker.topics.catalog import Catalog
 from broker.topics.history_recorder import is_skip
 from broker.topics.subscribers import Subscribers
-from dledger.codes import EXT_FORWARDED, EXT_UNFINISHED, LANGUAGE, PullFlag, ResponseCode
+from dledger.codes import EXT_FORWARDED, EXT_UNFINISHED, PullFlag, ResponseCode
 from dledger.codes import RequestCode as Code
 from dledger.errors import (
     DLedgerError,
@@ -59,7 +59,7 @@ from dledger.errors import (
     RequestError,
 )
 from dledger.message import stored_properties, stored_size, with_store_host
-from dledger.model import MessageQueue, TopicConfig
+from dledger.model import TopicConfig
 from dledger.offset_history import RESET_REMARK, SKIP_REMARK
 from dledger.remoting.bodies.clients import SubscriptionData
 from dledger.remoting.commands import Command
@@ -180,6 +180,7 @@ LEADERLESS_S = 5.0
 
 # Plain integers, because each operation on an IntFlag costs three calls.
 _COMMIT_OFFSET = int(PullFlag.COMMIT_OFFSET)
+_LITE_PULL = int(PullFlag.LITE_PULL)
 _SUSPEND = int(PullFlag.SUSPEND)
 _SUBSCRIPTION = int(PullFlag.SUBSCRIPTION)
 # The language reported by clients that also filter by tag on their side.
@@ -204,20 +205,26 @@ class SubscriptionNotLatestError(RequestError):
 class Pull(WaitingRequest):
     """A validated pull request. Its `deadline_ms` is 0 if it is no long poll.
 
+    `requested` is the client's offset, and `offset` the store's for it, as long as the generation
+    has this `base`. With `is_ahead`, the client's is from a later generation than this replica's.
+
     Invariant: no message between `offset` and `scanned_to` passes its filter.
     """
 
     __slots__ = (
+        "base",
         "bytes_max",
         "codes",
         "count_max",
         "filter",
         "has_own_start",
         "has_unfinished",
+        "is_ahead",
         "offset",
         "offset_epoch",
         "queue_id",
         "queue_key",
+        "requested",
         "sql",
     )
 
@@ -231,9 +238,10 @@ class Pull(WaitingRequest):
         super().__init__(connection, command, header.consumer_group, topic)
         self.queue_id = header.queue_id
         self.queue_key = (self.group, topic.topic_id, header.queue_id)
-        self.offset = self.scanned_to = header.queue_offset
+        self.requested = self.offset = self.scanned_to = header.queue_offset
+        self.base, self.is_ahead = 0, False
         self.offset_epoch = header.offset_epoch
-        self.has_own_start = header.has_own_start
+        self.has_own_start = header.has_own_start or bool(header.sys_flag & _LITE_PULL)
         self.count_max = 1
         self.bytes_max = BYTES_DEFAULT
         self.filter = EVERYTHING
@@ -308,17 +316,13 @@ class PullHandlers(Service):
         Raises:
             NotLeaderError: The leader must serve the pull, because this replica is replaying its
                 log, has installed a snapshot that is ahead of its log or has no recent leader, or
-                because the pull meets expired messages or an offset reset. See also
-                `MissedSwitchGuard.needs_leader`.
+                because the pull meets expired messages or an offset reset.
             DLedgerError: The request was refused.
         """
         header = command.header(PullMessageHeader)
         if (self._replay_to and self._is_replaying()) or self._lacks_log() or self._is_cut_off():
             if self._context.is_standby:
                 self._attach_subscription(connection, command, header)
-            raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
-        if self._context.missed_switch.needs_leader(command, header.consumer_group):
-            self._attach_subscription(connection, command, header)
             raise NotLeaderError(self._context.raft.leader_id, self._context.raft.term)
         pull = self._admit(connection, command, header)
         self._complete_reset(pull)
@@ -352,7 +356,6 @@ class PullHandlers(Service):
         return skips and not self._context.raft.is_serving
 
     def _start(self, pull: Pull) -> None:
-        self._check_epoch(pull)
         outcome, raft = self._evaluate(pull, pull.offset), self._context.raft
         if self._needs_leader(outcome):
             raise NotLeaderError(raft.leader_id, raft.term)
@@ -384,32 +387,28 @@ class PullHandlers(Service):
         if is_at_target or is_behind_rewind(self._context, pull.queue_key, target, pull.offset):
             self._resets.record_reached(pull.queue_key, target)
 
-    def _check_epoch(self, pull: Pull) -> None:
-        """Keep a former voter from serving lost messages to a consumer of the next generation."""
-        raft = self._context.raft
-        if pull.offset_epoch and is_unknown_epoch(self._context.store.rows, pull.offset_epoch):
-            if not raft.is_serving:
-                raise NotLeaderError(raft.leader_id, raft.term)
-            raise UnknownEpochError(pull.group)
-
     def _is_fenced(self, pull: Pull) -> bool:
         return is_fenced(self._context.store.rows, pull.queue_key, pull.offset_epoch)
 
-    def _rewound_offset(self, pull: Pull) -> int | None:
-        """Return where a pull must continue because its offset may predate a forced switch."""
-        return self._context.rewinds.target(
-            pull.connection.id,
-            pull.command,
-            pull.queue_key,
-            pull.topic,
-            pull.offset,
-            pull.offset_epoch,
-            is_pull=True,
-            may_push=pull.deadline_ms > 0 and not pull.has_own_start,
-        )
+    def _locate(self, pull: Pull) -> int:
+        """Set and return the store's offset from which a pull reads.
 
-    def _is_outdated(self, pull: Pull) -> bool:
-        return self._is_fenced(pull) or self._rewound_offset(pull) is not None
+        A push consumer of a former generation repeats its uncommitted messages, because it may have
+        sent them back for a retry that is lost.
+        """
+        numbering, store = self._context.numbering, self._context.store
+        offset = numbering.position(*pull.queue_key[1:], pull.requested)
+        pull.base, is_former = numbering.base, pull.requested < numbering.base
+        pull.is_ahead = offset is None and not is_former
+        if offset is None or is_former:
+            committed = store.consumer_offset(pull.group, pull.topic.name, pull.queue_id)
+            may_retry = pull.deadline_ms and not (pull.has_own_start or is_tool_group(pull.group))
+            if offset is None:
+                offset = max(committed or 0, store.queue_bounds(*pull.queue_key[1:])[0])
+            elif may_retry and committed is not None:
+                offset = min(numbering.without_base(pull.requested), committed)
+        pull.offset = pull.scanned_to = offset
+        return offset
 
     def _is_replaying(self) -> bool:
         """Return whether entries that were in the log at startup remain to be applied.
@@ -426,8 +425,7 @@ class PullHandlers(Service):
     def _is_cut_off(self) -> bool:
         """Return whether this replica is a standby, or has not had a leader recently.
 
-        It may have missed a restore or a forced switch. Its messages would then move a consumer
-        past the new generation's messages at the same offsets.
+        It may have missed a restore or a forced switch, and would serve lost messages.
         """
         return self._context.raft.leaderless_s > LEADERLESS_S or self._context.is_standby
 
@@ -478,7 +476,7 @@ class PullHandlers(Service):
 
     def _respond_empty(self, pull: Pull) -> None:
         """End a long poll, advancing its offset past any filtered messages."""
-        start = pull.scanned_to
+        start = pull.scanned_to if pull.base == self._context.numbering.base else self._locate(pull)
         offset_min, offset_max = self._context.store.queue_bounds(
             pull.topic.topic_id, pull.queue_id
         )
@@ -493,14 +491,16 @@ class PullHandlers(Service):
     def _evaluate(self, pull: Pull, start: int) -> Outcome:
         """Return the result of a pull that reads from queue offset `start`."""
         store = self._context.store
+        if pull.base != self._context.numbering.base:
+            start = self._locate(pull)
         offset_min, offset_max = bounds = store.queue_bounds(pull.topic.topic_id, pull.queue_id)
         if self._lacks_log() and offset_min <= start < offset_max:
             # The pull was waiting while a snapshot was installed. The messages exist but are not
             # in the log yet, so do not advance the client to the end of the queue.
             status = "OFFSET_OVERFLOW_ONE"
             return Outcome(ResponseCode.PULL_NOT_FOUND, status, start, offset_min, start)
-        if (rewound := self._rewound_offset(pull)) is not None:
-            return Outcome(ResponseCode.PULL_OFFSET_MOVED, RESET_REMARK, rewound, *bounds)
+        if pull.is_ahead:
+            return Outcome(ResponseCode.PULL_OFFSET_MOVED, RESET_REMARK, start, *bounds)
         if self._is_fenced(pull):
             moved = store.consumer_offset(pull.group, pull.topic.name, pull.queue_id) or 0
             return Outcome(ResponseCode.PULL_OFFSET_MOVED, RESET_REMARK, moved, *bounds)
@@ -650,36 +650,8 @@ class PullHandlers(Service):
         elif outcome.expiry is not None and outcome.expiry.dead_letters:
             storing = self._dead_letter_expired(pull, outcome, outcome.expiry)
             self._context.tasks.spawn(storing, "dead-letter-expired")
-        elif outcome.status == RESET_REMARK and (client_id := self._rewound_broadcaster(pull)):
-            moving = self._move_broadcaster(pull, outcome, client_id)
-            self._context.tasks.spawn(moving, "move-broadcaster")
         else:
             self._send(pull, outcome)
-
-    def _rewound_broadcaster(self, pull: Pull) -> str | None:
-        """Return the ID of the client if it broadcasts, and a forced switch takes it back."""
-        client_id = self._context.rewinds.broadcasting_client(pull.connection.id, pull.group)
-        return client_id if client_id and self._rewound_offset(pull) is not None else None
-
-    async def _move_broadcaster(self, pull: Pull, outcome: Outcome, client_id: str) -> None:
-        """Send a result that moves a consumer, but not past a message that it has to process.
-
-        Java's consumers before 4.9.8 and 5.2.0 return with their former offset after a move
-        (apache/rocketmq#7740). They do follow the next offset of a pull without matches.
-        """
-        rewinds, key = self._context.rewinds, pull.queue_key
-        offset = rewinds.earlier_move(pull.connection.id, key)
-        if offset is None or pull.command.client_language == LANGUAGE:
-            queue = MessageQueue(pull.topic.name, self._context.config.broker_name, pull.queue_id)
-            offset = await prefetched_messages.restart_offset(
-                pull.connection, pull.group, client_id, queue, outcome.next_offset
-            )
-            if not pull.connection.is_closing:
-                rewinds.record_move(pull.connection.id, key, offset or 0)
-        else:
-            code = ResponseCode.PULL_RETRY_IMMEDIATELY
-            outcome = outcome._replace(code=code, status="NO_MATCHED_MESSAGE")
-        self._send(pull, outcome._replace(next_offset=max(offset or 0, outcome.offset_min)))
 
     def _send(self, pull: Pull, outcome: Outcome) -> None:
         if outcome.expiry is not None:
@@ -688,9 +660,12 @@ class PullHandlers(Service):
         if skipped > 0 and outcome.code in _ADVANCING and self._context.raft.is_serving:
             self._context.jobs.skipped(pull.group, skipped)
         body: list[memoryview] = []
+        base = pull.base
         if outcome.code == ResponseCode.SUCCESS:
             read = self._context.log.read
             body = [read(at, size) for at, size in outcome.slices]
+            if base:
+                body = [*map(self._context.numbering.messages, body)]
             if pull.command.client_language == _RETRIES_AT_STORE_HOST:
                 host = self._context.shared_host() or self._store_host  # the stored one may be lost
                 body = [_with_store_hosts(messages, host) for messages in body]
@@ -701,14 +676,11 @@ class PullHandlers(Service):
             self._context.statistics.record_pull_offset(*pull.queue_key, outcome.next_offset)
         else:
             self._context.statistics.found_nothing()
-        self._context.rewinds.record_pull(
-            pull.connection.id, pull.command, pull.queue_key, outcome.next_offset
-        )
         ext = {
             "suggestWhichBrokerId": "0",
-            "nextBeginOffset": str(outcome.next_offset),
-            "minOffset": str(outcome.offset_min),
-            "maxOffset": str(outcome.offset_max),
+            "nextBeginOffset": str(base + outcome.next_offset),
+            "minOffset": str(base + outcome.offset_min),
+            "maxOffset": str(base + outcome.offset_max),
         }
         pull.connection.reply(pull.command, int(outcome.code), ext, outcome.status, body)
 
@@ -727,15 +699,13 @@ class PullHandlers(Service):
         self._subscribers.pulled(connection.id, header.consumer_group, topic.name)
         waits = header.sys_flag & _SUSPEND and header.suspend_timeout_ms > 0
         self.polls.admit(pull, header.suspend_timeout_ms if waits else None)
-        if (
-            header.sys_flag & _COMMIT_OFFSET
-            and header.commit_offset >= 0
-            and not self._is_outdated(pull)
-            and (header.commit_offset <= pull.offset or not self._context.rewinds.may_have_moved())
-        ):
-            self._commit_offset(
-                header.consumer_group, topic.name, header.queue_id, header.commit_offset
-            )
+        numbering, commit = self._context.numbering, header.commit_offset
+        if numbering.base or pull.requested >= BASES.start:
+            self._locate(pull)
+        if header.sys_flag & _COMMIT_OFFSET and commit >= 0 and not self._is_fenced(pull):
+            offset = numbering.current(topic.topic_id, header.queue_id, commit)
+            if offset is not None:
+                self._commit_offset(header.consumer_group, topic.name, header.queue_id, offset)
         return pull
 
     def _adopt(self, pull: Pull, own: Filter) -> None:

@@ -96,7 +96,7 @@ class SubscriptionTimeHandlers:
         response = SubscriptionTime(
             subscribed_ms=found_ms or now_ms,
             now_ms=now_ms,
-            end_offset=end,
+            end_offset=None if end is None else context.numbering.outward(end),
             is_kept=keeps,
             has_earlier_group=keeps and not _is_first_group(context, group, topic, found_ms),
         )
@@ -277,6 +277,8 @@ def end_at_subscription(
 def _recorded_end(context: BrokerContext, queue: GroupQueue) -> int | None:
     (group, name, queue_id), store = queue, context.store
     topic, end = store.topic(name), topic_groups.subscribed_end(store.rows, name, group, queue_id)
-    if topic is None or end is None:
+    if topic is None:
         return None
-    return max(end, store.queue_bounds(topic.topic_id, queue_id)[0])
+    low, high = store.queue_bounds(topic.topic_id, queue_id)
+    start = context.numbering.start_offset(topic.topic_id, queue_id, high if end is None else end)
+    return None if end is None and start == high else max(start, low)

@@ -1,32 +1,21 @@
-"""The first command after a forced switch, which takes running consumers back. No I/O.
+"""The first command of a generation, after a forced switch or a restore. No I/O.
 
-The queue offsets of the lost entries are assigned again. A consumer that has read those entries
-would skip the new messages at the same offsets. So the command:
+It records where each queue ends, and gives the generation its base (`offset_bases`). Kept leases
+are no longer renewed (`pop_leases`): their consumers may have acknowledged or returned the messages
+in the lost entries. A lost lease matches no new one.
 
-* makes the stored offset of each consumer group that pulls a pending reset (`offset_resets`), which
-  unlike an operator's moves no consumer forward;
-* raises all offset epochs above any that the former generation can have assigned;
-* records the *kept end* of each queue, for consumers that neither of these reaches
-  (`broker.runtime.rewinds`).
+The lost entries may also have held the start of a consumer group, a binding or the takeover of a
+lite topic. Clients restore these by themselves, so for `RECENT_MS` doubt falls on their side.
 
-Nothing shows when the last of those consumers has returned, so offsets stay *doubted* until an
-operator says so with `TrustOffsets`.
+Below `Level.GROUP_FILTERS` offsets have no base. The command then makes each stored offset a
+pending reset (`offset_resets`) that moves no consumer forward, and offsets are *doubted* until
+`TrustOffsets`. A broker group that reaches that level in doubt gets a base then.
 
-A broker group that supersedes a switch which it has missed has lost no entry, but consumers may
-return with offsets of that switch's generation. Its command names earlier kept ends, and also
-lowers the stored offsets to them, because such consumers may have committed already. In a queue
-that has not grown, such an offset lies beyond the end, so every switch lowers those too.
+Rows in `offset_epochs`, each a u64 under the empty group name and topic id 0:
 
-The leader chooses the offsets of pops, and a lost lease matches no new one. Only a consumer group
-whose start was lost needs the kept end. Kept leases are no longer renewed (`pop_leases`): their
-consumers may have acknowledged or returned the messages in the lost entries.
-
-Rows in `offset_epochs`, under the empty group name. Requires `Level.DATA_IN_LOG`:
-
-    topic id 0, queue id 1  -> the epoch of the latest switch u64
-    topic id 0, queue id 2  -> 1 while offsets are doubted, u64
-    topic id 0, queue id 3  -> the group clock at the latest switch u64
-    topic id, queue id      -> the kept end u64
+    queue id 1  -> the epoch of the latest switch below `Level.GROUP_FILTERS`
+    queue id 2  -> 1 while offsets are doubted
+    queue id 3  -> the group clock at the latest switch
 """
 
 from __future__ import annotations
@@ -36,8 +25,9 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated import bindings, group_clock, offset_resets, pop_leases
+from broker.replicated import bindings, group_clock, offset_bases, offset_resets, pop_leases
 from broker.replicated.applied_effects import AppliedEffects
+from broker.replicated.feature_levels import Level
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.offset_resets import Key, put_epoch_row, read_epoch_row
 from broker.replicated.pop_table import queue_key, queue_row, valid_cursor
@@ -45,17 +35,18 @@ from broker.system_topics import is_tool_group
 from store.state.feature_tables import RowChanges, RowReader
 from store.state.write_batch import ConsumerOffset, WriteBatch
 
+RECENT_MS: Final = 3_600_000
 _IS_DOUBTED: Final[Key] = ("", 0, 2)
 _KEPT_MS: Final[Key] = ("", 0, 3)
 _PAGE: Final = 1000
 
 
 class RewindConsumers(msgspec.Struct, frozen=True, array_like=True):
-    """Command that takes the consumers back for a new generation. Result: None.
+    """Command that begins a new generation. Result: None.
 
     Attributes:
         switched_ms: The time of the switch. A superseding one has another time in the origin.
-        earlier_ends: The topic ID, queue ID and kept end of queues that have grown since.
+        earlier_ends: The topic ID, queue ID and lower kept end of queues. Only version 0.3 sets it.
     """
 
     switched_ms: int
@@ -67,20 +58,50 @@ class TrustOffsets(msgspec.Struct, frozen=True, array_like=True):
 
 
 def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) -> None:
-    """Take the consumers back. Cost: linear in the number of queues, offsets and leases."""
+    """Begin a generation. Cost: linear in the number of queues and leases."""
+    rows = batch.rows
+    put_epoch_row(rows, _KEPT_MS, group_clock.clock_ms(rows) or 0)
+    pop_leases.stop_renewals(rows)
+    if batch.level < Level.GROUP_FILTERS:
+        _rewind(batch, command, effects)
+        return
+    former = len(offset_bases.bases(rows)) - 1
+    for queue, end in batch.queue_ends():
+        offset_bases.put_kept_end(rows, former, queue, end)
+    offset_resets.next_epoch(rows, command.switched_ms)  # above those of the lost resets
+    _renumber(batch, command.switched_ms, effects)
+
+
+def end_doubt(batch: WriteBatch, effects: AppliedEffects) -> None:
+    """Replace the doubt about offsets and its pending resets with a base, at a new level."""
+    if not are_offsets_doubted(rows := batch.rows):
+        return
+    put_epoch_row(rows, _IS_DOUBTED, 0)
+    for key, _, _ in _pulled_offsets(batch):
+        if is_only_rewind(rows, key):
+            offset_resets.drop_pending(rows, key)
+    _renumber(batch, epoch_of_switch(rows), effects)
+
+
+def _renumber(batch: WriteBatch, at_ms: int, effects: AppliedEffects) -> None:
+    offset_bases.add_generation(batch, at_ms)
+    effects.resets += [queue for queue, _ in batch.queue_ends()]
+    effects.is_renumbered = True
+
+
+def _rewind(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) -> None:
     rows = batch.rows
     # A consumer may not have returned since an earlier switch, whose kept ends are lower.
     keeps_ends = are_offsets_doubted(rows)
     for queue, end in batch.queue_ends():
         effects.resets.append(queue)
         if not keeps_ends:
-            put_epoch_row(rows, ("", *queue), end)
+            offset_bases.put_kept_end(rows, 0, queue, end)
     ends = {(topic_id, queue_id): end for topic_id, queue_id, end in command.earlier_ends}
     for queue, end in ends.items():
-        if end < kept_end(rows, *queue):
-            put_epoch_row(rows, ("", *queue), end)
+        if end < offset_bases.kept_end(rows, 0, *queue):
+            offset_bases.put_kept_end(rows, 0, queue, end)
     put_epoch_row(rows, _IS_DOUBTED, 1)
-    put_epoch_row(rows, _KEPT_MS, group_clock.clock_ms(rows) or 0)
     former_epoch = read_epoch_row(rows, offset_resets.LOWEST)
     offset_resets.raise_all_epochs(rows, command.switched_ms)
     lowered = []
@@ -98,7 +119,6 @@ def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) 
         effects.resets.append(key[1:])
     batch.put_consumer_offsets(lowered)
     effects.resets = list(dict.fromkeys(effects.resets))
-    pop_leases.stop_renewals(rows)
 
 
 def apply_trust(batch: WriteBatch, command: TrustOffsets, effects: AppliedEffects) -> None:
@@ -129,9 +149,18 @@ def are_offsets_doubted(rows: RowReader | RowChanges) -> bool:
     return read_epoch_row(rows, _IS_DOUBTED) > 0
 
 
+def recent_generation(rows: RowReader | RowChanges) -> int | None:
+    """Return the oldest generation that has ended in the last `RECENT_MS`, or None."""
+    if are_offsets_doubted(rows):
+        return 0
+    since_ms = (group_clock.clock_ms(rows) or 0) - RECENT_MS
+    former = range(len(offset_bases.bases(rows)) - 1)
+    return next((n for n in former if offset_bases.began_group_ms(rows, n + 1) > since_ms), None)
+
+
 def may_be_outdated(rows: RowReader | RowChanges, group_ms: int) -> bool:
     """Return whether lost entries may have replaced what a consumer stored at a time."""
-    return are_offsets_doubted(rows) and group_ms <= read_epoch_row(rows, _KEPT_MS)
+    return group_ms <= read_epoch_row(rows, _KEPT_MS) and recent_generation(rows) is not None
 
 
 def is_only_rewind(rows: RowReader | RowChanges, key: Key) -> bool:
@@ -139,11 +168,6 @@ def is_only_rewind(rows: RowReader | RowChanges, key: Key) -> bool:
     return read_epoch_row(rows, key) < epoch_of_switch(rows)
 
 
-def kept_end(rows: RowReader | RowChanges, topic_id: int, queue_id: int) -> int:
-    """Return the first offset of a queue that the latest switches may have assigned again."""
-    return read_epoch_row(rows, ("", topic_id, queue_id))
-
-
 def epoch_of_switch(rows: RowReader | RowChanges) -> int:
-    """Return the offset epoch that the latest switch began, or 0 if there was none."""
+    """Return the offset epoch of the latest switch without a base, or 0 if there was none."""
     return read_epoch_row(rows, offset_resets.LOWEST)

@@ -126,17 +126,23 @@ def put_pending(rows: RowChanges, key: Key, offset: int) -> None:
     rows.put(OFFSET_RESETS, _row_key(key), CONSUMER_OFFSET.pack(offset))
 
 
+def drop_pending(rows: RowChanges, key: Key) -> None:
+    """End a pending reset, if there is one."""
+    rows.delete(OFFSET_RESETS, _row_key(key))
+
+
 def raise_epoch(rows: RowChanges, key: Key) -> None:
     """Give a consumer group's offset in a queue a new epoch."""
-    put_epoch_row(rows, key, _next_epoch(rows))
+    put_epoch_row(rows, key, next_epoch(rows))
 
 
 def raise_all_epochs(rows: RowChanges, epoch_min: int) -> None:
     """Give every consumer group's offset in every queue a new epoch, of at least `epoch_min`."""
-    put_epoch_row(rows, LOWEST, _next_epoch(rows, epoch_min))
+    put_epoch_row(rows, LOWEST, next_epoch(rows, epoch_min))
 
 
-def _next_epoch(rows: RowChanges, epoch_min: int = 0) -> int:
+def next_epoch(rows: RowChanges, epoch_min: int = 0) -> int:
+    """Assign an epoch that is above all earlier ones, and at least `epoch_min`."""
     epoch = max(read_epoch_row(rows, _NEWEST) + 1, epoch_min)
     put_epoch_row(rows, _NEWEST, epoch)
     return epoch
@@ -190,11 +196,6 @@ def _row_key(key: Key) -> bytes:
 def is_fenced(rows: RowReader, key: Key, epoch: int | None) -> bool:
     """Return whether an offset was reset after a client read it in `epoch`, if it states one."""
     return epoch is not None and epoch < offset_epoch(rows, key)
-
-
-def is_unknown_epoch(rows: RowReader, epoch: int) -> bool:
-    """Return whether an epoch is from a reset or forced switch that this state does not have."""
-    return epoch > read_epoch_row(rows, _NEWEST)
 
 
 def without_stale_commits(

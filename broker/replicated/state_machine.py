@@ -304,6 +304,7 @@ class BrokerStateMachine:
             or effects.resets
             or effects.settings
             or effects.fence
+            or effects.is_renumbered
             or effects.filters
             or effects.ids_added
             or effects.ids_deleted
@@ -515,6 +516,8 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             check_level(level)
             is_seeding = batch.level < Level.DATA_IN_LOG <= level
             batch.raise_level(level)
+            if level >= Level.GROUP_FILTERS:
+                forced_switch.end_doubt(batch, effects)
             if is_seeding or topic_groups.is_seeding(batch.rows):
                 topic_groups.seed(batch)
             return None

@@ -6,11 +6,10 @@ import asyncio
 import struct
 from bisect import insort
 from collections.abc import Callable
-from contextlib import suppress
 
 from broker.interfaces import LogView
 from broker.system_topics import CARRIER_TOPICS
-from dledger.errors import OffsetOutOfRangeError, RemoteProtocolError, StoreError
+from dledger.errors import OffsetOutOfRangeError, RemoteProtocolError
 from dledger.message import (
     STORED_SIZE_MIN,
     Property,
@@ -89,21 +88,6 @@ class MessageReader:
             return first_at_or_after(offset_min, offset_max, timestamp_ms, read)
         after = first_at_or_after(offset_min, offset_max, timestamp_ms + 1, read)
         return after if after == offset_max else max(offset_min, after - 1)
-
-    def end_at(self, topic_id: int, queue_id: int, time_ms: int) -> int:
-        """Return the end offset that a queue had at a time, or a lower one if it is damaged."""
-        offset_min, offset_max = self._store.queue_bounds(topic_id, queue_id)
-
-        def read(offset: int) -> int:
-            """A damaged message counts with a later one's time, which can only lower the result."""
-            step = 1
-            while offset < offset_max:
-                with suppress(StoreError):
-                    return self.required_timestamp(topic_id, queue_id, offset) or 0
-                offset, step = offset + step, 2 * step
-            return time_ms
-
-        return first_at_or_after(offset_min, offset_max, time_ms, read)
 
     def is_young_queue(
         self, topic_id: int, queue_id: int, young_bytes: int, *, first: int = 0

@@ -101,7 +101,7 @@ class SendBackHandlers:
         stored = bytes(data)
         message = decode_stored(stored, decompress=False)
         self._context.require(command, of_topic(real_topic(data), SUB))
-        if self._context.rewinds.is_other_message(message, header.origin_message_id):
+        if self._context.numbering.is_other_message(message, header.origin_message_id):
             text = f"a forced switch has lost the message at offset {header.physical_offset}"
             raise NoSuchMessageError(text)
         message.reconsume_times = max(message.reconsume_times, header.reconsume_times or 0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,7 +13,6 @@ from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.entry_times import time_of
 from broker.replicated.forced_switch import RewindConsumers, TrustOffsets, are_offsets_doubted
-from broker.runtime.message_reader import MessageReader
 from dledger.codes import RequestCode as Code
 from dledger.errors import ChangeRefusedError, NotFoundError, StoreError
 from dledger.group_origin import GroupOrigin
@@ -32,8 +30,6 @@ from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
 
 _SCANNED_MAX: Final = 10_000
-_QUEUES_PER_STEP: Final = 100
-_ENDS_PER_ENTRY: Final = 50_000
 
 
 class SiteHandlers:
@@ -108,7 +104,7 @@ class SiteHandlers:
 
     @handles(Code.SUPERSEDE_SWITCH, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def supersede(self, connection: Connection, command: Command) -> None:
-        """Take the consumers back, and then outrank any forced switch that this log has missed."""
+        """Renumber the offsets, and then outrank any forced switch that this log has missed."""
         context, request = self._context, decode_body(command.body, SupersedeSwitch)
         raft = context.raft
         check_standby_level(context.store)
@@ -120,18 +116,14 @@ class SiteHandlers:
                 f"the clock of {context.config.replica_id} is before the time from which to "
                 "supersede: correct that clock or that time"
             )
-        # This first command bounds the kept ends of the queues that grow during the search.
         await raft.submit(encode_entry(RewindConsumers(at_ms)))
-        ends = await self._ends_at(request.since_ms)
-        for at in range(0, len(ends), _ENDS_PER_ENTRY):
-            await raft.submit(encode_entry(RewindConsumers(at_ms, ends[at : at + _ENDS_PER_ENTRY])))
         raft.supersede()
         context.audit(command, f"superseded missed forced switches: since_ms={request.since_ms}")
         connection.reply(command)
 
     @handles(Code.TRUST_OFFSETS, at=HandledBy.LEADER, requires=[on_cluster(UPDATE)])
     async def trust_offsets(self, connection: Connection, command: Command) -> None:
-        """Stop taking consumers back after a forced switch, and respond whether that is a change.
+        """End the doubt of a switch below feature level 5, and respond whether there was one.
 
         Durability: committed on a majority before the response.
         """
@@ -171,19 +163,6 @@ class SiteHandlers:
         changed = await raft.changes.replace(moved, request.replaces)
         context.audit(command, f"readmitted replica {name} after a forced switch")
         connection.reply(command, body=encode_body(describe(changed, origin=self._origin())))
-
-    async def _ends_at(self, time_ms: int) -> list[tuple[int, int, int]]:
-        """Return the topic ID, queue ID and former end of the queues that grew since a time."""
-        store = self._context.store
-        reader, ends = MessageReader(store, self._context.log), []
-        for count, (topic_id, queue_id) in enumerate(list(store.queues), 1):
-            if store.topic_by_id(topic_id) is not None:
-                end = reader.end_at(topic_id, queue_id, time_ms)
-                if end < store.queue_bounds(topic_id, queue_id)[1]:
-                    ends.append((topic_id, queue_id, end))
-            if count % _QUEUES_PER_STEP == 0:
-                await asyncio.sleep(0)
-        return ends
 
     def _origin(self) -> GroupOrigin:
         return self._context.raft.identity.origin or GroupOrigin()

@@ -657,7 +657,7 @@ class TransactionHandlers:
             topic, opener = target_queue(half)[0], half.properties.get(Property.OPENER, "")
         self._context.require(command, *needs_to_end(topic, opener, principal_of(command)[0]))
         named = header.message_id, header.transaction_id
-        if half is not None and self._context.rewinds.is_other_message(half, *named):
+        if half is not None and self._context.numbering.is_other_message(half, *named):
             raise TransactionStateError(
                 f"a forced switch has lost the transaction at offset {header.queue_offset}"
             )

@@ -444,6 +444,10 @@ class EngineHost(Protocol):
         """Apply committed entries and complete their proposals. Return False to retry later."""
         ...
 
+    def first_command(self) -> bytes:
+        """Return the command that precedes a new leader's no-op. It is usually empty."""
+        ...
+
     def state_changed(self) -> None:
         """Handle a possible change of role, term or leader."""
         ...

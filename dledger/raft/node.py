@@ -343,6 +343,8 @@ class RaftNode(SnapshotHost):
         # Awaited before a requested leadership transfer, while proposals are still accepted.
         self.before_transfer: Callable[[], Awaitable[None]] | None = None
         self.check_command: Callable[[Buffer | StampedCommand], None] | None = None
+        # Returns the first command of a generation, given the time of the switch or restore.
+        self.generation_command: Callable[[int], bytes] = lambda _: b""
         self._listeners: list[RaftListener] = []
         self._pending = Proposals(self._fatal)
         self._barriers = ReadBarriers()
@@ -371,8 +373,6 @@ class RaftNode(SnapshotHost):
             directory_id=f"{random.getrandbits(64):016x}",
             configured=configured,
         )
-        standbys = self._membership.current.standbys
-        self._awaits_standby = bool(standbys) and replica_id not in standbys
         self._engine = engine_class(replica_id, self._membership, config, log, self, clock, random)
         self._quorum_logger = QuorumLogger(self._engine, replica_id)
         self.changes = MembershipChanges(self, self._engine, config, clock, self._wait)
@@ -461,19 +461,6 @@ class RaftNode(SnapshotHost):
         """The time since this replica led, heard from a leader or entered its generation."""
         engine = self._engine
         return 0.0 if engine.role == LEADER else self._clock.monotonic() - engine.leader_seen_at
-
-    @property
-    def may_have_missed_switch(self) -> bool:
-        """Whether this replica has started with standbys, and has reached none of them since."""
-        return self._awaits_standby and bool(self.configuration.standbys)
-
-    @property
-    def reaches_standby(self) -> bool:
-        """Whether this replica is a standby, or is connected to one of its own generation."""
-        return any(
-            name == self.replica_id or self.peer_level(name) is not None
-            for name in self.configuration.standbys
-        )
 
     @property
     def is_serving(self) -> bool:
@@ -812,6 +799,13 @@ class RaftNode(SnapshotHost):
             ",".join(changed.voters),
         )
 
+    def first_command(self) -> bytes:
+        """Return the command that a new leader must append first: that of a restore, or none."""
+        origin = self.identity.origin
+        if origin is None or not origin.restore_id or self._log.last_term > origin.restored_term:
+            return b""
+        return self.generation_command(max(origin.restored_ms, self._clock.wall_ms()))
+
     def supersede(self) -> None:
         """Begin a generation that only outranks the forced switches which this log has missed.
 
@@ -849,7 +843,6 @@ class RaftNode(SnapshotHost):
 
     def _leave_generation(self) -> None:
         """Close all connections, so that each peer must show that it is of the new generation."""
-        self._awaits_standby = False
         self._engine.leave_generation()
         self._transport.set_peers({})
         self.members_changed()
@@ -1036,8 +1029,6 @@ class RaftNode(SnapshotHost):
 
     def on_peer_up(self, peer_id: str) -> None:
         """Handle a new connection to a peer."""
-        if peer_id in self.configuration.standbys:
-            self._awaits_standby = False
         self._peer_changed(partial(self._engine.peer_up, peer_id))
 
     def on_peer_down(self, peer_id: str, *, reset: bool) -> None:

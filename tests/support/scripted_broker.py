@@ -77,7 +77,6 @@ class Raft:
     pending_bytes = 0
     durable_index = commit_index = 0
     is_log_full, full_replicas = False, ()
-    may_have_missed_switch = reaches_standby = False
 
     def __init__(self, group, term):
         self.group = group
