@@ -248,13 +248,8 @@ class AckAndSendHandlers:
                     self._context.require(command, of_topic(output.topic, PUB), named=output.topic)
                     permitted.add(output.topic)
             topic = self._context.existing_topic(name)
-            if request.commit_offset and request.offset_epoch is None:
-                key, rewinds = (group, topic.topic_id, request.queue_id), self._context.rewinds
-                safe = rewinds.target(
-                    connection.id, command, key, topic, request.commit_offset, None
-                )
-                if safe is not None:  # the offset may predate a forced switch
-                    request = replace(request, commit_offset=0)
+            if self._context.numbering.base:
+                request = self._without_base(request)
             [mark] = digests_of(scope, [check_dedup_id(request.input_id).encode()])
             here = [output for output in request.outputs if not output.broker_name]
             origin = self._origin(topic, request)
@@ -263,6 +258,16 @@ class AckAndSendHandlers:
             return _Call(topic, request, local, remote, host)
 
         return read
+
+    def _without_base(self, request: AckAndSend) -> AckAndSend:
+        """Return a request with the store's offsets. A former generation's input commits none."""
+        numbering = self._context.numbering
+        is_current = min(request.queue_offset, request.commit_offset) >= numbering.base
+        return replace(
+            request,
+            queue_offset=numbering.without_base(request.queue_offset),
+            commit_offset=request.commit_offset - numbering.base if is_current else 0,
+        )
 
     def _start_if_quick(self, call: _Call, callback: Callable[[Outcome], None]) -> bool:
         """Start a call if it needs nothing but a round, and return whether it does."""

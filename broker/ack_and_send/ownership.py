@@ -88,10 +88,11 @@ class Ownership:
     ) -> Ack:
         """Return the acknowledgement of a popped input whose lease is still running."""
         handle = decode_receipt(request.receipt, request.queue_offset)
-        bit, rows = request.queue_offset - handle.start, self._context.store.rows
-        if not (0 <= bit < pop_table.SPAN_MAX and handle.start >= 0 <= handle.pop_ms < 1 << 62):
+        start = self._context.numbering.without_base(handle.start)
+        bit, rows = request.queue_offset - start, self._context.store.rows
+        if not (0 <= bit < pop_table.SPAN_MAX and start >= 0 <= handle.pop_ms < 1 << 62):
             raise InvalidParameterError("invalid receipt handle: it does not cover the message")
-        key = RunKey(handle.start, handle.pop_ms)
+        key = RunKey(start, handle.pop_ms)
         queue = pop_table.queue_key(group, topic.topic_id, request.queue_id)
         run, progress = pop_table.run_row(rows, queue, key), pop_table.queue_row(rows, queue)
         if run is None or not pop_table.unpack_bits(run.bits) >> bit & 1:

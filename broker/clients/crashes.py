@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.access.permissions import SUB, on_group, on_topic
 from broker.clients.crash_table import CrashTable, QueueKey
@@ -41,13 +42,14 @@ class CrashHandlers(Service):
                 f"{header.consumer_group} has no offset in queue {header.queue_id} of "
                 f"{header.topic}: commit one first"
             )
+        offset = self._context.numbering.without_base(header.offset)
         if header.phase == "running" and not connection.is_closing:
-            self._table.running(queue, header.offset, header.run_id, connection.id)
+            self._table.running(queue, offset, header.run_id, connection.id)
         elif header.phase == "failed":
-            self._table.failed(queue, header.offset, header.run_id)
+            self._table.failed(queue, offset, header.run_id)
         elif header.phase == "survived":
-            self._table.survived(queue, header.offset)
-        count = self._table.count(queue, header.offset, self._now_ms())
+            self._table.survived(queue, offset)
+        count = self._table.count(queue, offset, self._now_ms())
         connection.reply(command, 0, to_ext(count))
 
     def claim(self, connection_id: int, claimed: GroupQueue) -> bytes:
@@ -59,7 +61,11 @@ class CrashHandlers(Service):
         if former is not None and not clients.client_id_of(queue.group, former):
             self.on_connection_lost(former)  # its heartbeats have expired
         report = self._table.claim(queue, connection_id, self._backlog(queue), self._now_ms())
-        return b"" if report is None else msgspec.json.encode(report)
+        if report is None:
+            return b""
+        outward = self._context.numbering.outward
+        end, suspects = outward(report.end_offset), [*map(outward, report.suspects)]
+        return msgspec.json.encode(replace(report, end_offset=end, suspects=suspects))
 
     def unregistered(self, connection_id: int) -> None:
         """Record that a consumer has closed, so that the end of its connection is no crash."""

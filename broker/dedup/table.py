@@ -285,6 +285,7 @@ class IdTable(Service):
         keys = row.unique_keys.split(b"\x02", count)
         positions = list(accumulate(row.sizes[:count], initial=row.physical_offset))
         broker_name = row.broker_name or self._context.config.broker_name
+        first = row.queue_offset + (0 if row.broker_name else self._context.numbering.base)
         for number in numbers:
             key = keys[number].decode(errors="replace")
             yield StoredSend(
@@ -292,7 +293,7 @@ class IdTable(Service):
                 offset_message_id(row.store_host, positions[number]),
                 broker_name,
                 row.queue_id,
-                row.queue_offset + number,
+                first + number,
                 RecallHandle(topic, broker_name, row.deliver_ms, key).encode()
                 if row.deliver_ms
                 else "",

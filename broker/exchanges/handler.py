@@ -1,7 +1,7 @@
 """Handler for CHANGE_BINDINGS, a dledger extension. Leader only.
 
-Soon after a forced switch or a restore, a new rule may replace a lost one. It therefore applies from
-the first message of the new generation.
+Soon after a forced switch or a restore, a new rule may replace a lost one. It therefore applies
+from the first message of the new generation.
 """
 
 from __future__ import annotations

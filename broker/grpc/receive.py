@@ -42,6 +42,7 @@ from broker.pull.long_polls import LongPolls
 from broker.replicated.lite_table import LiteTable
 from broker.replicated.pop_leases import LeasedRun
 from broker.replicated.pop_table import RunKey, queue_key, queue_row, runs_by_time, valid_cursor
+from broker.runtime.numbering import Numbering
 from dledger.codes import EXT_OUTCOME, OUTCOME_UNKNOWN, RequestCode, ResponseCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code, FilterType, QueuePermission
@@ -359,7 +360,7 @@ class _ReceiveCall:
             self._release_all(popped, messages, header)
             return
         call = self._call
-        runs = self._delivered = _runs_of(popped, header)
+        runs = self._delivered = _runs_of(popped, header, self._context.numbering)
         call.write(pb.ReceiveMessageResponse(status=pb.Status(code=Code.OK)))
         size_bytes = 0
         for message, handle in messages:
@@ -379,7 +380,7 @@ class _ReceiveCall:
         self, popped: RemotingResponse, messages: Iterable[_Leased], header: _Header
     ) -> None:
         """Return the messages of a closed call. If possible, their delivery does not count."""
-        unreported = _runs_of(popped, header)
+        unreported = _runs_of(popped, header, self._context.numbering)
 
         def done(response: RemotingResponse) -> None:
             nonlocal unreported
@@ -445,7 +446,7 @@ def _is_interrupted(popped: RemotingResponse) -> bool:
     return popped.code == ResponseCode.SERVICE_NOT_AVAILABLE or is_unknown
 
 
-def _runs_of(popped: RemotingResponse, header: _Header) -> list[LeasedRun]:
+def _runs_of(popped: RemotingResponse, header: _Header, numbering: Numbering) -> list[LeasedRun]:
     """Return the range of messages (the "run") that a pop response took from each queue."""
     pop_ms = int(popped.ext["popTime"])
     if isinstance(header, PopLiteHeader):  # each message is a run
@@ -454,14 +455,19 @@ def _runs_of(popped: RemotingResponse, header: _Header) -> list[LeasedRun]:
                 header.consumer_group,
                 header.topic,
                 each.queue_id,
-                RunKey(each.queue_offset, pop_ms),
+                RunKey(numbering.without_base(each.queue_offset), pop_ms),
             )
             for piece in popped.pieces
             for each in iter_stored(piece, decompress=False)
         ]
     starts = decode_start_offsets(popped.ext["startOffsetInfo"])
     return [
-        LeasedRun(header.consumer_group, header.topic, queue_id, RunKey(start, pop_ms))
+        LeasedRun(
+            header.consumer_group,
+            header.topic,
+            queue_id,
+            RunKey(numbering.without_base(start), pop_ms),
+        )
         for (_, queue_id), start in starts.items()
     ]
 

@@ -232,7 +232,7 @@ class GrpcSendHandlers:
 
         def stored(first: int, _offsets: list[int], error: DLedgerError | None) -> None:
             if error is None:
-                outcome.stored(unique_key, first)
+                outcome.stored(unique_key, self._context.numbering.base + first)
             elif isinstance(error, (NotLeaderError, LeadershipLostError)):
                 # Retry at the new leader, which deduplicates by message id.
                 unknown = None if error.definite else error

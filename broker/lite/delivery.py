@@ -335,6 +335,8 @@ class LiteDelivery(Service):
             lost = [name for name in lost if not table.is_subscribed(pop.group, pop.client, name)]
             ext[EXT_EVICTED] = ",".join(lost)
         if messages:
+            if self._context.numbering.base:
+                messages = [self._context.numbering.messages(each) for each in messages]
             size_bytes = sum(map(len, messages))
             self._context.statistics.fetched(pop.group, header.topic, len(messages), size_bytes)
             ext |= crash_fields(self._context, pop, redeliveries, pop_ms)

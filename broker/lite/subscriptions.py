@@ -215,22 +215,10 @@ class LiteSubscriptions(Service):
                 return [
                     (name, self._tail(table, name, group, option.value, rows_max)) for name in names
                 ]
-            offsets = [(name, self._offset(table, name, option)) for name in names]
-            if option.type == "OFFSET":
-                return [(name, self._rewound(table, name, group, at)) for name, at in offsets]
-            return offsets
+            return [(name, self._offset(table, name, option)) for name in names]
         if rules.is_exclusive and rules.rewinds_on_takeover:
             return [(name, 0) for name in names if set(table.subscribers(name, group)) - {client}]
         return []
-
-    def _rewound(self, table: LiteTable, name: str, group: str, offset: int) -> int:
-        """Lower an offset that may predate a forced switch, so that it skips no new message."""
-        store, topic_id = self._context.store, table.topic_id
-        safe = self._context.rewinds.start_offset(topic_id, QUEUE_ID, offset)
-        if safe < offset and (state := table.group(group)) is not None:
-            cursor = table.cursor(name, group, state, store.queue_bounds(topic_id, QUEUE_ID)[0])
-            return min(offset, max(safe, cursor))
-        return safe
 
     def _tail(self, table: LiteTable, name: str, group: str, count: int, rows_max: int) -> int:
         """Return the offset of the last `count` messages that are for a group.
@@ -258,7 +246,8 @@ class LiteSubscriptions(Service):
         if option.type == "POLICY":
             return policies[option.value]
         if option.type == "OFFSET":
-            return min(option.value, high)
+            offset = self._context.numbering.position(table.topic_id, QUEUE_ID, option.value)
+            return low if offset is None else min(offset, high)
         topic = table.topic(name)
 
         def is_included(offset: int) -> bool:

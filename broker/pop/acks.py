@@ -301,7 +301,9 @@ class PopAckHandlers:
             )
         key, queue_id, offset = RunKey(change.start, change.pop_ms), change.queue_id, change.offset
         # Apply the same checks as to an acknowledgement.
-        self._checked(group, topic, queue_id, key, pack_bits(1 << _bit_index(key.start, offset)))
+        bit = _bit_index(key.start, offset)
+        key = self._checked(group, topic, queue_id, key, pack_bits(1 << bit)).key
+        offset = key.start + bit
         if level < Level.DATA_IN_LOG and (group, topic, queue_id, offset) in self._pending_changes:
             # An ack-and-send that is still waiting for its batch would name the old lease.
             raise FlowControlError("the message is being acknowledged or changed; try again")
@@ -331,9 +333,10 @@ class PopAckHandlers:
             if pop_ms > 0 and change.outcome and change.outcome.ending is not Ending.UNKNOWN:
                 self._record_ending(connection, header, change.outcome)
             elif pop_ms > 0 and not change.is_release:
-                key = RunKey(change.start if pop_ms == change.pop_ms else change.offset, pop_ms)
+                start = change.start if pop_ms == change.pop_ms else change.offset
+                key = RunKey(self._context.numbering.without_base(start), pop_ms)
                 run = LeasedRun(header.consumer_group, header.topic, change.queue_id, key)
-                bit = 1 << change.offset - key.start
+                bit = 1 << change.offset - start
                 runs.setdefault(change.invisible_ms, []).append((run, bit))
         for lease_ms, alike in runs.items():
             self._leases.watch(connection, command, alike, lease_ms)
@@ -402,7 +405,10 @@ class PopAckHandlers:
         return self._checked(entry.group, topic, entry.queue_id, key, bits)
 
     def _checked(self, group: str, topic: str, queue_id: int, key: RunKey, bits: bytes) -> Ack:
+        """Check the parts of a receipt handle, and return them with the store's offset."""
         self._context.existing_topic(topic)
+        if self._context.numbering.base:
+            key = RunKey(self._context.numbering.without_base(key.start), key.pop_ms)
         if not 0 < len(group.encode()) <= 255 or not 0 <= queue_id < 1 << 31:
             raise InvalidParameterError(
                 f"invalid consumer group {group[:64]!r} or queue ID {queue_id}: expected "
@@ -488,11 +494,15 @@ class PopDeadLetterHandlers:
 
     def _find(self, header: DeadLetterHeader) -> DeadLetterCandidate | None:
         """Return the message that a handle refers to, or None if it is already acknowledged."""
-        store, offset = self._context.store, header.queue_offset
+        store, without_base = self._context.store, self._context.numbering.without_base
         topic = self._context.existing_topic(header.topic)
-        handle = decode_receipt(header.handle, offset)
+        handle = decode_receipt(header.handle, header.queue_offset)
+        offset, key = (
+            without_base(header.queue_offset),
+            RunKey(without_base(handle.start), handle.pop_ms),
+        )
         queue = queue_key(header.consumer_group, topic.topic_id, header.queue_id)
-        key = current_run(store.rows, queue, RunKey(handle.start, handle.pop_ms), max(0, offset))
+        key = current_run(store.rows, queue, key, max(0, offset))
         run = run_row(store.rows, queue, key)
         if (
             run is not None

@@ -31,7 +31,7 @@ def crash_fields(
         queue = queue_key(pop.group, pop.topic.topic_id, queue_id)
         row = run_row(store.rows, queue, RunKey(start, pop_ms))
         for message in again:
-            place = f"{queue_id}:{message.offset}"
+            place = f"{queue_id}:{context.numbering.outward(message.offset)}"
             if count := crash_count(row.history_of(message.offset - start)) if row else 0:
                 stored = cache(partial(_stored_count, context, message))
                 counts = range(message.earlier + 1, message.earlier - EXTRA_ATTEMPTS_MAX, -1)

@@ -74,7 +74,8 @@ def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) 
 
 def end_doubt(batch: WriteBatch, effects: AppliedEffects) -> None:
     """Replace the doubt about offsets and its pending resets with a base, at a new level."""
-    if not are_offsets_doubted(rows := batch.rows):
+    rows = batch.rows
+    if batch.level < Level.GROUP_FILTERS or not are_offsets_doubted(rows):
         return
     put_epoch_row(rows, _IS_DOUBTED, 0)
     for key, _, _ in _pulled_offsets(batch):

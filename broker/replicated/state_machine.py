@@ -516,8 +516,7 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
             check_level(level)
             is_seeding = batch.level < Level.DATA_IN_LOG <= level
             batch.raise_level(level)
-            if level >= Level.GROUP_FILTERS:
-                forced_switch.end_doubt(batch, effects)
+            forced_switch.end_doubt(batch, effects)
             if is_seeding or topic_groups.is_seeding(batch.rows):
                 topic_groups.seed(batch)
             return None

@@ -347,7 +347,7 @@ class DeduplicatedSends:
             offset_message_id(self._store_host, send.physical_offsets[number]),
             name,
             send.queue_id,
-            send.queue_offset + number,
+            self._context.numbering.base + send.queue_offset + number,
             RecallHandle(send.topic.name, name, due_ms, key).encode() if due_ms else "",
             False,
         )

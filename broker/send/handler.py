@@ -387,7 +387,7 @@ class SendHandlers:
                 took_s = context.clock.monotonic() - began_s
                 context.statistics.stored(topic.name, send.count, len(send.body), took_s)
                 message_ids = offset_message_ids(self._store_host, physical_offsets)
-            ext = _receipt(message_ids, queue_id, first)
+            ext = _receipt(message_ids, queue_id, context.numbering.base + first)
             if identity is not None or message_id is not None:
                 ext[EXT_DEDUPLICATED] = "1" if is_duplicate else "0"
             ext |= _due_times(send.due_ms) if send.header.batch else self._handles(command, send)
@@ -465,7 +465,8 @@ class SendHandlers:
                 self._fail(connection, command, error)
             elif header.batch and len(send.physical_offsets) == len(ids):
                 message_ids = offset_message_ids(self._store_host, send.physical_offsets)
-                ext = _receipt(message_ids, queue_id, send.queue_offset)
+                first = self._context.numbering.base + send.queue_offset
+                ext = _receipt(message_ids, queue_id, first)
                 connection.reply(
                     command, 0, {**ext, **_due_times(send.due_ms), EXT_DEDUPLICATED: "0"}
                 )

@@ -213,10 +213,11 @@ class RemotingFastPath(SendBatcher[_Batch]):
             else:
                 count, size = counts[topic_id], sizes[topic_id]
                 self._context.statistics.stored(name, count, size, took_s, requests=count)
+        base, offsets = self._context.numbering.base, singles.queue_offsets
         responses = self._responses.encode(
             batch.opaques,
             [queue_id for _, queue_id in batch.queues],
-            singles.queue_offsets,
+            [base + each for each in offsets] if base else offsets,
             singles.physical_offsets,
             [message.unique_key for message in batch.messages],
         )

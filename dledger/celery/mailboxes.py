@@ -57,10 +57,6 @@ class _Reader(AsyncPullConsumer):
         _, wall_ms = await Offsets(self._session).end(queue)
         return wall_ms or self._session.wall_ms()
 
-    def switched_ms(self, queue: MessageQueue) -> int:
-        """Return the time of the latest forced switch of a queue's broker group, or 0."""
-        return self._session.switched_ms(queue.broker_name)
-
 
 async def cursor_at_end(cluster_client: ClusterClient, topic: str) -> TopicCursor:
     """Return a cursor at the current end of a topic, creating the topic if necessary."""
@@ -179,9 +175,8 @@ class TopicTailer:
             cursor.positions[queue] = error.offset_min
             self._puller.seek(queue, cursor.positions[queue])
             return True
-        switched_ms = self._puller.switched_ms(queue)
         for message in messages:
-            if cursor.advance(queue, message, switched_ms) and cursor.admit(queue, message):
+            if cursor.advance(queue, message) and cursor.admit(queue, message):
                 self._deliver(message, cursor.bindings)
         cursor.positions[queue] = await self._puller.position(queue)
         return bool(messages)

@@ -4,12 +4,9 @@ A topic can gain queues, and a retired broker group copies its old messages into
 skips the copies of what it has read, and of what preceded its binding. Hosts' clocks differ, so it
 keeps the time of the binding by the clock of each broker group.
 
-After a forced switch, brokers take each new connection back to the first message after it. A
-mailbox must not repeat those messages, which can be commands such as a shutdown.
-
-A later switch can bring back what an earlier one has lost. A mailbox reads those messages, which
-can be results, unless it is for commands: these are outdated by then. A later switch can also keep
-the messages of the earlier one. The first that the mailbox has read of them shows that.
+A broker that does not know the generation of an offset takes its reader back to the oldest message.
+A mailbox for commands, such as a shutdown, must not repeat those. Any other reads all since its
+binding, because results that an earlier forced switch has lost can be among them.
 """
 
 from __future__ import annotations
@@ -24,8 +21,7 @@ from dledger.model import MessageQueue
 
 RECENT_MAX: Final = 1000
 _SLACK_MS: Final = 300_000  # for a retried send and clock skew
-
-_Position = tuple[int, int]  # a message's offset and store time
+_GENERATION_STEP_MIN: Final = 500_000  # offsets jump by more when a generation begins
 
 
 class TopicCursor:
@@ -37,15 +33,11 @@ class TopicCursor:
 
     __slots__ = (
         "_added",
-        "_before_switch",
         "_bound_ms",
         "_bound_s",
-        "_first",
         "_latest",
         "_read_ms",
         "_recent",
-        "_runs",
-        "_switched_ms",
         "bindings",
         "positions",
     )
@@ -59,11 +51,6 @@ class TopicCursor:
         self._latest: dict[MessageQueue, tuple[int, int | None]] = {
             queue: (offset - 1, None) for queue, offset in positions.items()
         }
-        self._before_switch: dict[MessageQueue, tuple[int, int | None]] = {}  # `_latest` back then
-        self._switched_ms: dict[MessageQueue, int] = {}
-        self._first: dict[MessageQueue, _Position] = {}  # since the latest switch
-        # The last message that was read in each generation after a switch, by the first one.
-        self._runs: dict[tuple[MessageQueue, _Position], _Position] = {}
         self._added: set[MessageQueue] = set()  # since the binding
         self._recent = OrderedDict[tuple[str, int], str]()  # the broker group by ID and due time
         self._read_ms: dict[str, int] = {}  # by broker group: its older messages have been read
@@ -83,36 +70,21 @@ class TopicCursor:
         """Record the time that a broker group has just reported."""
         self._bound_ms[broker_name] = wall_ms - int((now_s - self._bound_s) * 1000)
 
-    def advance(self, queue: MessageQueue, message: ReceivedMessage, switched_ms: int) -> bool:
+    def advance(self, queue: MessageQueue, message: ReceivedMessage) -> bool:
         """Move to a message, unless it was read or precedes the binding. Return whether it did.
 
-        A lower offset with a later time is a new message at the offset of a lost one. A higher
-        offset with an earlier time shows a leader's slow clock, unless it precedes the broker
-        group's latest forced switch, at `switched_ms`. That has then brought back a former log.
+        Within a generation, the offsets decide. A lower offset with a later time is a new message
+        of a cluster that was created again.
         """
-        if switched_ms != self._switched_ms.get(queue, 0):
-            self._switched_ms[queue] = switched_ms
-            self._first.pop(queue, None)
-            if not any(is_for_control(binding.rule.exchange) for binding in self.bindings):
-                latest = self._latest.get(queue, (-1, None))
-                self._latest[queue] = self._before_switch.setdefault(queue, latest)
-        position = message.queue_offset, message.store_timestamp_ms
-        if (queue, position) in self._runs:
-            self._latest[queue] = self._runs[queue, position]
+        bound_ms = self._bound_ms[queue.broker_name]
+        offset, read_ms = self._latest.get(queue, (-1, None))
+        step = message.queue_offset - offset
+        is_control = any(is_for_control(binding.rule.exchange) for binding in self.bindings)
+        if read_ms is None or (step > 0 and not is_control):
+            read_ms = bound_ms
+        if not 0 < step < _GENERATION_STEP_MIN and message.store_timestamp_ms <= read_ms:
             return False
-        offset, stored_ms = self._latest.get(queue, (-1, None))
-        if stored_ms is None:
-            stored_ms = self._bound_ms[queue.broker_name]
-        if message.queue_offset <= offset and message.store_timestamp_ms <= stored_ms:
-            return False
-        if message.store_timestamp_ms < min(stored_ms, switched_ms):
-            return False
-        self._latest[queue] = position
-        if queue in self._before_switch:
-            first = self._first.setdefault(queue, position)
-            if first[1] < switched_ms <= position[1]:  # brokers take it back past no kept message
-                first = self._first[queue] = position
-            self._runs[queue, first] = position
+        self._latest[queue] = message.queue_offset, message.store_timestamp_ms
         return True
 
     def admit(self, queue: MessageQueue, message: ReceivedMessage) -> bool:

@@ -68,10 +68,6 @@ class Nameservers:
         """The addresses to ask."""
         return [REDIRECTS.get(address, address) for address in self._configured]
 
-    def switched_ms(self, broker_name: str) -> int:
-        """Return the time of a broker group's latest known forced switch, or 0."""
-        return self._generations.get(broker_name, Generation()).switched_ms
-
     async def request_any(self, code: RequestCode, ext: Ext = None, body: bytes = b"") -> Command:
         """Send a request to a nameserver, trying the next if it is unreachable, busy or outdated.
 

@@ -888,10 +888,6 @@ class ClientSession:
         """The nameservers' addresses."""
         return list(self._nameservers.addresses)
 
-    def switched_ms(self, broker_name: str) -> int:
-        """Return the time of a broker group's latest known forced switch, or 0."""
-        return self._nameservers.switched_ms(broker_name)
-
     def wall_ms(self) -> int:
         """Return milliseconds since the epoch."""
         return self._clock.wall_ms()

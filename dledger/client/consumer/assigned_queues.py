@@ -497,8 +497,7 @@ class AssignedQueues:
         """Restart a queue at its new offset if the group's offset was reset.
 
         Brokers report a reset in the response to a pull. This pull filters by an unused tag, so
-        that it transfers no messages, and does not advance the pull offset. A broadcasting consumer
-        learns of a forced switch like this, which it must before an operator trusts its offsets.
+        that it transfers no messages, and does not advance the pull offset.
         """
         queue = window.queue
         version = self._subscriptions[queue.topic].version
@@ -568,7 +567,7 @@ class AssignedQueues:
         member has followed the reset already, the commit has no effect.
         """
         if not self.offsets.are_shared and offset <= window.next_offset:
-            # After a forced switch, the broker does not know what this member has yet to process.
+            # The broker does not know what this member has yet to process.
             offset = min(offset, window.commit_offset)
         logger.warning(
             "offset was reset or is out of range, continuing at the broker's offset: "

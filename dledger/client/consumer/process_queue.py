@@ -25,7 +25,7 @@ class Stored(Protocol):
 def is_stored_at(message: Stored, time_ms: int) -> bool:
     """Return whether a message was stored at a time, or is a rebuilt one that states none.
 
-    That tells it from another at the same position, which a forced switch assigns again.
+    That tells it from another at the same position, which a re-created topic can have.
     """
     return message.store_timestamp_ms in (time_ms, 0)
 

@@ -38,7 +38,7 @@ _MATCH_WAIT_S = 5.0  # for a filter's first match, which may be in another queue
 
 
 class ResetResult(PullResult, frozen=True):
-    """The result of a pull after a reset or a forced switch moved the group to `next_offset`."""
+    """The result of a pull after a reset moved the group to `next_offset`."""
 
 
 class SkipResult(ResetResult, frozen=True):
