@@ -206,6 +206,7 @@ class RequestCode(IntEnum):
     GET_JOBS = 30_270
     CHANGE_JOBS = 30_271
     REPORT_FAILURE = 30_272
+    TRANSLATE_OFFSET = 30_290
 
 
 class ResponseCode(IntEnum):

@@ -10,6 +10,9 @@ from typing import NamedTuple
 
 import msgspec
 
+# A field of a report to which the broker adds its generation's base; see `Numbering.report`.
+type QueueOffset = int
+
 
 class MessageQueue(NamedTuple):
     """One queue of a topic in one broker group.

@@ -18,6 +18,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dledger.model import QueueOffset
+
 EVENTS_MAX: Final = 32  # per consumer group and queue
 _SEQUEL_MS: Final = 10_000
 # The remark of a PULL_OFFSET_MOVED response if the consumer may keep its later messages.
@@ -55,9 +57,9 @@ class OffsetEvent(Struct, frozen=True, array_like=True):
 
     kind: str
     at_ms: int
-    start: int = 0
-    end: int = 0
-    delivered: int = 0
+    start: QueueOffset = 0
+    end: QueueOffset = 0
+    delivered: QueueOffset = 0
     detail: str = ""
     is_sql: bool = False
     ttl_ms: int = 0

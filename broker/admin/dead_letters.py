@@ -41,22 +41,25 @@ class DeadLetterHandlers:
             raise InvalidParameterError(
                 f"invalid queueId {header.queue_id}: expected 0 to {topic.read_queue_count - 1}"
             )
-        epoch = header.offset_epoch
-        if epoch is not None and epoch < epoch_of_switch(context.store.rows):
+        numbering, epoch = context.numbering, header.offset_epoch
+        # Even kept dead letters must stay, since their replay may be lost.
+        stop = numbering.current(topic.topic_id, header.queue_id, header.offset)
+        if stop is None or (epoch is not None and epoch < epoch_of_switch(context.store.rows)):
             raise InvalidParameterError(
-                f"offset {header.offset} of {name} predates a forced switch, so it may cover newer "
-                "dead letters: list them again"
+                f"offset {header.offset} of {name} predates a forced switch or a restore: list "
+                "the dead letters again"
             )
         low, high = context.store.queue_bounds(topic.topic_id, header.queue_id)
-        if not 0 <= header.offset <= high:
-            raise InvalidParameterError(f"invalid offset {header.offset}: expected 0 to {high}")
+        if not 0 <= stop <= high:
+            expected = f"{numbering.base} to {numbering.outward(high)}"
+            raise InvalidParameterError(f"invalid offset {header.offset}: expected {expected}")
         # No check of the write gate: this must work on a disk that dead letters have filled.
-        minimum = (topic.topic_id, header.queue_id, header.offset)
+        minimum = (topic.topic_id, header.queue_id, stop)
         history = HistoryRecorder(context)
-        events = history.trim_events([(minimum[:2], header.offset)])
+        events = history.trim_events([(minimum[:2], stop)])
         await context.raft.submit(commands.encode_trim_queues([minimum]))
         history.deleted(events)
-        count = max(0, header.offset - low)
+        count = max(0, stop - low)
         context.audit(
             command,
             f"deleted dead letters of group {header.group}: count={count} "

@@ -121,7 +121,7 @@ class RelayHandlers:
             raise NotFoundError(f"no message has the id {header.message_id}")
         self._context.require(command, of_topic(real_topic(data), SUB))
         header.broker_name = self._context.config.broker_name
-        body = bytes(data)
+        body = bytes(self._context.numbering.messages(data))
         await self._relay(connection, command, header.group, header.client_id, to_ext(header), body)
 
     @handles(

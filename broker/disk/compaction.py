@@ -184,6 +184,7 @@ class Compactor:
 
     def _irreparable_error(self, queue: Queue, offset: int) -> StoreError:
         topic = self._context.store.topic_by_id(queue[0])
+        offset = self._context.numbering.outward(offset)
         return StoreError(
             f"compaction waits, because no replica has an intact copy of offset {offset} in queue "
             f"{queue[1]} of {topic.name if topic else 'a deleted topic'}: restore a backup, or "

@@ -109,7 +109,7 @@ class BindingHandlers:
         source = readable_topic(context, header.topic, -1, any_queue=True)
         await context.raft.read_barrier()
         offsets = [
-            context.store.consumer_offset(queue, source.name, at) or 0
+            context.numbering.outward(context.store.consumer_offset(queue, source.name, at) or 0)
             for at in range(source.read_queue_count)
         ]
         if bindings.is_routed(context.store.rows, source.topic_id, queue):
@@ -246,7 +246,8 @@ class BindingHandlers:
             for at, (low, high) in enumerate(self._bounds(source))
         ]
         for at, offset in enumerate(change.since[: len(first_offsets)] if rewinds else ()):
-            first_offsets[at] = min(first_offsets[at], offset)
+            if (since := context.numbering.position(source.topic_id, at, offset)) is not None:
+                first_offsets[at] = min(first_offsets[at], since)
         entry = bindings.ChangeBindings(
             source.name, queue, change.add, change.remove, first_offsets, rewinds
         )

@@ -92,31 +92,33 @@ class JobChangeHandlers:
             raise InvalidParameterError(f"topic {topic.name} has no queue {change.queue_id}")
         keys = [pop_table.queue_key(group, topic.topic_id, n) for n in range(topic.queue_count)]
         queue = JobQueue(topic, change.queue_id, keys[change.queue_id])
-        self._check_same_message(queue, change)
+        kept = self._context.numbering.of_kept_message
+        offsets = [kept(topic.topic_id, queue.queue_id, at) for at in change.offsets]
+        self._check_same_message(queue, change, offsets[0])
         if change.action not in _DETAILS:
-            runs = {at: key for at in change.offsets if (key := self._retry_of(group, queue, at))}
+            runs = {at: key for at in offsets if (key := self._retry_of(group, queue, at))}
             return await self._reschedule(group, queue, runs, change)
         if not any(pop_table.queue_row(store.rows, key) for key in keys):
             raise InvalidParameterError(
                 f"consumer group {group} has leased no job of {topic.name}: a push consumer's next "
                 "message can be passed with `dledger message skip`"
             )
-        count = await self._discard(group, queue, change.offsets, change)
+        count = await self._discard(group, queue, offsets, change)
         if not count and store.rows.get(POP, pop_table.lite_key(queue.key)):
             raise InvalidParameterError(
                 "in a lite topic, only a job that runs or waits for a retry can be cancelled"
             )
         return count
 
-    def _check_same_message(self, queue: JobQueue, change: JobChange) -> None:
-        place = queue.topic.topic_id, queue.queue_id, change.offsets[0]
+    def _check_same_message(self, queue: JobQueue, change: JobChange, offset: int) -> None:
+        place = queue.topic.topic_id, queue.queue_id, offset
         stored = self._reader.stored(*place) if change.message_id else None
         if (
             stored
             and decode_stored(stored, decompress=False).offset_message_id != change.message_id
         ):
             raise InvalidParameterError(
-                f"offset {place[-1]} of {change.topic} queue {change.queue_id} now has another "
+                f"offset {change.offsets[0]} of {change.topic} queue {change.queue_id} has another "
                 "message: look the job up again"
             )
 

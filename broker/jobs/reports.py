@@ -139,7 +139,7 @@ class JobReportHandlers:
         return Job(
             topic=topic.name,
             queue_id=queue_id,
-            offset=offset,
+            offset=context.numbering.outward(offset),
             message_id=message.offset_message_id if message else "",
             keys=[*message.keys][:_KEYS_MAX] if message else [],
             size_bytes=len(message.body) if message else 0,

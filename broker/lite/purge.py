@@ -43,9 +43,11 @@ class LitePurgeHandlers:
         if context.store.level < Level.DATA_IN_LOG:
             raise LevelTooLowError("purging a lite topic", Level.DATA_IN_LOG, context.store.level)
         low, high = context.store.queue_bounds(parent.topic_id, QUEUE_ID)
-        if not 0 <= header.offset <= high:
-            raise InvalidParameterError(f"invalid offset {header.offset}: expected 0 to {high}")
-        table, count, stop = LiteTable(context.store.rows, parent.topic_id), 0, header.offset
+        stop = context.numbering.inward(parent.topic_id, QUEUE_ID, header.offset)
+        if not 0 <= stop <= high:
+            end = context.numbering.outward(high)
+            raise InvalidParameterError(f"invalid offset {header.offset}: expected 0 to {end}")
+        table, count = LiteTable(context.store.rows, parent.topic_id), 0
         if (topic := table.topic(name)) is not None and low < stop:
             count = table.count_from(name, topic, low) - table.count_from(name, topic, stop)
         # No check of the write gate: this must work on a disk that the backlog has filled.

@@ -154,9 +154,8 @@ class LiteTools:
                 async for group in paced(self._groups(command, parent) if header.topic else ())
                 if (current := table.topic(name)) is not None
             ]
-            found.append(
-                LiteTopicStatus(parent=parent.name, topic=info, end_offset=row.end, lags=lags)
-            )
+            status = LiteTopicStatus(parent=parent.name, topic=info, end_offset=row.end, lags=lags)
+            found.append(context.numbering.report(status))
             if len(found) == PAGE_MAX:
                 break
         connection.reply(command, body=msgspec.json.encode(found))
@@ -168,14 +167,15 @@ class LiteTools:
         check_page_size(header.count)
         parent, name = self._parent(header.topic), check_lite_name(header.lite_topic)
         low, _ = self._context.store.queue_bounds(parent.topic_id, QUEUE_ID)
+        start = self._context.numbering.inward(parent.topic_id, QUEUE_ID, header.offset)
         body = bytearray()
-        offsets = self._table(parent).offsets(name, max(low, header.offset), header.count)
+        offsets = self._table(parent).offsets(name, max(low, start), header.count)
         async for offset in paced(offsets):
             stored = self._reader.stored(parent.topic_id, QUEUE_ID, offset) or b""
             if body and len(body) + len(stored) > READ_BYTES_MAX:
                 break
             body += stored
-        connection.reply(command, body=bytes(body))
+        connection.reply(command, body=bytes(self._context.numbering.messages(body)))
 
     @handles(
         Code.RANK_LITE_LAGS, at=HandledBy.LEADER, requires=[on_group(SEE, "group"), on_topic(SEE)]
@@ -187,7 +187,7 @@ class LiteTools:
         parent, group = self._parent(header.topic), header.group
         self._check_group(group)
         found = await rank_lags(self._context, self._reader, parent, group, header.count)
-        connection.reply(command, body=msgspec.json.encode(found))
+        connection.reply(command, body=msgspec.json.encode(self._context.numbering.report(found)))
 
     @handles(Code.GET_BROKER_LITE_INFO, at=HandledBy.LEADER, requires=[on_cluster(GET)])
     def broker_info(self, connection: Connection, command: Command) -> None:

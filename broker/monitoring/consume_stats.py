@@ -134,7 +134,8 @@ class StatisticsHandlers:
             stored = group_offsets(self._context, group, topic)
             for queue_id in range(topic.read_queue_count):
                 queue = MessageQueue(name, self._context.config.broker_name, queue_id)
-                offsets[queue] = self._offsets(group, topic, queue_id, stored.get(queue_id))
+                found = self._offsets(group, topic, queue_id, stored.get(queue_id))
+                offsets[queue] = self._context.numbering.report(found)
             flow = self._context.statistics.group(group, name)
             if flow is not None and system_topics.group_of_retry_topic(name) is None:
                 consume_tps += flow.messages.minute(now_s).per_second

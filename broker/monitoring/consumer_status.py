@@ -114,7 +114,7 @@ class ConsumerStatusHandlers:
                 own = read & topic_names
                 found = await self._group(command, name, own, seen, retries[name], deleted[name])
                 is_hidden = not sees_all and own != read
-                groups.append(replace(found, has_hidden_topics=is_hidden))
+                groups.append(context.numbering.report(replace(found, has_hidden_topics=is_hidden)))
         if sees_all:
             self._backlogs.forget(seen)
         topics = [
@@ -157,9 +157,11 @@ class ConsumerStatusHandlers:
                 continue
             is_named = (topic.name, queue_id) == (header.topic, header.queue_id)
             offset = context.store.consumer_offset(group, topic.name, queue_id)
-            wanted = header.offset if is_named else None
+            place = topic.topic_id, queue_id, header.offset
+            wanted = context.numbering.of_message(*place) if is_named else None
             may_read = context.may(command, of_topic(topic.name, SUB))
-            queues.append(progress.of_queue(topic, queue_id, offset, wanted, may_read=may_read))
+            found = progress.of_queue(topic, queue_id, offset, wanted, may_read=may_read)
+            queues.append(context.numbering.report(found))
         online = context.clients.consumer_group(group)
         seen = (
             {m.identity.client_id: m.last_seen_ms for m in online.members.values()}

@@ -212,12 +212,13 @@ class DeliveryHolds:
                     return
 
     def _of_damage(self, topic: TopicConfig, queue_id: int, offset: int) -> Iterator[Hold]:
+        shown = self._context.numbering.outward(offset)
         try:
             if self._services.reader.store_timestamp(topic.topic_id, queue_id, offset) is None:
-                text = f"the message at offset {offset:,} is damaged on every replica"
+                text = f"the message at offset {shown:,} is damaged on every replica"
                 yield Hold(Kind.REPAIR, text, is_stuck=True)
         except RepairPendingError:
-            text = f"the message at offset {offset:,} is damaged and waits for its repair"
+            text = f"the message at offset {shown:,} is damaged and waits for its repair"
             yield Hold(Kind.REPAIR, text, is_stuck=True)
 
     def _of_writes(self) -> Iterator[Hold]:

@@ -1,6 +1,6 @@
 """Handlers for diagnostic requests about queues, offsets, clients and messages.
 
-GET_SUBSCRIPTION_DIFFERENCES and LOCATE_MESSAGE are dledger extensions.
+GET_SUBSCRIPTION_DIFFERENCES, LOCATE_MESSAGE and TRANSLATE_OFFSET are dledger extensions.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from dledger.remoting.admin_headers import (
     QuerySubscriptionHeader,
     QueryTopicsOfGroupHeader,
     SubscriptionDifferencesHeader,
+    TranslateOffsetHeader,
 )
 from dledger.remoting.bodies.admin import (
     MemberSubscription,
@@ -66,11 +67,11 @@ class InspectionHandlers:
     @handles(Code.GET_ALL_CONSUMER_OFFSET, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def all_offsets(self, connection: Connection, command: Command) -> None:
         """Report the committed offsets of all consumer groups."""
-        store = self._context.store
+        store, outward = self._context.store, self._context.numbering.outward
         table: dict[tuple[str, str], dict[int, int]] = {}
         for group in store.groups_with_offsets():
             for (topic, queue_id), offset in store.consumer_offsets(group).items():
-                table.setdefault((topic, group), {})[queue_id] = offset
+                table.setdefault((topic, group), {})[queue_id] = outward(offset)
         connection.reply(command, body=encode_consumer_offsets(table))
 
     @handles(
@@ -127,12 +128,24 @@ class InspectionHandlers:
         codes = None
         if wanted is not None and wanted.expression_type in ("", "TAG"):
             codes = subscription_codes(wanted.expression, wanted.tags, wanted.codes)
-        start = min(max(header.index, low), high)
+        numbering = self._context.numbering
+        start = min(max(numbering.inward(topic.topic_id, header.queue_id, header.index), low), high)
         count = min(max(0, header.count), UNITS_MAX, high - start)
         units = self._context.store.read_units(topic.topic_id, header.queue_id, start, count)
         rows = [(unit, codes is None or unit.tag_hash in codes) for unit in units]
+        low, high = numbering.outward(low), numbering.outward(high)
         body = encode_consume_queue(rows, offset_min=low, offset_max=high, subscription=wanted)
         connection.reply(command, body=body)
+
+    @handles(Code.TRANSLATE_OFFSET, at=HandledBy.LEADER, requires=[on_topic(USE)])
+    def translate(self, connection: Connection, command: Command) -> None:
+        """Respond with the current generation's offset for the same position in a queue."""
+        header, numbering = command.header(TranslateOffsetHeader), self._context.numbering
+        topic = self._context.existing_topic(header.topic)
+        if not 0 <= header.queue_id < topic.queue_count:
+            raise InvalidParameterError(f"topic {topic.name} has no queue {header.queue_id}")
+        stored = numbering.inward(topic.topic_id, header.queue_id, header.offset)
+        connection.reply(command, 0, {"offset": str(numbering.outward(stored))})
 
     @handles(Code.GET_ALL_PRODUCER_INFO, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def producers(self, connection: Connection, command: Command) -> None:

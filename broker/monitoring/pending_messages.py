@@ -99,6 +99,7 @@ class PendingMessagesHandlers:
                 if self._context.may(command, of_topic(info.topic, SEE)):
                     if header.with_message and not found:
                         self._context.require(command, of_topic(info.topic, SUB))
+                        stored = bytes(self._context.numbering.messages(stored))
                         info = msgspec.structs.replace(info, stored=stored)
                     found.append(self._redacted(command, info))
             if sees_all and len(found) > limit:

@@ -69,6 +69,7 @@ class ResetHandlers:
         self._context = context
         self._catalog = catalog
         self._reader = reader
+        self._outward = context.numbering.outward
         self._history = HistoryRecorder(context)
         self.pending = PendingResets(context.store.rows, self._follow)
 
@@ -114,13 +115,14 @@ class ResetHandlers:
         self._authorize(command, header.group, topic.name, targets)
         skips = command.ext.get(EXT_OPERATION) in (Operation.SKIP, Operation.GIVE_UP)
         if skips and explicit:
-            await self._skip(command, header.group, topic, queue_ids[0], explicit - 1)
+            at = self._context.numbering.of_kept_message(topic.topic_id, queue_ids[0], explicit - 1)
+            await self._skip(command, header.group, topic, queue_ids[0], at)
         else:
             await self._propose(command, header.group, topic.name, targets)
             if explicit is not None:
-                self._check_still_stored(topic, queue_ids[0], explicit)
+                self._check_still_stored(topic, *targets[0])
         name = self._context.config.broker_name
-        table = {MessageQueue(topic.name, name, queue_id): offset for queue_id, offset in targets}
+        table = {MessageQueue(topic.name, name, at): self._outward(to) for at, to in targets}
         await self._context.raft.apply_barrier()
         connection.reply(command, body=encode_offset_table(table))
 
@@ -207,7 +209,7 @@ class ResetHandlers:
         self, command: Command, group: str, topic: TopicConfig, queue_id: int, offset: int
     ) -> None:
         """Pass one message, unless the consumer group is past it already."""
-        context, store = self._context, self._context.store
+        context, store, shown = self._context, self._context.store, self._outward(offset)
         await context.raft.read_barrier()
         self._check_same_message(command, topic, queue_id, offset)
         key = queue_key(group, topic.topic_id, queue_id)
@@ -223,19 +225,19 @@ class ResetHandlers:
                 context.audit(
                     command,
                     f"skipped a message for group {group} in topic {topic.name}: "
-                    f"queue={queue_id} offset={offset}",
+                    f"queue={queue_id} offset={shown}",
                 )
             elif is_lite:  # moving the offset would void the positions in all lite topics
                 raise InvalidParameterError(
-                    f"the message at {offset} is not in flight for consumer group {group}: in a "
+                    f"the message at {shown} is not in flight for consumer group {group}: in a "
                     "lite topic, only a delivered message can be skipped"
                 )
             return
         at = max(stored or 0, store.queue_bounds(topic.topic_id, queue_id)[0])
         if at < offset:
             raise InvalidParameterError(
-                f"consumer group {group} is at offset {at} of {topic.name} queue {queue_id}: "
-                f"the message at {offset} is not the next one"
+                f"consumer group {group} is at offset {self._outward(at)} of {topic.name} queue "
+                f"{queue_id}: the message at {shown} is not the next one"
             )
         if at == offset:
             # Consumers that have yet to follow an earlier reset must still drop what they have.
@@ -255,8 +257,8 @@ class ResetHandlers:
         stored = self._reader.stored(topic.topic_id, queue_id, offset) if named else None
         if stored and decode_stored(stored, decompress=False).offset_message_id != named:
             raise InvalidParameterError(
-                f"offset {offset} of {topic.name} queue {queue_id} now has another message, as "
-                "after a forced switch: look the message up again"
+                f"offset {self._outward(offset)} of {topic.name} queue {queue_id} now has another "
+                "message, as after a forced switch: look the message up again"
             )
 
     async def _acknowledge(self, ack: Ack, event: OffsetEvent) -> None:
@@ -287,17 +289,18 @@ class ResetHandlers:
             event = skip or self._reset_event(group, topic, queue_id, offset, acked[queue_id])
             events.append((queue_id, event))
             self._context.activity.period_ended(GroupQueue(group, topic, queue_id))
-        store = self._context.store
+        shown = [(at, self._outward(offset)) for at, offset in targets]
+        before = (self._commits.latest(self._context.store, group, topic, at) for at, _ in shown)
         moves = " ".join(
-            f"queue{at}={self._commits.latest(store, group, topic, at)}->{offset}"
-            for at, offset in targets
+            f"queue{at}={None if old is None else self._outward(old)}->{new}"
+            for old, (at, new) in zip(before, shown, strict=True)
         )
         await self._context.raft.submit(encode_entry(ResetOffsets(group, topic, targets, events)))
         self._context.audit(
             command, f"moved the offsets of group {group} in topic {topic}: {moves}"
         )
         logger.info(
-            "consumer offsets reset: group=%s topic=%s new_offsets=%s", group, topic, targets[:64]
+            "consumer offsets reset: group=%s topic=%s new_offsets=%s", group, topic, shown[:64]
         )
 
     def _warn_of_new_group(self, group: str, name: str) -> None:
@@ -357,8 +360,8 @@ class ResetHandlers:
         offset_min, _ = self._context.store.queue_bounds(topic.topic_id, queue_id)
         if offset < offset_min:
             raise PartlyDoneError(
-                f"retention has just deleted offset {offset} of queue {queue_id}: the consumer "
-                f"group continues at {offset_min}"
+                f"retention has just deleted offset {self._outward(offset)} of queue {queue_id}: "
+                f"the consumer group continues at {self._outward(offset_min)}"
             )
 
     def _target(
@@ -366,12 +369,13 @@ class ResetHandlers:
     ) -> int:
         offset_min, offset_max = self._context.store.queue_bounds(topic.topic_id, queue_id)
         if explicit is not None:
-            if not offset_min <= explicit <= offset_max:
+            stored = self._context.numbering.inward(topic.topic_id, queue_id, explicit)
+            if not offset_min <= stored <= offset_max:
                 raise InvalidParameterError(
                     f"invalid offset {explicit} for queue {queue_id}: expected "
-                    f"{offset_min} to {offset_max}"
+                    f"{self._outward(offset_min)} to {self._outward(offset_max)}"
                 )
-            return explicit
+            return stored
         if timestamp_ms == LATEST:
             return offset_max
         return self._reader.search_by_time(topic, queue_id, timestamp_ms, upper=False)

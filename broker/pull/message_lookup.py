@@ -56,8 +56,7 @@ class QueryHandlers:
         topic = self._context.existing_topic(header.topic)
         if not 0 < len(header.key) <= KEY_LENGTH_MAX:
             raise InvalidParameterError(f"key must have 1 to {KEY_LENGTH_MAX} characters")
-        is_rocketmq_client = command.client_language != LANGUAGE
-        limit = ROCKETMQ_COUNT_MAX if is_rocketmq_client else QUERY_COUNT_MAX
+        limit = QUERY_COUNT_MAX if command.client_language == LANGUAGE else ROCKETMQ_COUNT_MAX
         count_max = min(max(1, header.count_max), limit)
         found = await self._reader.find_by_key(
             topic,
@@ -72,7 +71,7 @@ class QueryHandlers:
         for data in found:
             if body and size + len(data) > QUERY_BYTES_MAX:
                 break
-            body.append(self._with_shared_host(data) if is_rocketmq_client else data)
+            body.append(self._for_client(command, data))
             size += len(data)
         if not body:
             raise NotFoundError("can not find message, maybe time range not correct")
@@ -104,10 +103,7 @@ class QueryHandlers:
                 f"can not find message by the offset, {header.physical_offset}"
             )
         self._context.require(command, of_topic(real_topic(data), SUB))
-        is_rocketmq_client = command.client_language != LANGUAGE
-        connection.reply(
-            command, body=[self._with_shared_host(data) if is_rocketmq_client else data]
-        )
+        connection.reply(command, body=[self._for_client(command, data)])
 
     @handles(
         Code.FIND_MESSAGES,
@@ -134,7 +130,7 @@ class QueryHandlers:
                 if offset in found or (found and size + len(data) > FOUND_BYTES_MAX):
                     continue
                 if self._context.may(command, of_topic(real_topic(data), SUB)):
-                    found[offset] = data
+                    found[offset] = self._context.numbering.messages(data)
                     size += len(data)
             if len(found) >= FOUND_MAX:
                 break
@@ -147,11 +143,12 @@ class QueryHandlers:
         by_id = await find(topic, key, unique=True, limit=FOUND_MAX)
         return by_id + await find(topic, key, unique=False, limit=FOUND_MAX)
 
-    def _with_shared_host(self, data: memoryview) -> memoryview | bytes:
-        """Return a message with its store host set to the broker group's shared address, if any.
+    def _for_client(self, command: Command, stored: memoryview) -> memoryview | bytes:
+        """Return a message with the offset that clients see.
 
-        RocketMQ's tools match the store host against leader addresses to determine which consumer
-        groups have consumed the message.
+        RocketMQ's tools get the broker group's shared address, if any, as the store host. They
+        match it against leader addresses to determine which consumer groups have consumed it.
         """
-        host = self._context.shared_host()
+        data = self._context.numbering.messages(stored)
+        host = command.client_language != LANGUAGE and self._context.shared_host()
         return with_store_host(data, host) if host else data

@@ -16,14 +16,18 @@ Physical offsets are not renumbered, so a request that names one must match its 
 from __future__ import annotations
 
 from bisect import bisect_right
+from functools import cache
 from struct import Struct
-from typing import Final
+from typing import Final, get_args
+
+import msgspec
 
 from broker.replicated import forced_switch, offset_bases
 from broker.replicated.applied_effects import AppliedEffects
 from broker.service import Service
 from dledger.errors import InvalidParameterError
 from dledger.message import QUEUE_OFFSET_AT, ReceivedMessage, stored_size
+from dledger.model import QueueOffset
 from store.state.state_store import StateStore
 
 # Every base but the first lies in this range. A client may use a larger number to mean "the end".
@@ -65,7 +69,20 @@ class Numbering(Service):
         """Return the offset that clients see. A negative one means "none", and stays."""
         return offset + self.base if offset >= 0 else offset
 
-    def messages(self, stored: bytes | memoryview) -> memoryview:
+    def report[T: msgspec.Struct](self, report: T) -> T:
+        """Apply `outward` to the `QueueOffset` fields of a report and of its lists of reports."""
+        if not self.base:
+            return report
+        changes: dict[str, object] = {}
+        for name, is_offset in _fields(type(report)):
+            value = getattr(report, name)
+            if is_offset and value is not None:
+                changes[name] = self.outward(value)
+            elif isinstance(value, list) and value and isinstance(value[0], msgspec.Struct):
+                changes[name] = [*map(self.report, value)]
+        return msgspec.structs.replace(report, **changes)
+
+    def messages(self, stored: bytes | bytearray | memoryview) -> memoryview:
         """Return adjacent stored messages with the offsets that clients see."""
         if not self.base:
             return memoryview(stored)
@@ -112,6 +129,14 @@ class Numbering(Service):
         stored = self.without_base(offset)
         return stored if self.position(topic_id, queue_id, offset + 1) == stored + 1 else None
 
+    def of_kept_message(self, topic_id: int, queue_id: int, offset: int) -> int:
+        """Like `of_message`, but raise `InvalidParameterError` instead of returning None."""
+        if (stored := self.of_message(topic_id, queue_id, offset)) is None:
+            raise InvalidParameterError(
+                f"a forced switch or a restore has lost the message at offset {offset}"
+            )
+        return stored
+
     def lowest(self, topic_id: int, queue_id: int, stored: int) -> int:
         """Return the lowest offset that any generation has had for a position in the store."""
         for generation, base in enumerate(self._bases[:-1]):
@@ -147,3 +172,10 @@ class Numbering(Service):
 
     def _generation(self, offset: int) -> int:
         return max(0, bisect_right(self._bases, offset) - 1)
+
+
+@cache
+def _fields(kind: type[msgspec.Struct]) -> list[tuple[str, bool]]:
+    """Return the name of each field, and whether it is a queue offset."""
+    fields = msgspec.structs.fields(kind)
+    return [(each.name, QueueOffset in (each.type, *get_args(each.type))) for each in fields]

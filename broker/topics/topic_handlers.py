@@ -274,9 +274,10 @@ class TopicHandlers:
             low, high = self._context.store.queue_bounds(topic.topic_id, queue_id)
             newest = self._reader.store_timestamp(topic.topic_id, queue_id, high - 1)
             queue = MessageQueue(topic.name, self._context.config.broker_name, queue_id)
-            offsets[queue] = TopicOffset(
+            found = TopicOffset(
                 offset_min=low, offset_max=high, last_update_timestamp_ms=newest or 0
             )
+            offsets[queue] = self._context.numbering.report(found)
         flow = self._context.statistics.topic(topic.name)
         now_s = self._context.clock.monotonic()
         put_tps = flow.messages.minute(now_s).per_second if flow is not None else 0.0

@@ -209,8 +209,8 @@ def reset(
             from dledger.client.cluster.fan_out import fan_out
 
             named = {f"{each.broker_name}:{each.queue_id}": (each, target[each]) for each in chosen}
-            await fan_out(named, lambda name: admin.move_offset(group, *named[name]))
-            return target
+            reached = await fan_out(named, lambda name: admin.move_offset(group, *named[name]))
+            return {named[name][0]: reached[name] for name in named}
         offsets: dict[MessageQueue, int] = {}
         for one in [None] if queue is None and broker_group is None else chosen:
             offsets |= await admin.reset_offsets(group, topic, target, queue=one)

@@ -18,6 +18,7 @@ from dledger.offset_history import EventKind
 
 if TYPE_CHECKING:
     from dledger.client.admin.client import AsyncAdmin
+    from dledger.client.results import QueueBounds
     from dledger.remoting.bodies.backlogs import QueueBacklog
 
 type Target = ConsumeFrom | int | Offsets  # a number is a time in ms since the epoch
@@ -86,6 +87,12 @@ async def _would_pin(admin: AsyncAdmin, group: str, topic: str) -> bool:
     return not any(group in each for each in (await admin.retention().waiting_for(topic)).values())
 
 
+async def current_offset(admin: AsyncAdmin, bounds: QueueBounds, offset: int) -> int:
+    """Return the current offset for one that may predate a forced switch or a restore."""
+    is_current = bounds.offset_min <= offset <= bounds.offset_max
+    return offset if is_current else await admin.waiting().translate(bounds.queue, offset)
+
+
 async def plan_reset(
     admin: AsyncAdmin,
     group: str,
@@ -103,7 +110,7 @@ async def plan_reset(
         if not includes(queue):
             continue
         if isinstance(target, Mapping):
-            to = target[queue]
+            to = await current_offset(admin, bounds, target[queue])
         elif isinstance(target, ConsumeFrom):
             to = bounds.offset_min if target is ConsumeFrom.EARLIEST else bounds.offset_max
         else:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.diagnosis.passed_messages import matches
+from cli.operations.reset import current_offset
 from dledger.errors import InvalidParameterError
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ async def scan(
             *(admin.offset_at(each.queue, since_ms) for each in bounds)
         )
     queues = [
-        _QueueScan(each, position, is_forward=is_forward)
+        _QueueScan(each, await current_offset(admin, each, position), is_forward=is_forward)
         for each, position in zip(bounds, positions or [b.offset_max for b in bounds], strict=True)
     ]
     first_count = max(1, 2 * PAGE_SIZE // max(1, len(queues)))

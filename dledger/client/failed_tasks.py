@@ -181,10 +181,11 @@ class FailedTasks:
 
     async def _is_replayed(self, message: ReceivedMessage) -> bool:
         queue = MessageQueue(self._topic, message.broker_name, message.queue_id)
-        if not (replayed := await Offsets(self._session).committed(REPLAY_GROUP, queue)):
+        offsets, at = Offsets(self._session), message.queue_offset
+        if not (replayed := await offsets.committed(REPLAY_GROUP, queue)):
             return False
         if message.topic == self._topic:
-            return message.queue_offset < replayed
+            return at < replayed and await offsets.translate(queue, at) < replayed
         # A moved copy does not have the original's offset, so only a complete replay is certain.
         return (await self._pull_one(queue, replayed)).offset_max <= replayed
 

@@ -134,6 +134,14 @@ class FindMessagesHeader(Struct, kw_only=True):
     key: str
 
 
+class TranslateOffsetHeader(Struct, kw_only=True):
+    """TRANSLATE_OFFSET (dledger extension). `offset` may predate a forced switch or a restore."""
+
+    topic: str
+    queue_id: Int32 = field(name="queueId")
+    offset: Int64
+
+
 class LocateMessageHeader(Struct, kw_only=True):
     """LOCATE_MESSAGE (dledger extension): get a message's replication state on one replica."""
 

@@ -16,6 +16,7 @@ from dledger.client.admin.group_config import group_config
 from dledger.client.cluster.session import ClientSession
 from dledger.client.consumer.decompression import decode_messages
 from dledger.client.consumer.filters import subscribe
+from dledger.client.consumer.offset_requests import Offsets
 from dledger.client.consumer.pull_requests import Puller
 from dledger.codes import REPLAY_GROUP, RETRY_PREFIX, RequestCode
 from dledger.errors import BrokerResponseError, ConnectFailedError, DLedgerError, NotFoundError
@@ -208,7 +209,14 @@ class Waiting:
     async def message_at(self, queue: MessageQueue, offset: int) -> ReceivedMessage | None:
         """Return the message at an offset, or None if the queue has no message there."""
         found = await self.messages_from(queue, offset, 1)
+        if not found and (now := await self.translate(queue, offset)) != offset:
+            is_kept = await self.translate(queue, offset + 1) > now
+            return await self.message_at(queue, now) if is_kept else None
         return next((message for message in found if message.queue_offset == offset), None)
+
+    async def translate(self, queue: MessageQueue, offset: int) -> int:
+        """Return the current offset for one that may predate a forced switch or a restore."""
+        return await Offsets(self._session).translate(queue, offset)
 
     async def messages_from(
         self, queue: MessageQueue, offset: int, count_max: int

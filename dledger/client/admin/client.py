@@ -705,9 +705,12 @@ class AsyncAdmin(AsyncLifetime):
             )
         return await self._resets.reset(group, topic, to, queue)
 
-    async def move_offset(self, group: str, queue: MessageQueue, offset: int) -> None:
-        """Reset a consumer group to an exact offset in one queue. See `reset_offsets`."""
-        await self._resets.reset(group, queue.topic, 0, queue, offset)
+    async def move_offset(self, group: str, queue: MessageQueue, offset: int) -> int:
+        """Reset a consumer group to an exact offset in one queue. See `reset_offsets`.
+
+        Return the offset, which has another number if it predates a forced switch or a restore.
+        """
+        return (await self._resets.reset(group, queue.topic, 0, queue, offset)).get(queue, offset)
 
     async def clone_offsets(
         self, source: str, target: str, topic: str = "", *, offline: bool = True

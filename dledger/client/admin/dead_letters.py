@@ -308,7 +308,7 @@ class DeadLetters:
         """Delete the dead letters before `offset`, whether or not they were replayed.
 
         Raises:
-            BrokerResponseError: `queue` was read before a forced switch. Nothing was deleted.
+            BrokerResponseError: `queue` predates a forced switch or a restore. Nothing was deleted.
 
         Durability:
             On return, a majority has committed the deletion.

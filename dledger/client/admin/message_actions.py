@@ -78,7 +78,7 @@ class Interventions:
                 f"message by its topic and its unique key {message.unique_key}"
             )
         queue = await self._progress(group, message)
-        if queue is not None and any(run.holds(message.queue_offset) for run in queue.out):
+        if queue is not None and any(run.holds(_offset(message, queue)) for run in queue.out):
             if not await self._admin.jobs().retry(group, message):
                 raise InvalidParameterError("the job has just changed its state: try again")
             return
@@ -143,8 +143,8 @@ class Interventions:
         Raises:
             InvalidParameterError: Earlier messages would be skipped as well.
         """
-        offset = message.queue_offset
         if (parent := await self._lite_progress(group, message)) is not None:
+            offset = _offset(message, parent)
             if any(run.holds(offset) for run in parent.out):
                 return True
             if (state := parent.lite_message(offset)) is not None and state.is_passed:
@@ -156,9 +156,10 @@ class Interventions:
         at = await self._admin.committed(
             group, MessageQueue(message.topic, message.broker_name, message.queue_id)
         )
+        queue = None if at == message.queue_offset else await self._progress(group, message)
+        offset = _offset(message, queue)
         if at is not None and at >= offset:
             return at == offset
-        queue = await self._progress(group, message)
         if queue is not None and queue.first is not None:  # older brokers can only reset
             if queue.is_popped and offset < queue.given:
                 return any(run.holds(offset) for run in queue.out)
@@ -276,6 +277,17 @@ class Interventions:
         )
         ext = {**to_ext(header), **Operation.CANCEL.fields()}
         await self._session.call_leader(handle.broker_name, RequestCode.RECALL_MESSAGE, ext)
+
+
+def _offset(message: ReceivedMessage, queue: QueueBacklog | None) -> int:
+    """Return a message's current offset. It may have been read before a forced switch."""
+    if queue is not None and queue.checked is not None:
+        return queue.checked
+    if queue is not None and message.queue_offset < queue.offset_origin:
+        raise InvalidParameterError(
+            f"a forced switch or a restore has lost the message at offset {message.queue_offset}"
+        )
+    return message.queue_offset
 
 
 def _origin_id(message: ReceivedMessage) -> str:

@@ -19,6 +19,7 @@ from dledger.codes import (
 )
 from dledger.errors import BrokerResponseError, InvalidParameterError
 from dledger.model import ConsumeFrom, MessageQueue
+from dledger.remoting.admin_headers import TranslateOffsetHeader
 from dledger.remoting.bodies.crashes import CrashReport, decode_crash_report
 from dledger.remoting.bodies.topic_groups import SubscriptionTime
 from dledger.remoting.headers import (
@@ -146,6 +147,22 @@ class Offsets:
 
     def close(self) -> None:
         """Release the store's resources. The broker-side store has none."""
+
+    async def translate(self, queue: MessageQueue, offset: int) -> int:
+        """Return what an offset from before a forced switch or a restore is now.
+
+        The offset of a lost message becomes that of the first message after the loss.
+        """
+        header = TranslateOffsetHeader(topic=queue.topic, queue_id=queue.queue_id, offset=offset)
+        try:
+            response = await self._session.call_leader(
+                queue.broker_name, RequestCode.TRANSLATE_OFFSET, header
+            )
+        except BrokerResponseError as error:
+            if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                return offset  # such a broker never renumbers
+            raise
+        return response.header(OffsetResponse).offset
 
     async def minimum(self, queue: MessageQueue) -> int:
         """Return the offset of the oldest retained message."""

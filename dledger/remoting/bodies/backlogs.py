@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from dledger.member_events import MemberHistory
+from dledger.model import QueueOffset
 from dledger.offset_history import OffsetEvent
 from dledger.remoting.bodies.codec import decode_json
 
@@ -64,7 +65,7 @@ class GroupBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
     oldest_ms: int = 0
     topic: str = ""
     queue_id: int = 0
-    offset: int = 0
+    offset: QueueOffset = 0
     members: int = 0
     in_hand: int = 0
     retries: int = 0
@@ -150,7 +151,7 @@ class UnackedRange(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         reason: Why that attempt has failed, if the user may read the topic.
     """
 
-    offset: int
+    offset: QueueOffset
     count: int
     bits: str = "1"
     since_ms: int = 0
@@ -177,12 +178,12 @@ class LiteMessage(Struct, frozen=True, kw_only=True, rename="camel", omit_defaul
         subscribers: Number of the group's clients that subscribe to the lite topic.
     """
 
-    offset: int
+    offset: QueueOffset
     lite_topic: str
     stored_ms: int = 0
     is_expired: bool = False
     is_passed: bool = False
-    blocker: int | None = None
+    blocker: QueueOffset | None = None
     subscribers: int = 0
 
 
@@ -207,7 +208,7 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
         is_readable: Whether the topic's permission allows reading.
         is_routed: Whether the broker routes the messages to the group's own topic.
         is_moving: Whether the consumers have yet to follow an offset reset.
-        checked: The offset that the request named, if it is in this queue.
+        checked: The current offset of the message that the request named, if it is in this queue.
         offset_origin: The queue's first offset when the topic was created.
         ttl_ms: The topic's time to live, or 0.
         history: The history of `offset`, oldest event first.
@@ -220,24 +221,24 @@ class QueueBacklog(Struct, frozen=True, kw_only=True, rename="camel", omit_defau
 
     topic: str
     queue_id: int
-    offset_min: int = 0
-    offset_max: int = 0
-    offset: int = -1
+    offset_min: QueueOffset = 0
+    offset_max: QueueOffset = 0
+    offset: QueueOffset = -1
     next_ms: int = 0
     moved_ms: int = 0
-    given: int = 0
+    given: QueueOffset = 0
     is_popped: bool = False
     out: list[UnackedRange] = []
     acked: int = 0
     is_out_whole: bool = False
-    first: int | None = None
+    first: QueueOffset | None = None
     in_flight: int = 0
     retries: int = 0
     is_readable: bool = True
     is_routed: bool = False
     is_moving: bool = False
-    checked: int | None = None
-    offset_origin: int = 0
+    checked: QueueOffset | None = None
+    offset_origin: QueueOffset = 0
     ttl_ms: int = 0
     history: list[OffsetEvent] = []
     lite: list[LiteMessage] | None = None

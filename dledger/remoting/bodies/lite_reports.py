@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Struct
 
 from dledger.errors import InvalidParameterError
+from dledger.model import QueueOffset
 from dledger.remoting.bodies.codec import decode_json
 from dledger.remoting.headers import Int32, Int64
 
@@ -107,7 +108,7 @@ class LiteLag(Struct, frozen=True, kw_only=True, rename="camel"):
     name: str
     group: str
     progress: LiteProgress
-    oldest_offset: int | None
+    oldest_offset: QueueOffset | None
     oldest_stored_ms: int
 
 
@@ -134,7 +135,7 @@ class LiteTopicStatus(Struct, frozen=True, kw_only=True, rename="camel"):
 
     parent: str
     topic: LiteTopicInfo
-    end_offset: int
+    end_offset: QueueOffset
     lags: list[LiteLag]
 
 

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct, field
 
 from dledger.errors import MalformedBodyError
-from dledger.model import MessageQueue
+from dledger.model import MessageQueue, QueueOffset
 from dledger.remoting.bodies.codec import decode_json
 
 
@@ -26,9 +26,9 @@ class OffsetWrapper(Struct, kw_only=True):
         acked: Number of acknowledged messages above `consumer_offset`. Also an extension.
     """
 
-    broker_offset: int = field(name="brokerOffset", default=0)
-    consumer_offset: int = field(name="consumerOffset", default=0)
-    pull_offset: int = field(name="pullOffset", default=0)
+    broker_offset: QueueOffset = field(name="brokerOffset", default=0)
+    consumer_offset: QueueOffset = field(name="consumerOffset", default=0)
+    pull_offset: QueueOffset = field(name="pullOffset", default=0)
     last_timestamp_ms: int = field(name="lastTimestamp", default=0)
     waiting_since_ms: int = field(name="waitingSince", default=0)
     acked: int = 0
@@ -44,8 +44,8 @@ class ConsumeStats(Struct, kw_only=True):
 class TopicOffset(Struct, kw_only=True):
     """Offset range and last update time of one queue."""
 
-    offset_min: int = field(name="minOffset", default=0)
-    offset_max: int = field(name="maxOffset", default=0)
+    offset_min: QueueOffset = field(name="minOffset", default=0)
+    offset_max: QueueOffset = field(name="maxOffset", default=0)
     last_update_timestamp_ms: int = field(name="lastUpdateTimestamp", default=0)
 
 
