@@ -208,11 +208,12 @@ class Waiting:
 
     async def message_at(self, queue: MessageQueue, offset: int) -> ReceivedMessage | None:
         """Return the message at an offset, or None if the queue has no message there."""
-        found = await self.messages_from(queue, offset, 1)
-        if not found and (now := await self.translate(queue, offset)) != offset:
-            is_kept = await self.translate(queue, offset + 1) > now
-            return await self.message_at(queue, now) if is_kept else None
-        return next((message for message in found if message.queue_offset == offset), None)
+        for message in await self.messages_from(queue, offset, 1):
+            if message.queue_offset == offset:
+                return message
+        now = await self.translate(queue, offset)
+        is_kept = now != offset and await self.translate(queue, offset + 1) > now
+        return await self.message_at(queue, now) if is_kept else None
 
     async def translate(self, queue: MessageQueue, offset: int) -> int:
         """Return the current offset for one that may predate a forced switch or a restore."""
