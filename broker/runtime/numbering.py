@@ -138,13 +138,9 @@ class Numbering(Service):
         return stored
 
     def lowest(self, topic_id: int, queue_id: int, stored: int) -> int:
-        """Return the lowest offset that any generation has had for a position in the store."""
+        """Return the lowest offset that any generation has had for a stored message."""
         for generation, base in enumerate(self._bases[:-1]):
-            if (
-                0
-                < offset_bases.kept_end(self._store.rows, generation, topic_id, queue_id)
-                >= stored
-            ):
+            if stored < offset_bases.kept_end(self._store.rows, generation, topic_id, queue_id):
                 return base + stored
         return self.base + stored
 
