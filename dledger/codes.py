@@ -392,6 +392,9 @@ EXT_TRACEBACK = "dlTraceback"
 EXT_DEAD = "dlDead"  # the message that was sent back has become a dead letter
 EXT_RENEWAL = "dlRenewal"
 EXT_OUTPUT = "dlOutput"
+# Of a topic's creation: a program declares it on first use. As with a send, a deleted topic returns
+# with its settings, and an existing one stays as it is.
+EXT_DECLARED = "dlDeclared"
 # Of GET_BROKER_CONFIG: check the changes in the body as UPDATE_BROKER_CONFIG would, and respond
 # with the settings after them, but change nothing. Only older brokers omit it from the response.
 EXT_PREVIEW = "dlPreview"

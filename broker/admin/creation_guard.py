@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Final
 
 from broker.admin.own_creations import OwnCreations
@@ -21,14 +22,16 @@ from broker.other_groups import OlderVersionError, OtherGroups, TargetUnavailabl
 from broker.replicated.feature_levels import Level
 from broker.replicated.topic_generations import generation_of
 from broker.task_health import FATAL_ERRORS
+from broker.topics.clearance import Clearance
 from broker.topics.queue_changes import split_parent_error
-from broker.topics.topic_handlers import Clearance
 from broker.topics.topic_owners import TopicOwners
 from dledger.codes import (
     GROUP_TOPIC_PREFIXES,
+    Permission,
     ResponseCode,
 )
 from dledger.errors import DLedgerError, InvalidParameterError, RequestError, TopicNotFoundError
+from dledger.model import TopicConfig
 from dledger.remoting.bodies.topic_groups import TopicQuery, TopicReport
 
 TASK: Final = "check-new-topic"
@@ -96,10 +99,12 @@ class CreationGuard:
         own = generation_of(self._context.store.rows, name)
         if not (own.topic_id or any(report.was_deleted for report in reports.values())):
             return Clearance(groups, silent)
-        known = [reports[owner].settings for owner in sorted(found or reports)]
-        if not found:  # a copy that exists again is newer than any record of a deletion
-            known.insert(0, own.settings)
-        return Clearance(groups, silent, next(filter(None, known), None))
+        if found:  # a copy that exists again is newer than any record of a deletion
+            copies = filter(None, (reports[owner].settings for owner in sorted(found)))
+            return Clearance(groups, silent, max(copies, key=_is_writable, default=None))
+        records = [(it.deleted_ms, it.settings) for _, it in sorted(reports.items())]
+        _, settings = max([(own.deleted_ms, own.settings), *records], key=itemgetter(0))
+        return Clearance(groups, silent, settings)
 
     def _own_clearance(self, name: str) -> Clearance:
         return Clearance(settings=generation_of(self._context.store.rows, name).settings)
@@ -179,3 +184,7 @@ class CreationGuard:
         if is_lite or not owners.has_listed_groups:
             return True
         return bool(owners.responsive or owners.possible_owners(name) or owners.former_groups(name))
+
+
+def _is_writable(topic: TopicConfig) -> bool:
+    return bool(topic.permission & Permission.WRITE)

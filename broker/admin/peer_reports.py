@@ -42,10 +42,10 @@ async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreati
             context, consumption, set(query.topics), {query.source, *query.peers}
         )
     store, former, is_contended = context.store, list[str](), False
-    settings, was_deleted = None, False
+    settings, was_deleted, deleted_ms = None, False, 0
     for name in query.topics if query.is_creating else ():
         groups, generation = groups_for_copy(context, name), generation_of(store.rows, name)
-        was_deleted = bool(generation.topic_id)
+        was_deleted, deleted_ms = bool(generation.topic_id), generation.deleted_ms
         if (topic := store.topic(name)) is None:
             former, settings = sorted({*groups, *generation.groups}), generation.settings
             is_contended = own.conflicts_with(name, query.is_lite)
@@ -56,7 +56,13 @@ async def build_report(context: BrokerContext, query: TopicQuery, own: OwnCreati
                 is_kept, sorted(groups), is_lite=topic.is_lite, filters=filters
             )
     report = TopicReport(
-        answer, frozenset(), former, is_contended, settings=settings, was_deleted=was_deleted
+        answer,
+        frozenset(),
+        former,
+        is_contended,
+        settings=settings,
+        was_deleted=was_deleted,
+        deleted_ms=deleted_ms,
     )
     if query.is_narrow:
         return report

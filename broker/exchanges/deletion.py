@@ -75,7 +75,8 @@ class QueueDeletionHandlers:
             header.if_empty and context.usage.of(Resource.DELAYED_MESSAGES, name)
         )
         sources = topics_of(context.store.rows, name)
-        is_deleted = not is_needed and await self._submit(DeleteQueue(name, header.if_empty))
+        deletion = DeleteQueue(name, header.if_empty, context.clock.wall_ms())
+        is_deleted = not is_needed and await self._submit(deletion)
         if is_deleted:
             self._on_deleted(name)
             context.releases.record(ALL_TOPICS, name, context.clock.monotonic())

@@ -134,10 +134,10 @@ def encode_put_topic(config: TopicConfig, *, only_create: bool = False) -> bytes
     return encode_entry(metadata_commands.PutTopic(config, only_create))
 
 
-def encode_delete_topic(name: str) -> bytes:
+def encode_delete_topic(name: str, wall_ms: int = 0, *, is_pinned: bool = False) -> bytes:
     """Encode a DELETE_TOPIC command."""
     _check_name("topic", name)
-    return encode_entry(metadata_commands.DeleteTopic(name))
+    return encode_entry(metadata_commands.DeleteTopic(name, wall_ms, is_pinned))
 
 
 def encode_put_group(config: GroupConfig, *, only_create: bool = False) -> bytes:

@@ -29,10 +29,16 @@ class PutTopic(msgspec.Struct, frozen=True, array_like=True):
     only_create: bool = False
 
 
-class DeleteTopic(msgspec.Struct, frozen=True, array_like=True):
-    """Command that deletes a topic with its messages and offsets. Result: whether it existed."""
+class DeleteTopic(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """Command that deletes a topic with its messages and offsets. Result: whether it existed.
+
+    From `Level.GROUP_FILTERS`, the leader states its wall clock, and whether the nameservers have
+    pinned the topic's queues. Both go into the topic's `TopicGeneration`.
+    """
 
     name: _Name
+    wall_ms: int = 0
+    is_pinned: bool = False
 
 
 class PutGroup(msgspec.Struct, frozen=True, array_like=True):
@@ -60,6 +66,7 @@ class DeleteQueue(msgspec.Struct, frozen=True, array_like=True):
 
     name: _Name
     if_empty: bool
+    wall_ms: int = 0  # as in `DeleteTopic`
 
 
 class CommitOffsets(msgspec.Struct, frozen=True, array_like=True):

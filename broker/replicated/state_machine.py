@@ -481,8 +481,8 @@ def _apply_control(batch: WriteBatch, command: Control, effects: AppliedEffects)
     match command:
         case PutTopic(config, only_create):
             return _put_topic(batch, config, effects, only_create=only_create)
-        case DeleteTopic(name):
-            return _delete_topic(batch, name, effects)
+        case DeleteTopic():
+            return _delete_topic(batch, command, effects)
         case PutGroup(config, only_create):
             group = batch.group(config.name)
             if group is None or not only_create:
@@ -539,8 +539,8 @@ def _put_topic(
     return topic
 
 
-def _delete_topic(batch: WriteBatch, name: str, effects: AppliedEffects) -> bool:
-    topic = batch.topic(name)
+def _delete_topic(batch: WriteBatch, command: DeleteTopic, effects: AppliedEffects) -> bool:
+    topic = batch.topic(name := command.name)
     if topic is None:
         return False
     effects.topics.append(name)
@@ -549,7 +549,7 @@ def _delete_topic(batch: WriteBatch, name: str, effects: AppliedEffects) -> bool
         del effects.queues[queue]
     if batch.level >= Level.USERS:
         # Before the deletion, while the queues' end offsets can still be read.
-        end_generation(batch, topic)
+        end_generation(batch, topic, command.wall_ms, is_pinned=command.is_pinned)
     offset_resets.drop_topic(batch.rows, topic.topic_id)
     pop_table.drop_topic(batch.rows, topic.topic_id)
     request_modes.drop_topic(batch.rows, topic.topic_id)
@@ -563,9 +563,9 @@ def _delete_topic(batch: WriteBatch, name: str, effects: AppliedEffects) -> bool
 def _delete_queue(batch: WriteBatch, command: DeleteQueue, effects: AppliedEffects) -> bool:
     if not may_delete(batch, command):
         return False
-    _delete_topic(batch, command.name, effects)
+    _delete_topic(batch, DeleteTopic(command.name, command.wall_ms), effects)
     _delete_group(batch, command.name, effects, delete_offsets=True)
-    _delete_topic(batch, retry_topic(command.name), effects)
+    _delete_topic(batch, DeleteTopic(retry_topic(command.name)), effects)
     return True
 
 

@@ -3,8 +3,8 @@
 Consumers, receipt handles and externally stored offsets may still point into the deleted topic. The
 new generation's queues therefore continue after the old offsets, at the next chunk boundary. An old
 offset is then below the queue's minimum, as it would be after retention, and a consumer that
-resumes from it reads the whole new topic. A send that creates the topic again restores its
-settings.
+resumes from it reads the whole new topic. A send or a declaration that creates the topic again
+restores its settings.
 
 Row in `topic_lives`: topic name -> msgpack `TopicGeneration`. The newest `GENERATIONS_MAX` rows are
 kept.
@@ -40,25 +40,28 @@ class TopicGeneration(msgspec.Struct, frozen=True, array_like=True):
             next generation.
         groups: The consumer groups that the topic waited for when it was last deleted.
         settings: Those of the deleted topic, unless they were the defaults. None while it exists,
-            and below `Level.GROUP_FILTERS`.
+            and below `Level.GROUP_FILTERS`. `order` is set if its queues were pinned.
+        deleted_ms: The time of that deletion, or 0. Among the records of several broker groups, the
+            latest has the topic's last settings.
     """
 
     topic_id: int
     starts: list[int]
     groups: list[str] = []
     settings: TopicConfig | None = None
+    deleted_ms: int = 0
 
 
 _decode = msgspec.msgpack.Decoder(TopicGeneration).decode
 
 
 def _encode(generation: TopicGeneration) -> bytes:
-    """Without settings, a row is byte for byte that of older replicas."""
+    """Without the last two fields, a row is byte for byte that of older replicas."""
     fields = msgspec.structs.astuple(generation)
-    return msgspec.msgpack.encode(fields if generation.settings else fields[:-1])
+    return msgspec.msgpack.encode(fields if any(fields[-2:]) else fields[:-2])
 
 
-def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
+def end_generation(batch: WriteBatch, topic: TopicConfig, wall_ms: int, *, is_pinned: bool) -> None:
     """Record the end offsets, consumer groups and settings of a topic that is about to be deleted.
 
     Its delayed messages end with it, so that they do not arrive in the next generation.
@@ -77,11 +80,14 @@ def end_generation(batch: WriteBatch, topic: TopicConfig) -> None:
     else:
         groups = batch.groups_in(topic.topic_id)
     groups = groups[:GROUPS_MAX]
-    settings = settings_of(topic) if batch.level >= Level.GROUP_FILTERS else None
-    if not (starts or groups or settings):
+    settings, deleted_ms = None, 0
+    if batch.level >= Level.GROUP_FILTERS:
+        settings = settings_of(msgspec.structs.replace(topic, order=topic.order or is_pinned))
+        deleted_ms = wall_ms
+    if not (starts or groups or settings or deleted_ms):
         return
     listed = [starts.get(queue_id, 0) for queue_id in range(max(starts, default=-1) + 1)]
-    generation = TopicGeneration(topic.topic_id, listed, groups, settings)
+    generation = TopicGeneration(topic.topic_id, listed, groups, settings, deleted_ms)
     rows.put(TOPIC_GENERATIONS, name, _encode(generation))
     stored = rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX + 1)
     if len(stored) > GENERATIONS_MAX:

@@ -31,6 +31,9 @@ class TopicOrders:
         for address in sorted(self._reported):
             self._counts.update(self._reported[address])
 
+    def __contains__(self, topic: str) -> bool:
+        return topic in self._counts
+
     def queue_count(self, topic: TopicConfig) -> int:
         """Return the number of queues over which sends to a topic are distributed."""
         count = max(1, topic.write_queue_count or topic.read_queue_count)

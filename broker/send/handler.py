@@ -38,7 +38,7 @@ from broker.send.encoding import EncodedSend, Origin, SendEncoder
 from broker.send.remoting_fast_path import RESPONSE_FIELDS, RemotingFastPath, packed_host, peer_host
 from broker.tasks import Steps, finish
 from broker.topics.catalog import Catalog, definite_failure
-from broker.topics.topic_handlers import Clearance
+from broker.topics.clearance import Clearance
 from broker.transactions.service import TransactionService, half_topic_config
 from dledger.codes import (
     DEAD_LETTER_PREFIX,
@@ -272,8 +272,9 @@ class SendHandlers:
                 return
             try:
                 self._context.team_usage.check_creation(Quota.TOPICS, [name], is_output=is_output)
-                restored = self._restored(command, config, clearance.settings)
-                self._catalog.ensure_topic(restored, created, clearance.groups)
+                is_new = not self._catalog.is_creating(name)
+                former = clearance.restored(self._context, command, "a send") if is_new else None
+                self._catalog.ensure_topic(former or config, created, clearance.groups)
             except InvariantError:
                 raise
             except DLedgerError as refused:
@@ -281,23 +282,6 @@ class SendHandlers:
 
         config = self._new_topic(header, _batch_of(command, header))
         self._check_creation(name, checked)
-
-    def _restored(
-        self, command: Command, new: TopicConfig, former: TopicConfig | None
-    ) -> TopicConfig:
-        """Return the settings of a deleted topic in place of a new one's, and report its return.
-
-        Raises:
-            TopicNotFoundError: It was read-only, or a parent of lite topics, which must be unique.
-        """
-        context, name = self._context, new.name
-        if former is None or context.store.topic(name) or self._catalog.is_creating(name):
-            return new
-        if former.is_lite or not former.permission & Permission.WRITE:
-            raise TopicNotFoundError(f"topic {name} was deleted: stop its producers, or create it")
-        context.audit(command, f"a send creates deleted topic {name} again, with its settings")
-        logger.warning("a send creates a deleted topic again, with its settings: topic=%s", name)
-        return former
 
     def _append(
         self, connection: Connection, command: Command, header: _Header, topic: TopicConfig

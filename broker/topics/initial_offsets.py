@@ -17,6 +17,7 @@ from broker.replicated.commands import (
     encode_commit_offsets,
     encode_delete_topic,
 )
+from broker.replicated.feature_levels import Level
 from broker.replicated.topic_generations import generation_of, oldest_generation
 from dledger.model import TopicConfig
 from store.state.state_store import StateStore
@@ -25,14 +26,18 @@ from store.state.write_batch import ConsumerOffset
 logger = logging.getLogger(__name__)
 
 
-async def delete_topic(context: BrokerContext, name: str) -> None:
+async def delete_topic(context: BrokerContext, name: str, *, is_pinned: bool = False) -> None:
     """Delete a topic, and warn if that makes the broker group forget another one's consumer groups.
 
     Raises:
         DLedgerError: As for `RaftNode.submit`.
     """
     store, oldest = context.store, oldest_generation(context.store.rows)
-    await context.raft.submit(encode_delete_topic(name))
+    if store.level >= Level.GROUP_FILTERS:
+        command = encode_delete_topic(name, context.clock.wall_ms(), is_pinned=is_pinned)
+    else:
+        command = encode_delete_topic(name)
+    await context.raft.submit(command)
     if oldest is None or store.topic(topic := oldest[0]) is not None:
         return
     if oldest[1].groups and not generation_of(store.rows, topic).topic_id:

@@ -103,6 +103,11 @@ class TopicChanges:
         """Return whether a topic has just lost an attribute, which other broker groups may have."""
         return self._context.clock.monotonic() < self._reset_s.get(name, -math.inf) + SPREAD_S
 
+    async def is_pinned(self, name: str) -> bool:
+        """Return whether a topic's queues are pinned. Without a route, use the last report."""
+        route = await topic_route(self._client, self._context.config.nameservers, name)
+        return bool(route.order_topic_conf) if route else name in self._context.topic_orders
+
     async def _check_alone(self, name: str) -> None:
         """Refuse a second broker group for a parent topic: clients would send to both."""
         own = self._context.config

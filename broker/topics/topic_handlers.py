@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Set
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -31,7 +30,7 @@ from broker.handler_registry import HandledBy, handles
 from broker.messages.lite_rules import check_parent
 from broker.messages.retention_policy import log_limits
 from broker.replicated.bindings import has_bindings, is_routed
-from broker.replicated.feature_levels import LevelTooLowError
+from broker.replicated.feature_levels import Level, LevelTooLowError
 from broker.runtime.bulk_changes import change_each
 from broker.runtime.message_reader import MessageReader
 from broker.topics.attributes import (
@@ -42,6 +41,7 @@ from broker.topics.attributes import (
 )
 from broker.topics.automatic_attributes import TopicChangingError
 from broker.topics.catalog import check_capacity
+from broker.topics.clearance import Clearance
 from broker.topics.consumption import awaited_groups, groups_for_copy
 from broker.topics.initial_offsets import delete_topic
 from broker.topics.provisional_exchanges import attribute_value
@@ -55,6 +55,7 @@ from dledger.codes import (
     EXCHANGE_AWAITS,
     EXCHANGE_SUFFIX,
     EXT_COPY,
+    EXT_DECLARED,
     EXT_DEFAULT_RETENTION_MS,
     EXT_HAS_BINDINGS,
     EXT_NO_FORWARD,
@@ -99,20 +100,6 @@ _LEVEL_POLLS, _LEVEL_POLL_S = 20, 0.1
 _FILTER_TYPES = ("SINGLE_TAG", "MULTI_TAG")
 _CHANGE_POLLS, _CHANGE_POLL_S = 100, 0.01
 _TURN_WAIT_S = 2.0
-
-
-class Clearance(NamedTuple):
-    """What a new topic needs from other broker groups.
-
-    Attributes:
-        groups: Its consumer groups there, which get initial offsets.
-        silent: The broker groups that may have it and did not respond.
-        settings: What a send creates it with, if it was deleted here or there.
-    """
-
-    groups: Set[str] = frozenset()
-    silent: Set[str] = frozenset()
-    settings: TopicConfig | None = None
 
 
 class TopicHandlers:
@@ -171,7 +158,6 @@ class TopicHandlers:
         """Delete a topic with its messages and offsets. Succeed if it does not exist."""
         name = command.header(DeleteTopicHeader).topic
         async with self._turn({name}):
-            self._check_deletable(name)
             await self._delete(command, name)
         await self._context.raft.apply_barrier()
         connection.reply(command)
@@ -197,16 +183,19 @@ class TopicHandlers:
         check_unprotected(self._context.store.topic(name), "delete")
 
     async def _delete(self, command: Command, name: str) -> None:
+        store, is_pinned = self._context.store, False
         self._context.gate.check()
-        if self._context.store.topic(name) is None:
+        if store.topic(name) is None:
             # A deposed leader might not know that the topic exists.
             await self._context.raft.read_barrier()
-        store = self._context.store
+        elif store.level >= Level.GROUP_FILTERS:
+            is_pinned = await self._changes.is_pinned(name)
+        self._check_deletable(name)
         if (topic := store.topic(name)) is not None:
             bounds = (store.queue_bounds(topic.topic_id, at) for at in range(topic.queue_count))
             count = sum(high - low for low, high in bounds)
             authorize_deletion(self._context, command, self._context.store.topic(name))
-            await delete_topic(self._context, name)
+            await delete_topic(self._context, name, is_pinned=is_pinned)
             self._context.audit(command, f"deleted topic {name}: messages={count}")
             logger.info("topic deleted: topic=%s", name)
 
@@ -334,8 +323,13 @@ class TopicHandlers:
         self, command: Command, header: CreateTopicHeader, clearance: Clearance
     ) -> None:
         """Apply a request to the newest configuration, after any automatic change in flight."""
-        groups, former = clearance.groups, clearance.settings
-        if header.force and former and former.attributes:  # as when a task queue is declared
+        former, inherited = clearance.settings, dict[str, str]()
+        if EXT_DECLARED in command.ext:
+            if self._context.store.topic(header.topic):
+                return None  # another client may have restored it just now
+            if restored := clearance.restored(self._context, command, "a declaration"):
+                header, inherited = topic_header(restored), restored.attributes
+        elif header.force and former and former.attributes:  # as older clients declare a queue
             logger.warning(
                 "a deleted topic is declared without its settings: topic=%s", former.name
             )
@@ -346,13 +340,21 @@ class TopicHandlers:
             header = replace(header, attributes=f"{header.attributes},{change}")
         for _ in range(_CHANGE_POLLS):
             with suppress(TopicChangingError):
-                return await self._put_one(command, self._checked(header), groups)
+                return await self._put_one(command, header, clearance.groups, inherited)
             await asyncio.sleep(_CHANGE_POLL_S)
-        return await self._put_one(command, self._checked(header), groups)
+        return await self._put_one(command, header, clearance.groups, inherited)
 
-    async def _put_one(self, command: Command, config: TopicConfig, groups: Set[str]) -> None:
+    async def _put_one(
+        self,
+        command: Command,
+        header: CreateTopicHeader,
+        groups: Set[str],
+        inherited: Mapping[str, str],
+    ) -> None:
+        """A new topic starts with the `inherited` attributes, which need no permission."""
+        config = self._checked(header, inherited)
         existing = self._context.store.topic(config.name)
-        before = {} if existing is None else existing.attributes
+        before = inherited if existing is None else existing.attributes
         change = AttributeChange(Kind.TOPIC, config.name, before, config.attributes)
         config = replace(config, attributes=change.authorize(self._context, command))
         self._context.gate.check()
@@ -418,7 +420,9 @@ class TopicHandlers:
                 return changed
         raise InvalidParameterError(f"the topic[{header.topic}] is a system topic")
 
-    def _checked(self, header: CreateTopicHeader) -> TopicConfig:
+    def _checked(
+        self, header: CreateTopicHeader, inherited: Mapping[str, str] | None = None
+    ) -> TopicConfig:
         validate_topic(header.topic)
         if self._context.is_system_topic(header.topic):
             return self._opened_or_closed(header)
@@ -439,7 +443,7 @@ class TopicHandlers:
                 f"{' or '.join(sorted(_FILTER_TYPES))}"
             )
         existing = self._context.store.topic(header.topic)
-        before = {} if existing is None else existing.attributes
+        before = (inherited or {}) if existing is None else existing.attributes
         attributes = change_attributes(before, header.attributes)
         check_values(before, attributes, Owner.TOPIC, self._context.store.level)
         # A parent of lite topics has one queue, whatever a tool's default is.

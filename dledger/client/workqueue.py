@@ -22,7 +22,7 @@ from dledger.client.admin.group_config import group_config
 from dledger.client.admin.jobs import change_jobs
 from dledger.client.admin.topology import delete_route
 from dledger.client.cluster.binding_requests import change_bindings
-from dledger.client.cluster.creations import for_output
+from dledger.client.cluster.creations import declaring, for_output
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.heartbeats import Member
 from dledger.client.config import AdminConfig, ProducerConfig, SessionConfig
@@ -189,7 +189,7 @@ class WorkQueueClient:
                 if is_ordered:
                     await self.create_ordered_topic(topic, force=True)
                 else:
-                    with for_output(self._is_worker()):
+                    with for_output(self._is_worker()), declaring():
                         await self.admin.create_topic(topic, force=True)
                 logger.info("topic created: topic=%s", topic)
             self._topics.add(topic)
@@ -214,7 +214,7 @@ class WorkQueueClient:
     async def ensure_topic_in(self, topic: str, broker_names: Sequence[str]) -> None:
         """Create a topic in those of the broker groups that lack it. Their leaders are asked."""
         if None in [await self._topic_config(name, topic) for name in broker_names]:
-            with for_output():
+            with for_output(), declaring():
                 await self.admin.create_topic(topic, broker_names=broker_names, force=True)
             await self.session.route(topic, refresh=True)
             # Another process may have deleted the queue with its settings.

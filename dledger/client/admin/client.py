@@ -310,6 +310,8 @@ class AsyncAdmin(AsyncLifetime):
                 await self._session.call_leader(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
         await fan_out(groups, create)
+        if force:  # a declaration may have restored other queues
+            configs = await self._topic_configs(name, groups)
         if changes:
             await self.retention().set_options(name, options, broker_names and groups)
         if priorities:

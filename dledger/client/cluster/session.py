@@ -17,7 +17,7 @@ from contextlib import suppress
 
 import msgspec
 
-from dledger.client.cluster.creations import is_for_output
+from dledger.client.cluster.creations import creation_marks
 from dledger.client.cluster.denials import DenialLog
 from dledger.client.cluster.fan_out import fan_out
 from dledger.client.cluster.heartbeats import Heartbeats, Member
@@ -37,7 +37,6 @@ from dledger.codes import (
     EXT_LEADER_ADDRESS,
     EXT_NO_FORWARD,
     EXT_OUTCOME,
-    EXT_OUTPUT,
     EXT_TERM,
     OUTCOME_REFUSED,
     OUTCOME_UNKNOWN,
@@ -627,8 +626,7 @@ class ClientSession:
             to_ext(header) if isinstance(header, msgspec.Struct) else header or {}
         )
         ext[EXT_NO_FORWARD] = "1"
-        if is_for_output(code):
-            ext[EXT_OUTPUT] = "true"
+        ext |= dict.fromkeys(sorted(creation_marks(code)), "true")
         failures = hints = 0
         has_unknown_outcome = False  # an attempt had an unknown outcome
         silent = ""  # address that has not responded since an attempt timed out

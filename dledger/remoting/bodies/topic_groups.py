@@ -125,7 +125,7 @@ class TopicReport(Struct, frozen=True):
             for every topic that it lacks.
         released: The (topic, consumer group) pairs that a command has recently removed there.
         settings: Those that the topic which is being created has there, or had at its deletion.
-        was_deleted: Whether it has ever deleted that topic.
+        was_deleted, deleted_ms: Whether it has ever deleted that topic, and when, if it lacks it.
     """
 
     topics: dict[str, TopicGroups]
@@ -137,6 +137,7 @@ class TopicReport(Struct, frozen=True):
     released: frozenset[tuple[str, str]] = frozenset()
     settings: TopicConfig | None = None
     was_deleted: bool = False
+    deleted_ms: int = 0
 
     def states_release(self, topic: str, group: str) -> bool:
         """Return whether a command explains why one of `topics` omits a consumer group."""

@@ -236,10 +236,51 @@ def test_a_send_restores_the_settings_of_a_deleted_topic(
     assert f"a send creates a deleted topic again, with its settings: topic={topic}" in caplog.text
 
 
+@pytest.mark.parametrize("holder", ["broker-a", "broker-b"])
+@pytest.mark.parametrize("options", [{}, {"backlog_messages_max": 500}], ids=str)
+def test_a_send_restores_the_last_generation(cluster, admin, topic, holder, options):
+    admin.create_topic(topic, ttl_s=1)
+    admin.delete_topic(topic)
+    admin.create_topic(topic, broker_names=[holder], **options)
+    last = admin.topic(topic)[holder].attributes
+    admin.delete_topic(topic)
+    with Producer(nameserver=cluster.nameserver) as producer:
+        for _ in range(8):  # to both broker groups
+            producer.send(Message(topic, b"x"))
+    assert [each.attributes for each in admin.topic(topic).values()] in ([last], [last, last])
+
+
+def test_a_declaration_restores_the_settings_too(cluster, admin, topic):
+    async def declare():
+        client = WorkQueueClient({"nameserver": cluster.nameserver}, "app")
+        await client.start()
+        try:
+            await client.ensure_topic(topic)
+        finally:
+            await client.close()
+
+    def settings():
+        return [(each.write_queue_count, each.attributes) for each in admin.topic(topic).values()]
+
+    admin.create_topic(topic, queue_count=2, retention_s=30 * 86_400, backlog_messages_max=500)
+    before = settings()
+    admin.delete_topic(topic)
+    asyncio.run(declare())
+    assert settings() == before
+
+
+def test_no_send_restores_an_order_topic_without_its_pinned_queues(admin, topic, producer):
+    admin.create_topic(topic)
+    admin.set_order(topic, {"broker-a": 2})
+    admin.delete_topic(topic)
+    with pytest.raises(DLedgerError, match=r"was deleted.*create it and pin its queues"):
+        producer.send(Message(topic, b"x"))
+
+
 def test_an_explicit_creation_starts_from_the_defaults(admin, topic, producer, caplog):
     admin.create_topic(topic, ttl_s=5)
     admin.delete_topic(topic)
-    admin.create_topic(topic, force=True)  # as Celery does
+    admin.create_topic(topic, force=True)  # as Celery does with dledger 0.3
     assert "a deleted topic is declared without its settings" in caplog.text
     admin.delete_topic(topic)
     producer.send(Message(topic, b"x"))

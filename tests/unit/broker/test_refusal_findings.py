@@ -43,7 +43,7 @@ MODULES = {
     "runtime/waiting_requests.py": NO_SEND,
     "send/reply.py": NO_SEND,
     "send/send_back.py": NO_SEND,
-    "topics/topic_handlers.py": NO_SEND,
+    "topics/clearance.py": REQUEST,
 }
 # One entry for each error of the function.
 FUNCTIONS = {
@@ -94,7 +94,6 @@ FUNCTIONS = {
     "send/grpc_fast_path.py:_on_outcome": [RACE],
     "send/handler.py:_identity": [REQUEST] * 3,
     "send/handler.py:_new_topic": [REQUEST] * 4,
-    "send/handler.py:_restored": [REQUEST],
     "send/handler.py:checked_queue": [REQUEST],
     "send/lite_admission.py:admit_lite": [REQUEST, Kind.LITE_TOPICS],
     "send/lite_admission.py:check_retry": [REQUEST],

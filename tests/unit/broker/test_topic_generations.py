@@ -109,15 +109,15 @@ def test_deleted_topics_are_evicted_before_recreated_topics(machine, monkeypatch
     assert starts == [32, 0, 32]
 
 
-@pytest.mark.parametrize(("level", "field_count"), [(4, 3), (5, 4)])
+@pytest.mark.parametrize(("level", "field_count"), [(4, 3), (5, 5)])
 def test_only_the_newest_level_records_the_settings_of_a_deleted_topic(
     tmp_path, level, field_count
 ):
     machine = Machine(tmp_path, level=level)
     machine.apply(topic(attributes={"retention.ms": "-1", "exchange.awaits": "broker-b"}))
     machine.apply(messages(machine, 0, 1))
-    machine.apply(encode_delete_topic("t"))
+    machine.apply(encode_delete_topic("t", 77))
     row = msgspec.msgpack.decode(machine.store.rows.get(TOPIC_GENERATIONS, b"t"))
     assert len(row) == field_count
-    assert all(settings["attributes"] == {"retention.ms": "-1"} for settings in row[3:])
+    assert all(settings["attributes"] == {"retention.ms": "-1"} for settings in row[3:4])
     machine.store.close()

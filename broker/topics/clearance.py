@@ -1,0 +1,45 @@
+"""What a new topic takes over from its copies in other broker groups, or from a deleted one."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Set
+from typing import NamedTuple
+
+from broker.context import BrokerContext
+from dledger.codes import Permission
+from dledger.errors import TopicNotFoundError
+from dledger.model import TopicConfig
+from dledger.remoting.commands import Command
+
+logger = logging.getLogger(__name__)
+
+
+class Clearance(NamedTuple):
+    """The result of the check before a topic is created.
+
+    Attributes:
+        groups: Its consumer groups in other broker groups, which get initial offsets.
+        silent: The broker groups that may have it and did not respond.
+        settings: What a send or a declaration creates it with, if it was deleted here or there.
+    """
+
+    groups: Set[str] = frozenset()
+    silent: Set[str] = frozenset()
+    settings: TopicConfig | None = None
+
+    def restored(self, context: BrokerContext, command: Command, cause: str) -> TopicConfig | None:
+        """Return the settings of a deleted topic that is still missing, and report its return.
+
+        Raises:
+            TopicNotFoundError: Only an operator can restore it. It was read-only, a parent of lite
+                topics, which must be unique, or an order topic, whose keys would move.
+        """
+        if (former := self.settings) is None or context.store.topic(name := former.name):
+            return None
+        if former.is_lite or former.order or not former.permission & Permission.WRITE:
+            remedy = "create it and pin its queues" if former.order else "create it"
+            raise TopicNotFoundError(f"topic {name} was deleted: stop its producers, or {remedy}")
+        context.audit(command, f"{cause} creates deleted topic {name} again, with its settings")
+        logger.warning("%s creates a deleted topic again, with its settings: topic=%s", cause, name)
+        return former
