@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
 import typer
 
 from cli.commands.confirmation import confirm_or_abort, print_loss, show_loss
+from cli.diagnosis.causes import plural
 from cli.errors import CommandError, UsageError
 from cli.operations import losses
 from cli.operations.reset import Target, check_group, describe_undo, plan_reset
@@ -204,6 +205,8 @@ def reset(
         await print_loss(admin)
         if not create:
             await _check_group(admin, group, [topic])
+        if isinstance(parsed, dict):
+            target = await _skip_deleted(admin, topic, parsed)
         await _print_effects(admin, group, topic, target, chosen.__contains__, nameserver)
         if isinstance(target, dict):
             from dledger.client.cluster.fan_out import fan_out
@@ -377,6 +380,20 @@ async def _check_group(admin: AsyncAdmin, group: str, topics: Iterable[str]) -> 
         warnings = [f"You may not see whether {group} exists. If it does not, it is created."]
     for warning in warnings:
         print_notice(f"warning: {warning}")
+
+
+async def _skip_deleted(
+    admin: AsyncAdmin, topic: str, offsets: dict[MessageQueue, int]
+) -> dict[MessageQueue, int]:
+    """Raise offsets to the oldest stored messages, so that a late undo restores what is left."""
+    lowest = {each.queue: each.offset_min for each in await admin.bounds(topic)}
+    stored = {queue: max(at, lowest.get(queue, 0)) for queue, at in offsets.items()}
+    if deleted := sum(stored.values()) - sum(offsets.values()):
+        print_notice(
+            f"warning: retention has deleted {plural(deleted, 'message')} from these offsets on, "
+            "so the group continues at the oldest that is left"
+        )
+    return stored
 
 
 async def _print_effects(

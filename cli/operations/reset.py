@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from broker.messages.retention_policy import policy_of
@@ -24,12 +24,24 @@ type Target = ConsumeFrom | int | Offsets  # a number is a time in ms since the 
 
 
 class Move(NamedTuple):
-    """The reset of one queue. `at` is None if the group has no offset there."""
+    """The reset of one queue.
+
+    Attributes:
+        at: The offset before it, or None if the group has none.
+        acked, attempted: The popped messages above `at` that are done, or leased or waiting for a
+            retry. The reset discards that state.
+        expired: The skipped messages that are stored only because they were not consumed.
+        is_known: Whether the broker group has reported the group's progress.
+    """
 
     broker_name: str
     queue_id: int
     at: int | None
     to: int
+    acked: int = 0
+    attempted: int = 0
+    expired: int = 0
+    is_known: bool = True
 
 
 async def check_group(admin: AsyncAdmin, group: str, topics: Iterable[str]) -> list[str]:
@@ -95,6 +107,7 @@ async def plan_reset(
 ) -> tuple[list[Move], list[str]]:
     """Return the moves of a reset in the included queues, and sentences about its effects."""
     backlogs = await ask(admin, admin.waiting().backlog(group))
+    kept_ms = await _retention_if_kept(admin, topic)
     moves = []
     skipped = repeated = 0
     bound = ""  # "up to " if a count may be too high
@@ -112,7 +125,16 @@ async def plan_reset(
         at = max(committed or 0, bounds.offset_min)
         progress = backlog.queue(topic, queue_id) if (backlog := backlogs.get(name)) else None
         acked = 0 if progress is None else progress.acked  # by pops, above the offset
-        moves.append(Move(name, queue_id, None if committed is None else at, to))
+        attempted = progress.in_flight + progress.retries if progress and progress.is_popped else 0
+        expired = 0
+        if committed is not None and at < to and name in kept_ms:
+            cutoff_ms = max(0, backlog.now_ms - kept_ms[name]) if backlog else None
+            young = to if cutoff_ms is None else await admin.offset_at(queue, cutoff_ms)
+            expired = max(0, min(to, young) - at)
+        before = None if committed is None else at
+        moves.append(
+            Move(name, queue_id, before, to, acked, attempted, expired, backlog is not None)
+        )
         passed = 0 if progress is None else progress.acked_before(to)
         if passed is None or backlog is None:
             passed, bound = 0, "up to "
@@ -128,11 +150,34 @@ async def plan_reset(
     ]
 
 
-def describe_undo(group: str, topic: str, moves: Iterable[Move], nameserver: str = "") -> list[str]:
+async def _retention_if_kept(admin: AsyncAdmin, topic: str) -> dict[str, int]:
+    """Return the retention in ms, or 0 if unknown, by broker group that keeps until consumed."""
+    policies = {name: policy_of(config) for name, config in (await admin.topic(topic)).items()}
+    kept = {name: it.retention_ms for name, it in policies.items() if it.keep_until_consumed}
+    defaults = {} if all(kept.values()) else await admin.retention().default_ms(topic)
+    return {name: own_ms or defaults.get(name, 0) for name, own_ms in kept.items()}
+
+
+def undo_limits(moves: Sequence[Move]) -> list[str]:
+    """Return a sentence about what an undo of some moves cannot restore, unless it is exact."""
+    limits = (
+        (
+            sum(it.expired for it in moves),
+            "skipped message",
+            "{} that retention may delete at once",
+        ),
+        (sum(it.acked for it in moves), "message", "the acks of {}, which it delivers again"),
+        (sum(it.attempted for it in moves), "message", "the attempts and waiting time of {}"),
+        (sum(not it.is_known for it in moves), "queue", "an unknown number of acks in {}"),
+        (sum(it.at is None for it in moves), "queue", "{} in which the group had no offset"),
+    )
+    lost = [text.format(plural(number, noun)) for number, noun, text in limits if number]
+    return [f"An undo cannot restore {'; '.join(lost)}."] if lost else []
+
+
+def describe_undo(group: str, topic: str, moves: Sequence[Move], nameserver: str = "") -> list[str]:
     """Return lines that end with the command which restores the offsets before some moves."""
-    before = {f"{move.broker_name}:{move.queue_id}": move.at for move in moves}
-    to = ",".join(f"{queue}={at}" for queue, at in before.items() if at is not None)
-    new = plural([*before.values()].count(None), "queue")
-    lines = [f"{group} had no offset to return to in {new}."] * (None in before.values())
+    to = ",".join(f"{it.broker_name}:{it.queue_id}={it.at}" for it in moves if it.at is not None)
+    lines = undo_limits(moves)
     command = command_line("consumer reset", group=group, topic=topic, to=to, nameserver=nameserver)
     return [*lines, "To undo it:", command] if to else lines

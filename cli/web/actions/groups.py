@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from cli.diagnosis.causes import plural
 from cli.operations import losses
 from cli.operations.replay import ReplayJob, replay_letters
-from cli.operations.reset import Move, check_group, describe_undo, plan_reset
+from cli.operations.reset import Move, check_group, describe_undo, plan_reset, undo_limits
 from cli.runner import check_retry_topic, unseen_consumers_notice
 from cli.shell_quoting import command_line
 from cli.web.actions.base import Action, Field, Preview, Values, to_group
@@ -43,7 +43,7 @@ def _target(values: Values) -> ConsumeFrom | int:
 async def _preview_reset(admin: AsyncAdmin, values: Values) -> Preview:
     group, topic, target = values["group"], values["topic"], _target(values)
     moves, effects = await plan_reset(admin, group, topic, target)
-    effects = [*await check_group(admin, group, [topic]), *effects]
+    effects = [*await check_group(admin, group, [topic]), *effects, *undo_limits(moves)]
     effects.append("Messages that arrive after this preview are not skipped.")
     to_text = f"{target}ms" if isinstance(target, int) else values["to"]
     return Preview(

@@ -12,6 +12,7 @@ from dledger import (
     GroupConfig,
     Message,
     Producer,
+    SimpleConsumer,
     TransactionProducer,
     TransactionState,
 )
@@ -19,6 +20,7 @@ from dledger.errors import InvalidParameterError
 from dledger.testing import LocalCluster
 from tests.support.commands import run_command
 from tests.support.failed_jobs import fail_jobs
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")
@@ -209,12 +211,49 @@ def test_a_reset_prints_the_command_that_undoes_it(cluster, admin, producer, whe
     for queue, offset in before.items():
         admin.move_offset("indexer", queue, offset)
     printed = notices(cluster, f"consumer reset --group indexer --topic journal {where}")
+    assert "cannot restore" not in printed
     assert {queue: admin.committed("indexer", queue) for queue in before} != before
     notices(cluster, printed.splitlines()[-1])
     assert {queue: admin.committed("indexer", queue) for queue in before} == before
 
 
-def test_so_do_a_clone_and_the_form(cluster, admin, producer):
+def test_a_reset_counts_the_progress_that_an_undo_loses(cluster, admin, producer):
+    admin.create_topic("chores", queue_count=1, broker_names=["broker-a"])
+    for _ in range(5):
+        producer.send(Message("chores", b"x"))
+    options = {"consume_from": "earliest", "nameserver": cluster.nameserver}
+    with SimpleConsumer("maids", subscriptions={"chores": "*"}, **options) as consumer:
+        _, *done = consumer.receive(5)
+        consumer.ack_all(done)
+        shown = in_console(cluster, "reset", group="maids", topic="chores", to="latest")
+        printed = notices(cluster, "consumer reset --group maids --topic chores --to latest")
+    limits = (
+        "An undo cannot restore the acks of 4 messages, which it delivers again; "
+        "the attempts and waiting time of 1 message."
+    )
+    assert limits in shown
+    assert limits in printed
+
+
+def test_an_undo_restores_what_retention_has_left():
+    with (
+        LocalCluster(replicas=1) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        Producer(nameserver=cluster.nameserver) as producer,
+    ):
+        queues = fill(admin, producer, "kept", keep_until_consumed=True, retention_s=3600)
+        admin.reset_offsets("billing", "kept", "earliest")
+        cluster.advance(hours=3)
+        fill(admin, producer, "kept", 1, keep_until_consumed=True, retention_s=3600)
+        printed = notices(cluster, "consumer reset --group billing --topic kept --to latest")
+        assert "cannot restore 6 skipped messages that retention may delete at once." in printed
+        cluster.advance(seconds=10)
+        wait_until(lambda: [each.offset_min for each in admin.bounds("kept")] == [3, 3])
+        assert "retention has deleted 6 messages" in notices(cluster, printed.splitlines()[-1])
+        assert [admin.committed("billing", queue) for queue in queues] == [3, 3]
+
+
+def test_a_clone_and_the_form_print_their_undo_too(cluster, admin, producer):
     queues = fill(admin, producer, "events")
     for queue in queues:
         admin.move_offset("ahead", queue, 3)
