@@ -93,6 +93,9 @@ def drop(
 
     with _store(database, table) as store:
         selected = _select(store, ids, topic, is_all)
+    from dledger.outbox.database_url import without_secrets  # `_store` has found SQLAlchemy
+
+    print_notice(stuck_rows.drop_notice(without_secrets(database), len(selected)))
     prompt = stuck_rows.drop_prompt(len(selected))
     if selected and not yes and not confirm(prompt, needs_answer=True):
         print_notice("no row was dropped")

@@ -19,6 +19,7 @@ from cli.cluster.status import (
 )
 from cli.commands.cluster import PlanOption, load
 from cli.errors import CommandError, UsageError
+from cli.operations.losses import cluster_line
 from cli.options import (
     DEFAULT_DATA,
     DataOption,
@@ -100,7 +101,9 @@ def rebuild(
     else:
         from cli.cluster.membership import LocalMembers
 
-        LocalMembers(LocalCluster(check_data(data)), print_notice).rebuild(replica, timeout)
+        local = LocalCluster(check_data(data))
+        print_notice(cluster_line(local.layout.cluster_name, local.nameserver))
+        LocalMembers(local, print_notice).rebuild(replica, timeout)
     if json_output:
         print_json({"replica": replica, "rebuilt": True})
     else:
@@ -174,7 +177,9 @@ def join_planned(
     if not entries:
         raise UsageError(f"{path} has no broker group {group}")
     entry = select_entry(entries, replica, "REPLICA")
-    HostMembers(PlannedHost(plan, path, [entry.host]), print_notice).rebuild(entry.id, timeout_s)
+    host = PlannedHost(plan, path, [entry.host])
+    print_notice(cluster_line(plan.cluster_name, host.nameserver))
+    HostMembers(host, print_notice).rebuild(entry.id, timeout_s)
     return entry.id
 
 
@@ -229,6 +234,7 @@ def _join_again(
     if table.get("replicaId") == entry.id:
         raise CommandError(f"{entry.id} runs (pid {table.get('pid')}); stop it first")
     addresses = nameserver or ";".join(settings.nameservers) or nameservers(None)
+    print_notice(cluster_line(settings.cluster_name, addresses))
     with Admin(nameserver=addresses) as admin:
         members = GroupMembers(admin, settings.broker_name, print_notice)
         is_member = members.configuration().member(entry.id) is not None

@@ -149,6 +149,7 @@ def switch(
     if since_ms is not None and since_ms > time.time() * 1000:
         raise UsageError("the time of --supersede is in the future: check its time zone")
     operation = SiteSwitch(load(cluster)[1], sites)
+    print_notice(operation.cluster)
     if force:
         for line in asyncio.run(operation.preview(supersede=since_ms is not None)):
             print_notice(line)

@@ -76,9 +76,14 @@ async def ask[T](admin: AsyncAdmin, query: Awaitable[Parts[T]], topic: str = "")
 
 
 async def name_cluster(admin: AsyncAdmin) -> str:
-    """Name the cluster. Many have the default name, so the addresses are part of it."""
+    """Return the `cluster_line` of a running cluster."""
     names = sorted({data.cluster for data in (await admin.cluster()).brokers.values()})
-    return f"Cluster: {', '.join(names) or 'unknown'}, at {';'.join(admin.nameservers)}."
+    return cluster_line(", ".join(names), ";".join(admin.nameservers))
+
+
+def cluster_line(name: str, addresses: str) -> str:
+    """Name a cluster. Many have the default name, so the addresses are part of it."""
+    return f"Cluster: {name or 'unknown'}, at {addresses}."
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ from typing import Final
 from broker.backup.files import moment_text
 from broker.cluster.plan import ClusterPlan
 from cli.errors import UsageError
+from cli.operations.losses import cluster_line
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.sites import (
     UNREACHED_LEADER_REMEDY,
@@ -29,6 +30,7 @@ class SiteSwitch:
     Attributes:
         sites: The sites whose replicas are to vote.
         target: Their names as text.
+        cluster: The line that names the cluster.
     """
 
     def __init__(self, plan: ClusterPlan, sites: Sequence[str]) -> None:
@@ -51,7 +53,10 @@ class SiteSwitch:
             )
         self.sites = list(dict.fromkeys(sites))
         self.target = ", ".join(self.sites)
-        self._nameservers = plan.nameserver_addresses or plan.config(replicas[0]).nameservers
+        self._nameservers = plan.nameserver_addresses or ";".join(
+            plan.config(replicas[0]).nameservers
+        )
+        self.cluster = cluster_line(plan.cluster_name, self._nameservers)
         self._addresses: dict[str, dict[str, str]] = {}
         self._active: dict[str, list[str]] = {}
         for each in replicas:

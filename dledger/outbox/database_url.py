@@ -47,6 +47,11 @@ def open_store(text: str, table: str) -> Iterator[EngineStore]:
             engine.dispose()
 
 
+def without_secrets(text: str) -> str:
+    """Return a valid URL without its password and its options, which may hold one too."""
+    return sa.make_url(text).set(query={}).render_as_string(hide_password=True)
+
+
 def _parse(text: str) -> sa.URL:
     try:
         url = sa.make_url(text)

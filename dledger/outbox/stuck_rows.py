@@ -65,6 +65,11 @@ def backlog_notice(store: SqlStore) -> str:
     )
 
 
+def drop_notice(database: str, count: int) -> str:
+    """Name the database and count the rows before they are dropped, even without a question."""
+    return f"Database: {database}. Rows that are dropped unsent: {count:,}."
+
+
 def drop_prompt(count: int) -> str:
     """Return the question before rows are dropped."""
     return f"Drop {count:,} rows of the outbox? No relay will send them again."

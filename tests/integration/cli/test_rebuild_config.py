@@ -69,7 +69,9 @@ def test_prepare_lets_a_replica_rejoin_after_losing_its_volume(
         for name in ("log", "state", "snapshots"):
             shutil.rmtree(cluster.directory / lost / name)
         assert run(prepare) == 0
-        assert f"{lost} is prepared" in capsys.readouterr().out
+        printed = capsys.readouterr()
+        assert f"{lost} is prepared" in printed.out
+        assert printed.err.startswith("Cluster: DefaultCluster, at 127.0.0.1:")
         cluster.start_one(lost)
         assert run(["replica", "wait", lost, "--cluster", str(plan)]) == 0
         with Admin(nameserver=cluster.nameserver) as admin:

@@ -246,6 +246,8 @@ def test_a_repeated_forced_switch_does_not_claim_that_nothing_was_lost(
     addresses = {name: pairs.address(name) for name in pairs.replicas("broker-a")}
     with Admin(nameserver=pairs.nameserver) as admin:  # what an interrupted command has done
         admin.sites().switch("broker-a", addresses, ["broker-a-1"], force=True)
-    shown = run_command("site", "switch", "west", "--cluster", plan, "--force", "--yes").stdout
+    done = run_command("site", "switch", "west", "--cluster", plan, "--force", "--yes")
+    assert done.stderr.startswith(b"Cluster: DefaultCluster, at ")
+    shown = done.stdout
     [row] = [line for line in shown.decode().splitlines() if "broker-a" in line]
     assert "not forced by this command" in row

@@ -47,6 +47,10 @@ def test_stuck_rows_are_listed_retried_and_dropped(new_shop, capsys, monkeypatch
     assert outbox("drop", "1", answer="y\n") == (0, "dropped 1 rows\n")
     assert outbox("retry", "--topic", shop.topic, "--json") == (0, '{"retried":1}\n')
     assert [row.id for row in shop.claim()] == [2, 3]
+    assert run(["outbox", "drop", "4", "--yes", "--database", shop.url, "--table", shop.topic]) == 0
+    notice = capsys.readouterr().err
+    assert notice.startswith(f"Database: {shop.url.partition(':')[0]}:")
+    assert "dropped unsent: 1." in notice
 
 
 @pytest.mark.parametrize("database", ["sqlite"])

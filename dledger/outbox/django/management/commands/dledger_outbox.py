@@ -7,7 +7,7 @@ from argparse import ArgumentParser
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
-from django.db import Error
+from django.db import Error, connections
 
 from dledger.django_autocommit import autocommit
 from dledger.errors import DLedgerError, InvalidParameterError
@@ -63,6 +63,10 @@ class Command(BaseCommand):
     def _change(self, store: DjangoStore, ids: list[int], options: dict[str, Any]) -> None:
         stuck_rows.check_selection(ids, options["topic"], is_all=options["all"])
         selected = stuck_rows.select(store, ids, options["topic"])
+        if options["action"] == "drop":
+            found = connections[options["database"]].settings_dict
+            name = " at ".join(str(found[key]) for key in ("NAME", "HOST") if found[key])
+            self.stderr.write(stuck_rows.drop_notice(name, len(selected)))
         if options["action"] == "retry":
             verb, count = "retried", store.retry(selected)
         elif not selected or options["yes"] or self._confirms(len(selected)):
