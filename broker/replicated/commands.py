@@ -135,8 +135,10 @@ def encode_put_topic(config: TopicConfig, *, only_create: bool = False) -> bytes
 
 
 def encode_delete_topic(name: str, wall_ms: int = 0, *, is_pinned: bool = False) -> bytes:
-    """Encode a DELETE_TOPIC command."""
+    """Encode a DELETE_TOPIC command. With a name alone, it is byte for byte an older leader's."""
     _check_name("topic", name)
+    if not (wall_ms or is_pinned):
+        return bytes((CommandType.DELETE_TOPIC, VERSION)) + _encoder.encode([name])
     return encode_entry(metadata_commands.DeleteTopic(name, wall_ms, is_pinned))
 
 

@@ -29,7 +29,7 @@ class PutTopic(msgspec.Struct, frozen=True, array_like=True):
     only_create: bool = False
 
 
-class DeleteTopic(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class DeleteTopic(msgspec.Struct, frozen=True, array_like=True):
     """Command that deletes a topic with its messages and offsets. Result: whether it existed.
 
     From `Level.GROUP_FILTERS`, the leader states its wall clock, and whether the nameservers have

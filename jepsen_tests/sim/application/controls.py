@@ -44,6 +44,7 @@ from broker.topics import topic_handlers
 from broker.topics.consumption import Consumption, implicit_groups
 from broker.topics.task_queues import TaskQueues
 from cli.diagnosis.reasons import Reasons
+from dledger.client.admin import topic_retention
 from dledger.client.consumer import handler_runner
 from dledger.client.consumer.lease_outcomes import LeaseOutcomes
 from dledger.client.consumer.leased_deliveries import LeasedDeliveries
@@ -281,6 +282,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "a broker deletes a protected topic",
         "protection",
         (topic_handlers, "check_unprotected", lambda *_: None),
+        (topic_retention, "check_unprotected", lambda *_: None),
     ),
     "task-queue-never-recognized": application_fault(
         "a topic that began with other messages is never found to be a task queue",
