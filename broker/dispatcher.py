@@ -93,7 +93,9 @@ class Dispatcher:
                 connection.reply_error(command, error)
                 return
         if self._scheduler.teams.by_name and (name := _subject(command)):
-            self._scheduler.assign(connection, name)
+            self._scheduler.assign(
+                connection, name, lambda: not (command.has_response or command.is_long_poll)
+            )
             units = _SEND_UNITS * (command.code in SENDS)
             units += _CHANGE_UNITS * any(each.changes for each in route.requires)
             self._scheduler.charge(units + len(command.body) / _BYTES_PER_UNIT)

@@ -133,7 +133,8 @@ class GrpcClient:
         """Do nothing: responses are flushed at the end of the loop iteration."""
 
     def park(self, command: Request) -> None:
-        """Do nothing: in gRPC, a request that waits (a long poll) does not block other calls."""
+        """Mark a request as a waiting long poll. In gRPC, it does not block other calls anyway."""
+        command.is_long_poll = True
 
     # --- broker-initiated requests ---
 

@@ -195,7 +195,9 @@ class GrpcSendHandlers:
     def _send(self, call: ServiceCall, message: pb.Message, outcome: _Outcome) -> None:
         context = self._context
         name = message.topic.name
-        context.scheduler.assign(cast("Connection", call.client), name)
+        context.scheduler.assign(
+            cast("Connection", call.client), name, lambda: not call.call.is_over
+        )
         context.scheduler.charge(2)
         topic = context.store.topic(name)
         try:

@@ -5,9 +5,9 @@ or a part of a handler that is a coroutine or a generator. Work that can be divi
 once `is_spent`. Steps run at once until they have used a *time slice*. Further steps wait for later
 loop iterations, so Raft's messages and timers never wait behind a backlog of requests.
 
-The next turn goes to the team that has used the least time, and within a team to each connection in
-turn. A send needs several iterations, so a team that exceeds a `Share` also pauses after another
-team's request.
+The next turn goes to the team that has recently used the least time, and within a team to each
+connection in turn. A send needs several iterations, which long steps would each delay. After a long
+step, a team therefore *pauses*, but only while a much lighter team needs the loop: see `_pauses`.
 
 The simulation's clock stands still during a step. Each unit of work therefore counts as at least
 `UNIT_S`, which makes steps wait there too, in a reproducible order.
@@ -21,8 +21,9 @@ import types
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import closing
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from broker.tasks import Steps
 from dledger.clock import Clock
@@ -30,10 +31,12 @@ from dledger.remoting.server import Connection
 from dledger.teams import TeamDirectory
 
 SLICE_S: Final = 0.005
-SHARED_SLICE_S: Final = 0.001  # while another team is active
+SHARED_SLICE_S: Final = 0.001  # if there are teams; also the shortest timer of uvloop
 UNIT_S: Final = 0.00001
-ACTIVE_S: Final = 0.5  # a team is active for this long after a request
-BURST_S: Final = 0.2  # a team can save its share of this much time
+LONG_STEP_S: Final = 0.003
+HALF_LIFE_S: Final = 0.5  # of the time that a team has used
+HEAVY_RATIO: Final = 4  # a team pauses for those that have used this many times less
+PAUSE_RATIO: Final = 4  # a long step and its pause together take at most this many times the step
 PAUSE_MAX_S: Final = 0.5
 PATIENCE_S: Final = 1.0  # a coroutine pauses only this long, or its client would time out
 _OVERDUE: Final = "*"  # stands for the team of such a coroutine afterwards
@@ -44,22 +47,24 @@ type _Team = str | None
 type _Step = Callable[[], object]
 
 
-class Share(NamedTuple):
-    """A limit on the time that a team uses while another is active.
+@dataclass(slots=True)
+class _Activity:
+    """A team's recent steps and requests.
 
     Attributes:
-        fraction: The part of the time that the team's steps may take.
-        step_min_s: Shorter steps do not count.
-        pause_s: For this long after another team's request, a team that exceeds it pauses.
+        used_s: The time of its steps, of which older ones count less.
+        long_step_s, pause_end_s: When its last long step began, and when a pause would end.
+        request_s: When its latest request began.
+        next_request_s: When the next one is due, at the interval of the last two.
+        is_open: Returns whether the latest request is in progress.
     """
 
-    fraction: float
-    step_min_s: float
-    pause_s: float
-
-
-ALL_STEPS: Final = Share(1 / 3, 0.0, 0.02)  # lets the other team's request finish
-LONG_STEPS: Final = Share(0.25, 0.003, ACTIVE_S)  # lets most of its requests find the loop free
+    used_s: float = 0.0
+    long_step_s: float = -math.inf
+    pause_end_s: float = -math.inf
+    request_s: float = -math.inf
+    next_request_s: float = math.inf
+    is_open: Callable[[], bool] = bool
 
 
 class Scheduler:
@@ -69,27 +74,28 @@ class Scheduler:
         self._now = clock.monotonic
         self.teams = teams
         self._waiting: dict[_Team, OrderedDict[object, deque[_Step]]] = {}  # by connection
-        # When each team's shares will have covered the time that it has used.
-        self._covered_s: defaultdict[tuple[_Team, Share], float] = defaultdict(lambda: -math.inf)
-        self._latest: _Team = None  # the team of the latest request
-        self._latest_s = self._previous_s = -math.inf  # its time, and that of another team's
+        self._activity: defaultdict[_Team, _Activity] = defaultdict(_Activity)
+        self._aged_s = self._now()
         self._used = 0.0  # the fraction of a slice, since the last turn began
         self._turn: asyncio.Handle | None = None
         self._is_running = False
         self._team: _Team = None  # this and the rest describe the running step
         self._began_s = self._counted_s = self._later_s = self._slice_s = 0.0
 
-    def assign(self, connection: Connection, name: str) -> None:
-        """Charge the running step, and the connection's next ones, to the team of a name."""
+    def assign(self, connection: Connection, name: str, is_open: Callable[[], bool]) -> None:
+        """Charge the running step, and the connection's next ones, to the team of a request.
+
+        `name` is its topic or group, and `is_open` returns whether it is still in progress.
+        """
         if not self.teams.by_name:
             return
         team = self._team = self.teams.name_of_owner(name)
         before: Any = connection.context.get(_TEAM)
         if connection not in self._waiting.get(before, ()):  # or later steps could pass those
             connection.context[_TEAM] = team
-        if team != self._latest:
-            self._latest, self._previous_s = team, self._latest_s
-        self._latest_s = self._now()
+        activity, now_s = self._activity[team], self._now()
+        activity.next_request_s = 2 * now_s - activity.request_s
+        activity.request_s, activity.is_open = now_s, is_open
 
     def run(self, connection: Connection, step: _Step, name: str = "") -> None:
         """Run a step now or in its turn: for the team of `name`, or else of the connection."""
@@ -174,43 +180,46 @@ class Scheduler:
     def _may_run(self, team: _Team) -> bool:
         if self._is_running:
             return team == self._team and not self.is_spent()
-        if self._used >= 1 or team in self._waiting:
+        return self._used < 1 and team not in self._waiting and not self._pauses(team)
+
+    def _pauses(self, team: _Team) -> bool:
+        """Return whether a much lighter team has a request in progress, or due during the pause."""
+        own = self._activity[team]
+        if own.pause_end_s <= self._now() or team == _OVERDUE:
             return False
-        return self._latest is None or self._ready_s(team) <= self._now()
-
-    def _other_s(self, team: _Team) -> float:
-        """Return the time of the latest request of another team."""
-        return self._previous_s if team == self._latest else self._latest_s
-
-    def _ready_s(self, team: _Team) -> float:
-        """Return when a team's pause ends."""
-        other_s = -math.inf if team == _OVERDUE else self._other_s(team)
-        return max(
-            [min(self._covered_s[team, it], other_s + it.pause_s) for it in (ALL_STEPS, LONG_STEPS)]
+        return any(
+            other.is_open() or own.long_step_s < other.next_request_s < own.pause_end_s
+            for other in self._activity.values()
+            if other.used_s * HEAVY_RATIO < own.used_s
         )
 
     def _execute[T](self, team: _Team, step: Callable[[], T]) -> T:
         if self._is_running:
             return step()
         began_s = self._began_s = self._now()
-        is_shared = began_s < self._other_s(team) + ACTIVE_S
-        self._slice_s = SHARED_SLICE_S if is_shared else SLICE_S
+        self._slice_s = SHARED_SLICE_S if self.teams.by_name else SLICE_S
         self._is_running, self._team, self._counted_s, self._later_s = True, team, UNIT_S, 0.0
         try:
             return step()
         finally:
-            self._is_running, now_s = False, self._now()
-            cost_s = max(now_s - began_s, self._counted_s)
-            for share in (ALL_STEPS, LONG_STEPS):
-                covered_s = max(self._covered_s[self._team, share], began_s - BURST_S)
-                if not is_shared:  # time that nobody else wanted is not owed
-                    covered_s = min(covered_s, began_s)
-                if cost_s + self._later_s >= share.step_min_s:
-                    covered_s += (cost_s + self._later_s) / share.fraction
-                self._covered_s[self._team, share] = min(covered_s, now_s + PAUSE_MAX_S)
+            self._is_running = False
+            cost_s = max(self._now() - began_s, self._counted_s)
+            self._record(self._activity[self._team], began_s, cost_s + self._later_s)
             self._used += cost_s / self._slice_s
             if self._used >= 1:
                 self._schedule_turn()
+
+    def _record(self, activity: _Activity, began_s: float, cost_s: float) -> None:
+        if (half_lives := (began_s - self._aged_s) / HALF_LIFE_S) >= 1:
+            self._aged_s = began_s
+            for team, each in list(self._activity.items()):
+                each.used_s *= 0.5**half_lives
+                if each.used_s < UNIT_S and each is not activity:
+                    del self._activity[team]
+        activity.used_s += cost_s
+        pause_end_s = began_s + min(PAUSE_RATIO * cost_s, cost_s + PAUSE_MAX_S)
+        if cost_s >= LONG_STEP_S and pause_end_s > activity.pause_end_s:
+            activity.long_step_s, activity.pause_end_s = began_s, pause_end_s
 
     def _enqueue(self, team: _Team, source: object, step: _Step) -> None:
         if team not in self._waiting:
@@ -222,22 +231,19 @@ class Scheduler:
         if self._turn is not None:
             self._turn.cancel()
         loop = asyncio.get_running_loop()
-        if delay_s:  # uvloop would round a shorter delay down to none
-            self._turn = loop.call_later(max(delay_s, 0.001), self._take_turn)
+        if delay_s:
+            self._turn = loop.call_later(delay_s, self._take_turn)
         else:
             self._turn = loop.call_soon(self._take_turn)
 
     def _take_turn(self) -> None:
         self._used = 0.0
         while self._waiting and self._used < 1:
-            now_s = self._now()
-            order = {
-                it: (max(self._ready_s(it), now_s), self._covered_s[it, ALL_STEPS])
-                for it in self._waiting
-            }
-            team = min(order, key=order.__getitem__)
-            if (delay_s := order[team][0] - now_s) > 0:
-                self._schedule_turn(delay_s)
+            for team in sorted(self._waiting, key=lambda it: self._activity[it].used_s):
+                if not self._pauses(team):
+                    break
+            else:
+                self._schedule_turn(SHARED_SLICE_S)
                 return
             self._schedule_turn()  # also if the step raises
             self._execute(team, self._next_step(team))

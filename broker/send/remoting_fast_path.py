@@ -152,7 +152,11 @@ class RemotingFastPath(SendBatcher[_Batch]):
             stored_bytes += len(message.stored)
         if number == first:
             return False
-        self._context.scheduler.assign(connection, last.topic.name if last else "")
+        self._context.scheduler.assign(
+            connection,
+            last.topic.name if last else "",
+            lambda: connection.inflight > 0 and not connection.is_closing,
+        )
         self._context.scheduler.charge(2 * (number - first))
         batch.shares.append((connection, number - first, size))
         batch.stored_bytes = stored_bytes

@@ -7,9 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from broker.runtime.scheduler import (
-    ACTIVE_S,
-    BURST_S,
+    HALF_LIFE_S,
     PATIENCE_S,
+    PAUSE_RATIO,
+    SHARED_SLICE_S,
     SLICE_S,
     UNIT_S,
     Scheduler,
@@ -37,14 +38,14 @@ class Rig:
 
     def request(self, peer, name, cost_s=0.0):
         def step():
-            self.scheduler.assign(peer, name)
+            self.scheduler.assign(peer, name, bool)
             take_time(cost_s)
             self.done.append(name)
 
         self.scheduler.run(peer, step)
 
     def peer_of(self, name):
-        self.scheduler.assign(peer := Peer(), name)
+        self.scheduler.assign(peer := Peer(), name, bool)
         return peer
 
 
@@ -61,7 +62,7 @@ async def test_cheap_steps_run_at_once_but_not_without_end():
     rig, peer = Rig(), Peer()
     for _ in range(2000):
         rig.request(peer, "other")
-    assert len(rig.done) == pytest.approx(SLICE_S / UNIT_S, abs=1)
+    assert len(rig.done) == pytest.approx(SHARED_SLICE_S / UNIT_S, abs=1)
     await until(lambda: len(rig.done) == 2000)
 
 
@@ -99,20 +100,56 @@ async def test_a_connection_that_serves_two_teams_keeps_its_order():
 
 
 @pytest.mark.parametrize(
-    ("step_s", "interval_s", "share"),
-    [(0.01, 0.05, 0.25), (0.01, None, 1), (0.001, 0.01, 1 / 3), (0.001, 0.2, 0.9)],
-    ids=["long steps", "alone", "beside a busy team", "beside a quiet team"],
+    ("step_s", "interval_s", "open_s", "share"),
+    [
+        pytest.param(0.02, 0.01, 0.003, 1 / PAUSE_RATIO, id="frequent requests"),
+        pytest.param(0.02, 0.01, 0, 1 / PAUSE_RATIO, id="frequent requests that end at once"),
+        pytest.param(0.02, 0.25, 0.003, 1, id="rare requests"),
+        pytest.param(0.02, 0.5, 9, 1 / PAUSE_RATIO, id="requests that stay in progress"),
+        pytest.param(0.001, 0.01, 9, 1, id="short steps"),
+    ],
 )
-async def test_the_share_of_a_team_with_a_backlog(step_s, interval_s, share):
+async def test_the_share_of_a_team_with_a_backlog(step_s, interval_s, open_s, share):
+    def send():
+        until_s = rig.now() + open_s
+        rig.scheduler.assign(bank, "bank", lambda: rig.now() < until_s)
+
     rig = Rig()
-    shop, began_s = rig.peer_of("shop"), rig.now()
+    shop, bank, began_s = rig.peer_of("shop"), rig.peer_of("bank"), rig.now()
     for _ in range(5000):
         rig.request(shop, "shop", step_s)
     while rig.now() < began_s + 4:
-        if interval_s:
-            rig.scheduler.assign(Peer(), "bank")
-        await asyncio.sleep(interval_s or 0.05)
-    assert step_s * rig.done.count("shop") == pytest.approx(4 * share, abs=BURST_S)
+        rig.scheduler.run(bank, send)
+        await asyncio.sleep(interval_s)
+    assert step_s * rig.done.count("shop") / (rig.now() - began_s) == pytest.approx(share, abs=0.07)
+
+
+async def test_two_busy_teams_leave_no_time_unused():
+    def step(peer, name, cost_s):
+        rig.scheduler.assign(peer, name, lambda: True)
+        take_time(cost_s)
+        rig.done.append(cost_s)
+
+    rig = Rig()
+    began_s = rig.now()
+    for name, cost_s in ("shop", 2 * LONG_S), ("bank", LONG_S):
+        peer = rig.peer_of(name)
+        for _ in range(500):
+            rig.scheduler.defer(peer, partial(step, peer, name, cost_s))
+    await asyncio.sleep(2)
+    assert sum(rig.done) == pytest.approx(rig.now() - began_s, rel=0.01)
+
+
+async def test_a_team_that_was_heavy_long_ago_is_light_again():
+    rig = Rig()
+    shop, bank = rig.peer_of("shop"), rig.peer_of("bank")
+    rig.request(bank, "bank", 1.0)
+    await asyncio.sleep(20 * HALF_LIFE_S)
+    for _ in range(3):
+        rig.request(shop, "shop", LONG_S)
+    rig.request(bank, "bank")
+    await until(lambda: len(rig.done) == 5)
+    assert rig.done[:3] == ["bank", "shop", "bank"]
 
 
 async def test_a_generator_ends_before_later_requests_of_its_connection():
@@ -141,7 +178,7 @@ async def test_a_long_coroutine_stops_pausing_so_that_it_ends_in_time():
     async def keep_active():
         while True:
             rig.request(bank, "bank")
-            await asyncio.sleep(ACTIVE_S / 10)
+            await asyncio.sleep(0.005)
 
     rig = Rig()
     bank, began_s, active = Peer(), rig.now(), asyncio.create_task(keep_active())
@@ -153,7 +190,7 @@ async def test_a_long_coroutine_stops_pausing_so_that_it_ends_in_time():
 async def test_two_teams_with_old_backlogs_take_turns():
     rig = Rig()
     peers = {name: rig.peer_of(name) for name in ("shop", "bank")}
-    await asyncio.sleep(2 * ACTIVE_S)
+    await asyncio.sleep(1)
     for name, peer in peers.items():
         for _ in range(10):
             rig.scheduler.run(peer, lambda it=name: (take_time(LONG_S), rig.done.append(it)))
