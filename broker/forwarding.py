@@ -14,6 +14,8 @@ afterwards may have taken effect, and the response says so. The exceptions are:
   them by message ID. Some of these clients would not retry, and others would create a duplicate.
 
 Forwarded pulls and pops may long-poll at the leader for the time that they request.
+
+The leader serves each connection in order, so every team has its own: see `_Lane`.
 """
 
 from __future__ import annotations
@@ -21,12 +23,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, cast
 
 from broker.access.authorizer import on_behalf_of
 from broker.interfaces import RaftView
+from broker.runtime.scheduler import team_of
 from broker.runtime.statistics import Counters
 from broker.service import Service
 from broker.tasks import Tasks
@@ -176,16 +179,29 @@ class ForwarderLimits:
     bytes_max: int
 
 
+@dataclass(slots=True)
+class _Lane:
+    """The team on whose connection to the leader a client's requests are forwarded.
+
+    It is chosen once, because the leader keeps state for each connection, and only when all earlier
+    requests have a response, so that none is passed.
+    """
+
+    team: str = ""
+    unanswered: int = 0
+
+
 class Forwarder(Service):
     """Proxy that forwards requests to the leader.
 
-    `handle_here` receives a waiting request if this replica becomes the leader.
+    `handle_here` receives a waiting request if this replica becomes the leader. `clients` must
+    supply a client for any team name.
     """
 
     def __init__(
         self,
         raft: RaftView,
-        client: RemotingClient,
+        clients: Mapping[str, RemotingClient],
         tasks: Tasks,
         *,
         replica_id: str,
@@ -195,7 +211,7 @@ class Forwarder(Service):
         limits: ForwarderLimits,
     ) -> None:
         self._raft = raft
-        self._client = client
+        self._clients = clients
         self._tasks = tasks
         self._replica_id = replica_id
         self._address_of = address_of
@@ -250,6 +266,10 @@ class Forwarder(Service):
             connection.park(command)
         else:
             self._count += 1
+        lane = _lane(connection)
+        if not lane.team and not lane.unanswered:
+            lane.team = team_of(connection) or ""
+        lane.unanswered += 1
         name = f"forward-{connection.id}-{command.opaque}"
         self._tasks.spawn(self._run(connection, command, size), name)
 
@@ -288,7 +308,8 @@ class Forwarder(Service):
         if self._raft.leader_id == leader_id:
             address_now = self._address_of(leader_id)
             for address in [address for address in self._in_flight if address != address_now]:
-                self._client.give_up(address, "another replica leads")
+                for client in list(self._clients.values()):
+                    client.give_up(address, "another replica leads")
 
     async def _run(self, connection: Connection, command: Command, size: int) -> None:
         try:
@@ -296,6 +317,7 @@ class Forwarder(Service):
         except DLedgerError as error:
             connection.reply_error(command, error)
         finally:
+            _lane(connection).unanswered -= not command.is_oneway
             self._bytes -= size
             if command.code in LONG_POLLS:
                 self._polls -= 1
@@ -346,13 +368,14 @@ class Forwarder(Service):
             ext[EXT_LANGUAGE] = command.language
         if command.code in _WITH_CLIENT_ADDRESS:
             ext[EXT_BORN_HOST] = f"{connection.peer_host}:{connection.peer_port}"
+        client = self._clients[_lane(connection).team]
         try:
             if command.is_oneway:
-                await self._client.send_oneway(address, command.code, ext, command.body)
+                await client.send_oneway(address, command.code, ext, command.body)
                 return True
             self._in_flight[address] = self._in_flight.get(address, 0) + 1
             try:
-                response = await self._client.request(
+                response = await client.request(
                     address, command.code, ext, command.body, self._timeout_s(command)
                 )
             finally:
@@ -393,6 +416,10 @@ class Forwarder(Service):
             and response.ext.get(EXT_OUTCOME) == OUTCOME_REFUSED
             and EXT_TERM in response.ext
         )
+
+
+def _lane(connection: Connection) -> _Lane:
+    return cast("_Lane", connection.context.setdefault("lane", _Lane()))
 
 
 def _is_known_by_id(command: Command) -> bool:

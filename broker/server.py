@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import random as random_module
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from itertools import chain
@@ -155,6 +156,8 @@ class Broker:
         self._transport_class = transport_class
         self._tasks = Tasks(self._on_fatal, TaskHealth(self._clock.monotonic))
         self._services: Services | None = None
+        # By team, for forwarding. The client of "" also serves the broker's own requests.
+        self._clients: defaultdict[str, RemotingClient] = defaultdict(self._make_client)
         self._dispatcher: Dispatcher | None = None
         self._grpc: GrpcListener | None = None
         self._retention: RetentionSchedule | None = None
@@ -290,7 +293,7 @@ class Broker:
             await self._tasks.close()
             if self._services is not None:
                 await self._metrics.stop()
-                await self._services.client.close()
+                await self._close_clients()
             self._maintenance.close()
             if isinstance(error, DiskFailureError):
                 stores.store.distrust()
@@ -357,7 +360,7 @@ class Broker:
         services.context.scheduler.close()
         await services.raft.stop()
         await self._tasks.close()
-        await services.client.close()
+        await self._close_clients()
         await services.installer.close()
         # A snapshot in progress reads the state, so wait for it before closing the stores.
         self._maintenance.close()
@@ -454,6 +457,10 @@ class Broker:
                 aside,
             )
 
+    async def _close_clients(self) -> None:
+        while self._clients:
+            await self._clients.popitem()[1].close()
+
     def _make_client(self) -> RemotingClient:
         config, own = self.config, self.config.access.credentials
         return RemotingClient(
@@ -545,7 +552,7 @@ class Broker:
     def _connect(
         self, context: BrokerContext, raft: RaftNode, stores: Stores, installer: Installer
     ) -> Services:
-        config, client = self.config, self._make_client()
+        config, client = self.config, self._clients[""]
         catalog = Catalog(
             lambda: context.config,
             stores.store,
@@ -564,7 +571,7 @@ class Broker:
             flush_offset_commits=commits.flush,
             apply_deferred=raft.apply_deferred,
         )
-        forwarder = self._make_forwarder(context, raft, client, dispatcher)
+        forwarder = self._make_forwarder(context, raft, dispatcher)
         shared = SharedAddress(config.shared_address, self._server, self._tasks)
         context.shared_host = lambda: shared.bound_address_packed
         context.client_addresses = self._client_addresses
@@ -638,16 +645,12 @@ class Broker:
                 service.on_state_replaced()
 
     def _make_forwarder(
-        self,
-        context: BrokerContext,
-        raft: RaftNode,
-        client: RemotingClient,
-        dispatcher: Dispatcher,
+        self, context: BrokerContext, raft: RaftNode, dispatcher: Dispatcher
     ) -> Forwarder:
         limits, timing = self.config.limits, self.config.timing
         return Forwarder(
             raft,
-            client,
+            self._clients,
             self._tasks,
             replica_id=self.config.replica_id,
             address_of=context.address_of,

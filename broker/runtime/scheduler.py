@@ -23,7 +23,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from broker.tasks import Steps
 from dledger.clock import Clock
@@ -67,6 +67,11 @@ class _Activity:
     is_open: Callable[[], bool] = bool
 
 
+def team_of(connection: Connection) -> _Team:
+    """Return the team that `Scheduler.assign` has given a connection."""
+    return cast("_Team", connection.context.get(_TEAM))
+
+
 class Scheduler:
     """The order and timing of a replica's steps. Implements `remoting.server.Scheduler`."""
 
@@ -90,8 +95,8 @@ class Scheduler:
         if not self.teams.by_name:
             return
         team = self._team = self.teams.name_of_owner(name)
-        before: Any = connection.context.get(_TEAM)
-        if connection not in self._waiting.get(before, ()):  # or later steps could pass those
+        # While it has waiting steps, its later ones must not pass them.
+        if connection not in self._waiting.get(team_of(connection), ()):
             connection.context[_TEAM] = team
         activity, now_s = self._activity[team], self._now()
         activity.next_request_s = 2 * now_s - activity.request_s
@@ -99,7 +104,7 @@ class Scheduler:
 
     def run(self, connection: Connection, step: _Step, name: str = "") -> None:
         """Run a step now or in its turn: for the team of `name`, or else of the connection."""
-        team: Any = connection.context.get(_TEAM)
+        team = team_of(connection)
         if name and self.teams.by_name:
             team = self.teams.name_of_owner(name)
         if self._may_run(team):
@@ -109,15 +114,14 @@ class Scheduler:
 
     def try_run(self, connection: Connection, step: _Step) -> bool:
         """Run a step and return True, unless it would have to wait."""
-        team: Any = connection.context.get(_TEAM)
+        team = team_of(connection)
         if may_run := self._may_run(team):
             self._execute(team, step)
         return may_run
 
     def defer(self, connection: Connection, step: _Step) -> None:
         """Run a step in its turn, after the waiting ones of its connection and team."""
-        team: Any = connection.context.get(_TEAM)
-        self._enqueue(team, connection, step)
+        self._enqueue(team_of(connection), connection, step)
 
     def run_steps(
         self, connection: Connection, steps: Steps[object], fail: Callable[[Exception], None]
@@ -129,7 +133,7 @@ class Scheduler:
             fail(error)
             return
         if is_unfinished:
-            team: Any = connection.context.get(_TEAM)
+            team = team_of(connection)
             self._enqueue(team, connection, partial(self.run_steps, connection, steps, fail))
             self._waiting[team][connection].rotate()
 

@@ -103,7 +103,7 @@ async def forwarding(script=(), leader_id="leader", leader_runs=True, **limits):
     }
     follower.forwarder = Forwarder(
         view,
-        remote,
+        {"": remote},
         tasks,
         replica_id="self",
         address_of={"leader": address, "self": "127.0.0.1:1"}.get,

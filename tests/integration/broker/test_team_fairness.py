@@ -69,8 +69,8 @@ class Stage:
     async def __aexit__(self, *_):
         await self._stack.aclose()
 
-    def connect(self):
-        client = Client(self.leader.address)
+    def connect(self, broker=None):
+        client = Client((broker or self.leader).address)
         self._stack.push_async_callback(client.close)
         return client
 
@@ -160,6 +160,19 @@ async def test_a_large_batch_which_later_sends_do_not_pass(tmp_path, monkeypatch
         make_slow(monkeypatch, MessageEncoder, "_encode_one", 0.00025)
         first, second, last = await stage.check_beside(send())
         assert (first, second, last.ext["queueOffset"]) == (0, 4000, "4001")
+
+
+async def test_a_follower_forwards_teams_apart_and_each_client_in_order(tmp_path, monkeypatch):
+    async with Stage(tmp_path) as stage:
+        follower = next(it for it in stage.servers.brokers.values() if it is not stage.leader)
+        stage.client, bank = stage.connect(follower), stage.connect(follower)
+        await until(lambda: follower.store.topic("bank"))
+        make_slow(monkeypatch, MessageEncoder, "_encode_one", 0.00025)
+        filling = asyncio.gather(stage.fill(4000), stage.client.send("bank", b"after the batch"))
+        await asyncio.sleep(0.1)
+        assert (await bank.send("bank", b"1 EUR")).ext["queueOffset"] == "0"
+        assert not filling.done()
+        assert (await filling)[1].ext["queueOffset"] == "1"
 
 
 async def test_a_batch_whose_topic_is_closed_between_its_steps_is_refused(tmp_path, monkeypatch):
