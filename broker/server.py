@@ -31,6 +31,7 @@ from broker.disk.snapshot_scheduler import Snapshotter
 from broker.disk.state_repair import StateRepair
 from broker.disk.stores import Stores, is_of_earlier_release, open_stores, read_retained_offset
 from broker.dispatcher import Dispatcher
+from broker.filters.sql import compile_sql
 from broker.forwarding import Forwarder, ForwarderLimits
 from broker.grpc.listener import GrpcListener
 from broker.handler_registry import routes_of
@@ -254,6 +255,7 @@ class Broker:
             StoreError: The data directory cannot be used.
         """
         config = self.config
+        compile_sql("TRUE")  # later, loading the parser could stall Raft until an election
         stores, repair_count = await self._open_current_stores()
         try:
             # Bind before starting Raft: a replica that clients cannot reach must not lead.

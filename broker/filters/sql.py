@@ -416,7 +416,7 @@ def _unquoted(token: str) -> str:
 
 @functools.cache
 def _parser() -> lark.Lark:
-    import lark  # lazily: it takes 1.5 MB, and most brokers never see an SQL filter
+    import lark  # lazily, for tools that only import this module
 
     class Transformer(_Compiler, lark.Transformer[lark.Token, _Node]):
         pass

@@ -27,7 +27,7 @@ import cryptography.x509
 """
 
 
-def test_a_started_broker_has_imported_no_large_library(tmp_path):
+def test_a_started_broker_has_imported_only_the_sql_parser(tmp_path):
     port = free_port_base(4)
     config = tmp_path / "broker.toml"
     config.write_text(f"""
@@ -39,7 +39,8 @@ def test_a_started_broker_has_imported_no_large_library(tmp_path):
         address = "127.0.0.1:{port}"
         raft_address = "127.0.0.1:{port + 1}"
     """)
-    assert subprocess.check_output([sys.executable, "-c", PROGRAM, config], text=True) == "[]\n"
+    output = subprocess.check_output([sys.executable, "-c", PROGRAM, config], text=True)
+    assert output == "['lark']\n"
 
 
 def test_the_first_sql_filter_compiles_with_file_descriptors_exhausted():
