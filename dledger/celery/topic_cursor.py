@@ -5,8 +5,8 @@ skips the copies of what it has read, and of what preceded its binding. Hosts' c
 keeps the time of the binding by the clock of each broker group.
 
 A broker that does not know the generation of an offset takes its reader back to the oldest message.
-A mailbox for commands, such as a shutdown, must not repeat those. Any other reads all since its
-binding, because results that an earlier forced switch has lost can be among them.
+A mailbox for commands, such as a shutdown, must not repeat those. Any other looks for unread ones,
+because results that an earlier forced switch has lost can be among them.
 """
 
 from __future__ import annotations
@@ -76,14 +76,15 @@ class TopicCursor:
         Within a generation, the offsets decide. A lower offset with a later time is a new message
         of a cluster that was created again.
         """
-        bound_ms = self._bound_ms[queue.broker_name]
+        name = queue.broker_name
         offset, read_ms = self._latest.get(queue, (-1, None))
-        step = message.queue_offset - offset
-        is_control = any(is_for_control(binding.rule.exchange) for binding in self.bindings)
-        if read_ms is None or (step > 0 and not is_control):
-            read_ms = bound_ms
-        if not 0 < step < _GENERATION_STEP_MIN and message.store_timestamp_ms <= read_ms:
-            return False
+        if not 0 < (step := message.queue_offset - offset) < _GENERATION_STEP_MIN:
+            is_control = any(is_for_control(binding.rule.exchange) for binding in self.bindings)
+            if read_ms is None or (step > 0 and not is_control):
+                read_ms = max(self._bound_ms[name], self._read_ms.get(name, 0)) - 1
+            key = message.message_id, _due_ms(message)
+            if message.store_timestamp_ms <= read_ms or key in self._recent:
+                return False
         self._latest[queue] = message.queue_offset, message.store_timestamp_ms
         return True
 

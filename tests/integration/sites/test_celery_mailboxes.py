@@ -6,7 +6,6 @@ from uuid import uuid4
 import pytest
 from kombu import Connection, Exchange, Queue
 
-from dledger import Admin
 from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.testing import LocalCluster
 from tests.integration.sites import test_switch_back as back
@@ -56,7 +55,7 @@ def test_a_mailbox_gets_each_command_after_its_binding_once(cluster):
         assert take(old, "stats") == ["stats"]
 
 
-def test_a_mailbox_that_is_idle_until_offsets_are_trusted_gets_the_new_message(cluster):
+def test_a_mailbox_that_is_idle_during_a_switch_gets_the_new_message(cluster):
     with Connection(f"dledger://{cluster.nameserver}") as connection:
         queue = Queue("idle.celery.pidbox", CONTROL, durable=False, auto_delete=True)(connection)
         queue.declare()
@@ -70,8 +69,6 @@ def test_a_mailbox_that_is_idle_until_offsets_are_trusted_gets_the_new_message(c
         cut_off_west(cluster)
         assert exchange("lost", "lost too") == ["lost", "lost too"]
         lose_east(cluster)
-        with Admin(nameserver=cluster.nameserver) as admin:
-            admin.sites().trust_offsets()
         assert exchange("new") == ["new"]
 
 

@@ -61,6 +61,12 @@ def numbers(messages):
     return [int(message.body) for message in messages]
 
 
+def base_of(cluster, topic="t"):
+    """Return the base of the current generation. The topic must have all its messages."""
+    with Admin(nameserver=cluster.nameserver) as admin:
+        return admin.bounds(topic)[0].offset_min
+
+
 def exported(cluster, topic="t"):
     """Return the lines of the longest export."""
     files = [path.read_text().splitlines() for path in cluster.exported_files(topic)]
@@ -173,77 +179,6 @@ def test_a_running_consumer_skips_no_new_message(cluster, kind, tmp_path, monkey
             runner.run(consumer.close())
 
 
-def test_clients_that_state_no_epoch_are_taken_back(cluster):
-    """RocketMQ's clients pull and commit like this."""
-
-    def request(call):
-        async def run():
-            client = TestClient(cluster.address(cluster.leader()))
-            try:
-                return await call(client)
-            finally:
-                await client.close()
-
-        return asyncio.run(run())
-
-    def fields(group, **more):
-        return {"consumerGroup": group, "topic": "t", "queueId": 0, **more}
-
-    def commit(group, offset):
-        code, ext = RequestCode.UPDATE_CONSUMER_OFFSET, fields(group, commitOffset=offset)
-        assert request(lambda client: client.call(code, ext)).code == ResponseCode.SUCCESS
-
-    def committed(group):
-        code = RequestCode.QUERY_CONSUMER_OFFSET
-        return int(request(lambda client: client.call(code, fields(group))).ext["offset"])
-
-    def pulls(group, *offsets):
-        """Pull on one connection, and return where each pull was moved, or None."""
-
-        async def run(client):
-            responses = [await client.pull("t", offset, group=group) for offset in offsets]
-            moved = ResponseCode.PULL_OFFSET_MOVED
-            return [
-                int(it.ext["nextBeginOffset"]) if it.code == moved else None for it in responses
-            ]
-
-        return request(run)
-
-    send(cluster, range(4))
-    commit("stored", 3)
-    cut_off_west(cluster)
-    send(cluster, range(4, 9))
-    commit("stored", 8)
-    lose_east(cluster)
-    send(cluster, range(10, 20))
-
-    commit("stored", 8)
-    assert committed("stored") == 3
-    assert pulls("stored", 4, 8, 3, 8) == [3, 3, None, None]
-    # Another member returns after the first one has followed.
-    assert pulls("stored", 8) == [3]
-    # Message 3 was kept, but its retry may be lost.
-    assert pulls("stored", 4) == [3]
-    commit("stored", 4)
-    assert committed("stored") == 3
-    commit("stored", 8)
-    assert committed("stored") == 3
-    assert pulls("local", 8, 8, 4, 8) == [4, 4, None, None]
-
-    async def first_commit(client):
-        await client.heartbeat("client", "new", {"t": "*"}, consume_type="CONSUME_ACTIVELY")
-        return await client.call(RequestCode.UPDATE_CONSUMER_OFFSET, fields("new", commitOffset=8))
-
-    assert request(first_commit).code == ResponseCode.SUCCESS
-    assert committed("new") == 4
-    cluster.advance(hours=30)
-    assert pulls("local", 8) == [4]
-    with Admin(nameserver=cluster.nameserver) as admin:
-        assert admin.sites().trust_offsets() == ["broker-a"]
-        assert admin.sites().trust_offsets() == []
-    assert pulls("local", 8) == [None]
-
-
 def test_an_ack_and_send_without_an_epoch_commits_no_lost_offset():
     """The push consumers of version 0.2 send it like this."""
 
@@ -264,12 +199,10 @@ def test_an_ack_and_send_without_an_epoch_commits_no_lost_offset():
         heartbeat = HeartbeatData(client_id="c", consumers=[ConsumerData(group="g")])
         await client.call(RequestCode.HEART_BEAT, {}, encode_heartbeat(heartbeat))
         await ack_and_send(client, 5)
-        moved = await client.pull("t", 6, group="g")
-        assert (moved.code, moved.ext["nextBeginOffset"]) == (ResponseCode.PULL_OFFSET_MOVED, "2")
-        await client.pull("t", 2, group="g")
-        await ack_and_send(client, 2)
+        await ack_and_send(client, base + 2)  # refused if the offset had been committed
         ext = {"consumerGroup": "g", "topic": "t", "queueId": 0}
-        assert (await client.call(RequestCode.QUERY_CONSUMER_OFFSET, ext)).ext["offset"] == "3"
+        response = await client.call(RequestCode.QUERY_CONSUMER_OFFSET, ext)
+        assert int(response.ext["offset"]) == base + 3
 
     async def connect(address):
         client = TestClient(address)
@@ -286,6 +219,7 @@ def test_an_ack_and_send_without_an_epoch_commits_no_lost_offset():
         send(cluster, range(2, 6))
         lose_east(cluster)
         send(cluster, range(10, 20))
+        base = base_of(cluster)
         asyncio.run(connect(cluster.address(cluster.leader())))
 
 
@@ -507,7 +441,7 @@ def test_all_dead_letters_can_be_read_after_a_forced_switch():
             cluster.wait_until_replicated()
             lose_east(cluster)
             [queue] = letters.queues("g")
-            assert numbers(letters.read(queue, 3)) == [3]
+            assert numbers(letters.read(queue, queue.offset_min + 3)) == [3]
             assert numbers(letters.read(queue)) == [0, 1, 2, 3]
 
 
@@ -526,7 +460,7 @@ def test_a_replay_that_outlasts_a_forced_switch_leaves_its_dead_letters_waiting(
             letters.note_replayed(earlier, 3)
             [queue] = letters.queues("g")
             assert queue.waiting == 4 - kept
-            letters.note_replayed(queue, 3)
+            letters.note_replayed(queue, queue.offset_min + 3)
             assert letters.queues("g")[0].waiting == 1
 
 
@@ -542,7 +476,8 @@ def test_a_deletion_that_was_prepared_before_a_forced_switch_deletes_no_new_dead
             send(cluster, range(2, 5), "%DLQ%g")
             with pytest.raises(DLedgerError, match="predates a forced switch"):
                 letters.delete(earlier, earlier.offset_max)
-            letters.delete(*letters.queues("g"), 1)
+            [queue] = letters.queues("g")
+            letters.delete(queue, queue.offset_min + 1)
             assert letters.queues("g")[0].count == 2
 
 
@@ -588,8 +523,8 @@ def test_a_running_pull_consumer_goes_back_to_the_end_of_the_kept_messages():
         assert consumer.pull(queue, timeout_s=0) == []
         send(cluster, [2])
         assert numbers(consumer.pull(queue)) == [2]
-        consumer.commit()  # the same offset as the lost commit
-        assert consumer.committed(queue) == 2
+        consumer.commit()
+        assert consumer.committed(queue) == base_of(cluster) + 2
 
 
 def test_a_pull_consumer_that_seeks_to_its_lost_offset_again_skips_no_new_message():
@@ -613,30 +548,8 @@ def test_a_pull_consumer_that_seeks_to_its_lost_offset_again_skips_no_new_messag
         assert pull_from(2) == []
         send(cluster, [2, 3])
         assert pull_from(2) == [2, 3]
-        assert pull_from(3) == []
-        assert pull_from(2) == [3]
-
-
-def test_a_consumer_that_goes_further_back_has_followed_a_forced_switch():
-    with (
-        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
-        PullConsumer("commits", nameserver=cluster.nameserver) as commits,
-        PullConsumer("pulls", nameserver=cluster.nameserver) as pulls,
-    ):
-        cluster.create_topic("t", queue_count=1)
-        send(cluster, range(5))
-        [queue] = pulls.queues("t")
-        for consumer in (commits, pulls):
-            consumer.commit(queue, 3)
-        cluster.wait_until_replicated()
-        lose_east(cluster)
-        commits.commit(queue, 1)
-        assert commits.committed(queue) == 1
-        pulls.seek(queue, 1)
-        assert numbers(pulls.pull(queue)) == [1, 2, 3, 4]
-        pulls.commit()
-        assert pulls.committed(queue) == 5
-        assert pulls.pull(queue, timeout_s=0) == []
+        assert pull_from(2) == [2, 3]
+        assert pull_from(base_of(cluster) + 2) == [3]
 
 
 def test_skipping_a_lost_message_does_not_skip_the_new_one_at_its_offset():
@@ -657,9 +570,9 @@ def test_skipping_a_lost_message_does_not_skip_the_new_one_at_its_offset():
             async with AsyncAdmin(nameserver=cluster.nameserver) as admin:
                 await admin.interventions().skip("g", lost)
 
-        with pytest.raises(DLedgerError, match="another message"):
+        with pytest.raises(DLedgerError, match="has lost the message"):
             asyncio.run(skip())
-        assert consumer.committed(queue) == 0
+        assert consumer.committed(queue) == base_of(cluster)
 
 
 @pytest.mark.parametrize(("moment", "first"), [("followed", 0), ("before", 3), ("after", 3)])
@@ -717,9 +630,7 @@ def test_a_lite_topic_that_was_taken_over_in_the_lost_time_keeps_its_new_owner(i
 
 
 @pytest.mark.parametrize("prefetched", [2, 100], ids=["full", "pulling"])
-def test_a_broadcasting_consumer_goes_back_to_the_kept_messages_that_it_has_prefetched(
-    prefetched, tmp_path, caplog
-):
+def test_a_broadcasting_consumer_keeps_the_messages_that_it_has_prefetched(prefetched, tmp_path):
     with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
         cluster.create_topic("t", queue_count=1)
         send(cluster, range(3))
@@ -740,8 +651,11 @@ def test_a_broadcasting_consumer_goes_back_to_the_kept_messages_that_it_has_pref
             consumer.ack(next(messages))
             lose_east(cluster)
             send(cluster, [4])
-            wait_until(lambda: "continuing at the broker's offset" in caplog.text)
-            assert numbers([next(messages)]) == [1]
+            rest = []
+            while 4 not in rest:
+                consumer.ack(message := next(messages))
+                rest += numbers([message])
+            assert rest in ([1, 2, 4], [1, 2, 3, 4])
 
 
 def test_a_lite_consumer_that_resumes_at_a_lost_offset_skips_no_new_message():
@@ -769,7 +683,7 @@ def test_a_lite_consumer_that_resumes_at_a_lost_offset_skips_no_new_message():
         lose_east(cluster)
         say(12, 13, 14)
         assert resume(4) == [12, 13, 14]
-        assert resume(4) == [14]
+        assert resume(base_of(cluster, "chats") + 4) == [14]
         assert resume(1) == [1, 12, 13, 14]
 
 
@@ -789,36 +703,29 @@ def test_a_lite_consumer_gets_nothing_from_a_subscription_that_it_ended_in_the_l
             assert [message.lite_topic for message in consumer.receive(wait_s=10)] == ["ann"]
 
 
-def test_a_consumer_that_has_gone_back_cannot_commit_its_lost_offset():
-    """RocketMQ's lite pull consumer repeats that commit until its queue gets a message."""
-    with (
-        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
-        Admin(nameserver=cluster.nameserver) as admin,
-        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
-    ):
+def test_a_late_commit_of_a_lost_batch_acknowledges_no_new_message():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
         cluster.create_topic("t", queue_count=1)
-        [queue] = consumer.queues("t")
-        send(cluster, [0])
-        consumer.commit(queue, 1)
-        cut_off_west(cluster)
-        send(cluster, [1])
-        assert numbers(consumer.pull(queue)) == [1]
-        lose_east(cluster)
-        assert consumer.pull(queue, timeout_s=0) == []
-        send(cluster, [2])
-        consumer.commit(queue, 2)  # no longer beyond the end, but not pulled either
-        admin.sites().trust_offsets()
-        with pytest.raises(DLedgerError, match="beyond the end"):
-            consumer.commit(queue, 3)
-        assert consumer.committed(queue) == 1
+        with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
+            [queue] = consumer.queues("t")
+            send(cluster, [0])
+            consumer.commit(queue, 1)
+            cut_off_west(cluster)
+            send(cluster, [1, 2])
+            at_worker = consumer.pull(queue)
+            lose_east(cluster)
+            send(cluster, [11, 12, 13])
+            assert numbers(consumer.pull(queue)) == [11, 12, 13]  # fetched ahead
+            consumer.commit(queue, at_worker[-1].queue_offset + 1)
+        with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
+            assert numbers(consumer.pull(queue)) == [11, 12, 13]
 
 
 @pytest.mark.parametrize("has_popped", [False, True])
-def test_a_queue_that_is_not_pulled_until_offsets_are_trusted_skips_no_new_message(has_popped):
+def test_a_queue_that_is_not_pulled_for_a_day_skips_no_new_message(has_popped):
     """RocketMQ's push consumer commits regularly, but does not pull while its buffer is full."""
     with (
         LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
-        Admin(nameserver=cluster.nameserver) as admin,
         PullConsumer("g", nameserver=cluster.nameserver) as consumer,
     ):
         cluster.create_topic("t", queue_count=1)
@@ -835,7 +742,7 @@ def test_a_queue_that_is_not_pulled_until_offsets_are_trusted_skips_no_new_messa
         lose_east(cluster)
         send(cluster, [2, 3])
         consumer.commit(queue, 1)
-        admin.sites().trust_offsets()
+        cluster.advance(days=1)
         assert numbers(consumer.pull(queue)) == [2, 3]
 
 

@@ -12,7 +12,6 @@ from tests.integration.sites.test_forced_switch import (
     lose_east,
     numbers,
 )
-from tests.integration.sites.test_switch_back import supersede
 
 QUEUE = MessageQueue("t", "broker-a", 0)
 
@@ -31,27 +30,16 @@ def send(cluster, sent):
             producer.send(Message("t", b"%d" % number).with_lite_topic("a"))
 
 
-def test_a_group_that_returns_after_offsets_are_trusted_skips_no_new_message(cluster):
-    with (
-        Admin(nameserver=cluster.nameserver) as admin,
-        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
-    ):
+def test_a_group_that_returns_after_a_day_skips_no_new_message(cluster):
+    with PullConsumer("g", nameserver=cluster.nameserver) as consumer:
         consumer.commit(QUEUE, 2)
         cut_off_west(cluster)
         send(cluster, [2])
         assert numbers(consumer.pull(QUEUE)) == [2]
         lose_east(cluster)
         send(cluster, [3, 4])
-        admin.sites().trust_offsets()
+        cluster.advance(days=1)
         assert numbers(consumer.pull(QUEUE)) == [3, 4]
-
-
-def test_superseding_lowers_its_stored_offset(cluster):
-    with Admin(nameserver=cluster.nameserver) as admin:
-        admin.set_committed("g", QUEUE, 2)
-        supersede(cluster)
-        cluster.wait_until_serving()
-        assert admin.committed("g", QUEUE) == 0
 
 
 @pytest.mark.parametrize(("is_reset", "first"), [(False, 0), (True, 1)])

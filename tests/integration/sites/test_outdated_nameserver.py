@@ -162,7 +162,6 @@ async def test_a_client_prefers_a_forced_switch_to_a_voter_that_was_restored_las
     await nameservers.request_any(code)
     east, listed = listed, {"west:1": west}
     await nameservers.request_any(code)
-    assert nameservers.switched_ms("g") == 50
     listed = east
     with pytest.raises(ConnectFailedError, match="east:1 has missed a forced switch"):
         await nameservers.request_any(code)

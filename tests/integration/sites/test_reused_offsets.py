@@ -1,4 +1,4 @@
-"""Requests from before a forced switch, whose offsets now belong to other messages."""
+"""Requests from before a forced switch, whose positions in the store now have other messages."""
 
 import asyncio
 
@@ -8,18 +8,18 @@ from msgspec.structs import replace
 from dledger import (
     Admin,
     Message,
-    PullConsumer,
     PushConsumer,
     SimpleConsumer,
     TransactionProducer,
     TransactionState,
 )
-from dledger.client.cluster.heartbeats import Heartbeats
 from dledger.codes import RequestCode, ResponseCode
 from dledger.grpc import definitions_pb2 as pb
 from dledger.grpc.codes import Code
+from dledger.message import decode_stored_batch
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import (
+    base_of,
     bring_back,
     cut_off_west,
     lose_east,
@@ -117,60 +117,29 @@ def test_the_end_of_a_lost_message_does_not_end_another_at_its_position(cluster,
         assert consumer.ack(new)
 
 
-def test_a_python_consumer_that_knows_only_a_standby_is_not_moved_by_a_guess(cluster):
-    """It may be a push consumer of version 0.2, which would drop its prefetched messages."""
-
-    async def run():
-        client = TestClient(cluster.address("broker-a-0"))
-        try:
-            return (await client.pull("t", 5, group="forwarded", wait_ms=15_000)).code
-        finally:
-            await client.close()
-
-    assert asyncio.run(run()) == ResponseCode.SYSTEM_BUSY
-
-
-def test_a_current_python_consumer_is_taken_back_before_its_heartbeat(cluster, monkeypatch):
-    """After a planned switch, its heartbeats reach the leader only at its next route refresh."""
-
-    async def send_none(*_arguments, **_options):
-        pass
-
-    monkeypatch.setattr(Heartbeats, "send_to", send_none)
-    with PullConsumer("silent", nameserver=cluster.nameserver) as consumer:
-        [queue] = consumer.queues("t")
-        consumer.seek(queue, 5)
-        assert numbers(consumer.pull(queue, timeout_s=1)) == [10, 11, 12, 13, 14]
-    with PullConsumer("silent", nameserver=cluster.nameserver) as consumer:
-        consumer.commit(queue, 5)
-        assert consumer.committed(queue) == 2
-
-
-async def test_grpc_pulls_and_commits_need_no_heartbeat(cluster):
+async def test_grpc_pulls_and_commits_skip_no_new_message(cluster):
     place = {
         "group": pb.Resource(name="grpc"),
         "message_queue": pb.MessageQueue(topic=pb.Resource(name="t")),
     }
     async with grpc_consumer(cluster._hosts[cluster.leader()].config.grpc_port) as consumer:
         wait = pb.Duration(seconds=5)
-        request = pb.PullMessageRequest(**place, offset=5, long_polling_timeout=wait)
-        first, *_, last = await consumer.call(request)
-        assert (first.status.code, last.next_offset) == (Code.ILLEGAL_OFFSET, 2)
-        assert (
-            await consumer.one(pb.UpdateOffsetRequest(**place, offset=5))
-        ).status.code == Code.OK
-        assert (await consumer.one(pb.GetOffsetRequest(**place))).offset == 2
+        request = pb.PullMessageRequest(**place, offset=5, batch_size=9, long_polling_timeout=wait)
+        _, *found, last = await consumer.call(request)
+        base = base_of(cluster)
+        assert [each.message.body for each in found] == [b"%d" % it for it in range(10, 15)]
+        assert found[0].message.system_properties.queue_offset == base + 2
+        assert last.next_offset == base + 7
+        for offset in (base + 2, 5):
+            response = await consumer.one(pb.UpdateOffsetRequest(**place, offset=offset))
+            assert response.status.code == Code.OK
+        assert (await consumer.one(pb.GetOffsetRequest(**place))).offset == base + 2
 
 
-def test_members_behind_one_forwarding_replica_are_each_taken_back(cluster):
-    async def run():
-        first, second = (TestClient(cluster.address("broker-a-0")) for _ in range(2))
-        try:
-            pulls = (first, 2), (second, 5), (first, 5)
-            return [(await client.pull("t", at, group="all")).code for client, at in pulls]
-        finally:
-            await first.close()
-            await second.close()
-
-    found, moved = ResponseCode.SUCCESS, ResponseCode.PULL_OFFSET_MOVED
-    assert asyncio.run(run()) == [found, moved, found]
+async def test_a_pull_through_a_standby_skips_no_new_message(cluster):
+    client = TestClient(cluster.address("broker-a-0"))
+    try:
+        response = await client.pull("t", 5, group="forwarded", wait_ms=15_000)
+        assert numbers(decode_stored_batch(response.body)) == [10, 11, 12, 13, 14]
+    finally:
+        await client.close()

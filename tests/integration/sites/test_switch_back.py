@@ -1,6 +1,5 @@
 """A switch back to a site that has missed the forced switch, and serves again."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -16,7 +15,14 @@ from dledger.raft.membership import Membership
 from dledger.remoting.bodies.migration import encode_body
 from dledger.remoting.bodies.sites import SupersedeSwitch
 from dledger.testing import LocalCluster
-from tests.integration.sites.test_forced_switch import bring_back, exported, numbers, read, send
+from tests.integration.sites.test_forced_switch import (
+    base_of,
+    bring_back,
+    exported,
+    numbers,
+    read,
+    send,
+)
 from tests.support.brokers import TestClient
 from tests.support.waiting import wait_until
 
@@ -111,55 +117,16 @@ def test_a_consumer_with_offsets_of_the_superseded_site_skips_nothing(
         assert seen >= {1, 2, 3, 4}
 
 
-def test_superseding_lowers_stored_offsets_to_its_time_and_raises_none():
+def test_superseding_repeats_no_message_that_a_group_has_committed():
     with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
         cluster.create_topic("t", queue_count=1)
-        send(cluster, [0, 1])
-        since_ms = read(cluster)[-1].store_timestamp_ms + 1
-        wait_until(lambda: time.time() * 1000 > since_ms)
-        send(cluster, [2, 3])
+        send(cluster, range(4))
         queue = MessageQueue("t", "broker-a", 0)
         with Admin(nameserver=cluster.nameserver) as admin:
-            admin.set_committed("ahead", queue, 4)
-            admin.set_committed("behind", queue, 1)
-            supersede(cluster, since_ms)
+            admin.set_committed("g", queue, 3)
+            supersede(cluster)
             cluster.wait_until_serving()
-            assert [admin.committed(group, queue) for group in ("ahead", "behind")] == [2, 1]
-
-
-@pytest.mark.parametrize("count", [0, 2])
-def test_superseding_lowers_an_offset_beyond_a_queue_that_has_not_grown(count):
-    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
-        cluster.create_topic("t", queue_count=1)
-        send(cluster, range(count))
-        queue = MessageQueue("t", "broker-a", 0)
-        with Admin(nameserver=cluster.nameserver) as admin:
-            admin.set_committed("g", queue, 7)
-            supersede(cluster, int(time.time() * 1000) + 1)
-            cluster.wait_until_serving()
-            assert admin.committed("g", queue) == count
-
-
-@pytest.mark.parametrize(("damaged", "lowered"), [(1, 3), (2, 2), (4, 3)])
-def test_superseding_needs_no_repair_of_a_damaged_message(damaged, lowered):
-    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
-        cluster.create_topic("t", queue_count=1)
-        bodies = [10**20 + number for number in range(5)]
-        send(cluster, bodies[:3])
-        since_ms = read(cluster)[-1].store_timestamp_ms + 1
-        wait_until(lambda: time.time() * 1000 > since_ms)
-        send(cluster, bodies[3:])
-        cluster.stop("broker-a-0")  # empties its cache
-        lose_west(cluster)
-        with (cluster._home.path / "broker-a-0" / "log" / f"{0:020d}").open("r+b") as file:
-            file.seek(file.read(1 << 20).index(b"%d" % bodies[damaged]))
-            file.write(b"=")
-        queue = MessageQueue("t", "broker-a", 0)
-        with Admin(nameserver=cluster.nameserver) as admin:
-            admin.set_committed("g", queue, 5)
-            supersede(cluster, since_ms)
-            cluster.wait_until_serving()
-            assert admin.committed("g", queue) == lowered
+            assert admin.committed("g", queue) - 3 == base_of(cluster) > 0
 
 
 def test_followers_that_elect_a_leader_while_theirs_supersedes_lose_nothing(monkeypatch):

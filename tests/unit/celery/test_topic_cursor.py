@@ -83,28 +83,22 @@ def test_a_binding_is_dated_by_the_clock_of_each_broker_group(skew_s):
     assert cursor.admit(NEW, after)
 
 
-def test_a_further_forced_switch_repeats_no_message():
+def test_a_return_to_the_oldest_message_repeats_none():
     cursor = bound_now({OLD: 0})
 
-    def read(switched_s, log):
-        switched_ms = switched_s and message(switched_s).store_timestamp_ms
-        return [each for each in log if cursor.advance(OLD, each, switched_ms)]
+    def read(generation, log):
+        """Read a whole log, and return the indexes of the delivered messages."""
+        base = generation * 10**7
+        stored = [replace(each, queue_offset=base + at) for at, each in enumerate(log)]
+        return [
+            at
+            for at, each in enumerate(stored)
+            if cursor.advance(OLD, each) and cursor.admit(OLD, each)
+        ]
 
-    def stored(first_offset, *times_s):
-        return [replace(message(s), queue_offset=at) for at, s in enumerate(times_s, first_offset)]
-
-    kept, lost, west, later = stored(0, 1), stored(1, 2, 3), stored(1, 11, 12), stored(3, 21)
-    assert read(0, kept) == kept
-    assert read(10, kept + west) == west
-    assert read(20, kept + west + later) == later
-    assert read(30, kept + west + later) == []
-    assert read(40, kept + lost) == lost
-    assert read(50, kept + lost) == []
-
-
-def test_a_further_forced_switch_repeats_nothing_in_a_mailbox_that_was_behind_at_the_first():
-    cursor = bound_now({OLD: 0})
-    kept, *west = (replace(message(s), queue_offset=at) for at, s in enumerate((1, 11, 12)))
-    first_ms, second_ms = (message(s).store_timestamp_ms for s in (10, 20))
-    assert all(cursor.advance(OLD, each, first_ms) for each in (kept, *west))
-    assert not any(cursor.advance(OLD, each, second_ms) for each in west)
+    kept, lost, west, later = (message(since_s) for since_s in (1, 2, 11, 21))
+    assert read(0, [kept]) == [0]
+    assert read(1, [kept, west]) == [1]
+    assert read(2, [kept, west, later]) == [2]
+    assert read(3, [kept, lost]) == [1]
+    assert read(4, [kept, lost]) == []

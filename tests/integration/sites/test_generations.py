@@ -1,0 +1,134 @@
+"""Offsets across restores, several generations and an upgrade."""
+
+import shutil
+
+import pytest
+
+from broker.backup.restore import restore_replica
+from cli.cluster import LocalCluster as ProcessCluster
+from cli.commands.backup import _back_up_group
+from dledger import Admin, MessageQueue, PullConsumer, SimpleConsumer
+from dledger.testing import LocalCluster
+from tests.integration.sites.test_forced_switch import (
+    base_of,
+    bring_back,
+    cut_off_west,
+    lose_east,
+    numbers,
+    send,
+)
+from tests.support.ports import free_port_base
+from tests.support.released import Released
+from tests.support.waiting import wait_until
+
+QUEUE = MessageQueue("t", "broker-a", 0)
+IN_DOUBT = """
+import sys
+from cli.cluster import LocalCluster
+from cli.layout import ClusterSpec
+from dledger import Admin, Message, MessageQueue, Producer
+
+def send(*bodies):
+    with Producer("p", nameserver=cluster.nameserver) as producer:
+        for body in bodies:
+            producer.send(Message("t", body))
+
+cluster = LocalCluster(sys.argv[1], ClusterSpec(replicas=1, port_base=int(sys.argv[2])))
+with cluster, Admin(nameserver=cluster.nameserver) as admin:
+    admin.create_topic("t", queue_count=1)
+    send(b"0", b"1")
+    admin.set_committed("g", MessageQueue("t", "broker-a", 0), 1)
+    known = {each.id: each.address for each in admin.replicas("broker-a").members}
+    admin.sites().switch("broker-a", known, [*known], force=True, supersede_since_ms=1)
+    send(b"2")
+    assert admin.broker_runtime_info(*known.values())["offsetsDoubted"] == "true"
+"""
+
+
+def read_from(cluster, offset):
+    with PullConsumer(nameserver=cluster.nameserver) as consumer:
+        consumer.seek(QUEUE, offset)
+        return numbers(consumer.pull(QUEUE, timeout_s=0))
+
+
+def test_a_consumer_keeps_running_through_restores(tmp_path):
+    with (
+        LocalCluster(1) as cluster,
+        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
+    ):
+        cluster.create_topic("t", queue_count=1)
+        config = cluster._host("broker-a-0").config
+
+        def restore():
+            cluster.stop("broker-a-0")
+            shutil.rmtree(config.data_directory)
+            restore_replica(tmp_path, config, restored_ms=int(cluster.time() * 1000))
+            cluster.mend()
+
+        send(cluster, [0])
+        consumer.commit(QUEUE, 1)
+        _back_up_group("broker-a", [config], tmp_path)
+        send(cluster, [1, 2])
+        assert numbers(consumer.pull(QUEUE)) == [1, 2]
+        for new in ([10, 11, 12], [20, 21, 22, 23]):  # the second knows nothing of the first
+            restore()
+            send(cluster, new)
+            consumer.commit()
+            assert consumer.committed(QUEUE) == base_of(cluster) + 1
+            assert numbers(consumer.pull(QUEUE)) == new
+        base = base_of(cluster)
+        cluster.restart("broker-a-0")
+        cluster.wait_until_serving()
+        assert base_of(cluster) == base
+        assert read_from(cluster, 0) == [0, 20, 21, 22, 23]
+
+
+def test_the_offsets_of_each_generation_find_their_kept_messages():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        assert base_of(cluster) == 0
+        send(cluster, [0, 1])
+        cut_off_west(cluster)
+        send(cluster, [2])
+        lose_east(cluster)
+        second = base_of(cluster)
+        send(cluster, [12, 13])
+        bring_back(cluster)
+        cluster.partition(cluster.replicas(site="east"))
+        send(cluster, [14])
+        cluster.kill_site("west")
+        cluster.heal()
+        cluster.switch_site("east", force=True)
+        send(cluster, [24])
+        assert second + 5 < base_of(cluster) < 2**53
+        assert read_from(cluster, 1) == [1, 12, 13, 24]
+        assert read_from(cluster, 3) == [12, 13, 24]
+        assert read_from(cluster, second + 3) == [13, 24]
+        assert read_from(cluster, second + 5) == [24]
+
+
+def test_a_new_group_starts_at_the_latest_message_again_after_an_hour():
+    settings = {"young_queue_bytes": 0}
+    with LocalCluster(replicas=1, sites=["east", "west"], settings=settings) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        cut_off_west(cluster)
+        lose_east(cluster)
+        send(cluster, [1])
+        options = {"subscriptions": {"t": "*"}, "nameserver": cluster.nameserver}
+        for group, expected in (("soon", [1]), ("later", [])):
+            with SimpleConsumer(group, consume_from="latest", **options) as consumer:
+                assert numbers(consumer.receive(wait_s=1)) == expected
+            cluster.advance(minutes=61)
+
+
+@pytest.mark.slow
+def test_data_of_version_0_3_that_is_in_doubt_gets_a_base(tmp_path):
+    Released(tmp_path / "old", "19a7b61f").run(IN_DOUBT, tmp_path / "d", free_port_base())
+    with ProcessCluster(tmp_path / "d") as cluster, Admin(nameserver=cluster.nameserver) as admin:
+        base = wait_until(lambda: base_of(cluster))
+        assert admin.sites().trust_offsets() == []
+        assert read_from(cluster, 3) == [0, 1, 2]  # all were stored after the given time
+        assert read_from(cluster, base + 2) == [2]
+        admin.set_committed("g", QUEUE, base + 3)  # no reset is pending
+        assert admin.committed("g", QUEUE) == base + 3
