@@ -58,6 +58,8 @@ class Census:
         self._applied_index = 0
         self._deleting_index = 0
         self._restored_index = 0  # the end of a restored log
+        self._bases = {0}  # of all generations, also the lost ones
+        self.base = 0  # of the current generation
         self.has_trimmed_log = False
         self.count = 0  # of deleted messages
 
@@ -70,15 +72,25 @@ class Census:
         """Record the leader's new messages and offsets, and whether disks are short."""
         if self._are_disks_short():
             self._journal.short_disks[self._broker_name].append(self._journal.now())
+        self._record_bases(self._world.serving())
         leader = self._world.leader()
         if leader is None or self._is_former(leader):
             return
+        self.base = _base(leader)
         if leader.app.node.applied_index > self._applied_index:
             self._applied_index = leader.app.node.applied_index
             self._update(leader.app.broker.store, leader.app.broker.log)
             with contextlib.suppress(DLedgerError):  # damaged
                 if text := miscounted_retries(leader.app.broker.store.rows):
                     self._world.oracle.violated("retry-counters", text)
+
+    def stored_offset(self, offset: int) -> int:
+        """Return the store's offset for one that a client has just got, in any generation."""
+        self._record_bases(self._world.serving())
+        return offset - max(base for base in self._bases if base <= offset)
+
+    def _record_bases(self, hosts: Sequence[Host]) -> None:
+        self._bases.update(map(_base, hosts))
 
     def _is_former(self, host: Host) -> bool:
         is_overruled = host.name in Sites.of(self._world).overruled
@@ -270,6 +282,10 @@ class Census:
                     self.count += 1
                     self._world.trace.note(self._broker_name, f"deleted {copy.id} ({cause})")
             self._copies[queue] = [copy for copy in copies if copy.removal is None]
+
+
+def _base(host: Host) -> int:
+    return int(host.app.broker._require().context.numbering.base)
 
 
 def _is_short(host: Host) -> bool:

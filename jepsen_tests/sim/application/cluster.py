@@ -25,9 +25,10 @@ from dledger.client.config import SessionConfig
 from dledger.client.consumer import ack_and_send
 from dledger.errors import DLedgerError
 from dledger.message import UniqueKeyGenerator
+from dledger.model import MessageQueue
 from dledger.outbox import dispatcher, new_rows, rounds, sql_store
 from jepsen_tests.sim.application.census import Census
-from jepsen_tests.sim.application.ledger.journal import Journal
+from jepsen_tests.sim.application.ledger.journal import Journal, Position
 from jepsen_tests.sim.application.scenario import (
     BROKER_NAMES,
     HOUR_S,
@@ -222,7 +223,6 @@ class SimulatedCluster:
 
     async def start_restored(self, last_indexes: Mapping[str, int]) -> None:
         """Start a new cluster on restored broker groups, given with the ends of their logs."""
-        shutil.rmtree(self.directory / OFFSET_FILES, ignore_errors=True)
         for name, last_index in last_indexes.items():
             self.worlds[name].outside.clear()
             self.worlds[name].oracle.restart()
@@ -276,6 +276,16 @@ class SimulatedCluster:
             route_poll_s=2.0,
             leader_poll_s=LEADER_POLL_S,
         )
+
+    def position(self, queue: MessageQueue, offset: int) -> Position:
+        """Return the position in the store for an offset that a client has seen."""
+        stored = self.censuses[queue.broker_name].stored_offset(offset)
+        return Position(queue.broker_name, queue.topic, queue.queue_id, stored)
+
+    def record_offset(self, queue: MessageQueue, offset: int, message_id: str) -> None:
+        """Record that a client has seen a message at an offset."""
+        seen = Position(queue.broker_name, queue.topic, queue.queue_id, offset)
+        self.journal.named[seen].add(message_id)
 
     def unique_keys(self, *_: object) -> UniqueKeyGenerator:
         """Return a generator of message ids that the seed determines."""

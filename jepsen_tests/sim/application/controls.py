@@ -31,12 +31,12 @@ from broker.repair.scrubber import Scrubber
 from broker.replicated import (
     id_ranges,
     lite_commands,
+    offset_bases,
     pop_discards,
     pop_stocks,
     pop_table,
-    state_machine,
 )
-from broker.replicated.forced_switch import RewindConsumers
+from broker.runtime.numbering import Numbering
 from broker.runtime.timer_bodies import TimerBodies
 from broker.send import unacknowledged
 from broker.sites import lost_messages
@@ -57,6 +57,7 @@ from dledger.jobs import Ending
 from dledger.message import ReceivedMessage
 from dledger.outbox import new_rows
 from dledger.raft.membership import Membership
+from dledger.raft.node import RaftNode
 from jepsen_tests.sim.regression_controls import Regression, application_fault, patched
 from nameserver import handlers as nameserver_handlers
 from store.log.segment import Segment
@@ -169,6 +170,7 @@ def _count_without_error(rows: Any, queue: bytes, run: Any, step: int) -> None:
 # --- Sites --------------------------------------------------------------------------------------
 
 _follow: Any = Membership.follow
+_position: Any = Numbering.position
 _first_lost_index: Any = lost_messages.first_lost_index
 
 
@@ -181,6 +183,10 @@ def _follow_unless_term_is_higher(self: Membership, origin: Any, position: Any) 
 def _votes_in_any_generation(self: Membership) -> bool:
     own = self.current.member(self.identity.replica_id)
     return own is not None and own.is_voter and own.incarnation == self.identity.incarnation
+
+
+def _position_unless_former(self: Numbering, topic_id: int, queue_id: int, offset: int) -> Any:
+    return None if offset < self.base else _position(self, topic_id, queue_id, offset)
 
 
 def _first_lost_but_one(log: Any, switches: Any) -> int:
@@ -443,14 +449,30 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "forced-switch",
         (nameserver_handlers, "decode_origin", lambda _text: None),
     ),
-    "consumers-not-rewound": application_fault(
-        "running consumers keep their offsets after a forced switch",
+    "base-not-raised": application_fault(
+        "a forced switch gives the offsets of lost messages to new ones",
         "forced-switch",
-        (
-            state_machine,
-            "_WITH_EFFECTS",
-            {**state_machine._WITH_EFFECTS, RewindConsumers: lambda *_: None},
-        ),
+        (offset_bases, "add_generation", lambda *_: None),
+    ),
+    "restore-not-renumbered": application_fault(
+        "the first leader after a restore does not begin a generation",
+        "restore",
+        (RaftNode, "first_command", lambda _self: b""),
+    ),
+    "former-commit-accepted": application_fault(
+        "the commit of a lost message's offset counts for the new message in its place",
+        "forced-switch",
+        (Numbering, "current", lambda self, _topic, _queue, offset: self.without_base(offset)),
+    ),
+    "former-pull-passes-kept-end": application_fault(
+        "a pull at the offset of a lost message skips the new messages before that place",
+        "forced-switch",
+        (offset_bases, "kept_end", lambda *_: 1 << 32),
+    ),
+    "former-seek-misses": application_fault(
+        "the offsets of a former generation name no message",
+        "restore",
+        (Numbering, "position", _position_unless_former),
     ),
     "export-incomplete": application_fault(
         "an export omits the first lost entry",

@@ -13,7 +13,7 @@ from hashlib import blake2b
 from random import Random
 from typing import Final, get_args
 
-from jepsen_tests.sim.application import evidence, fatal_messages, jobs, site_features
+from jepsen_tests.sim.application import evidence, fatal_messages, jobs, own_offsets, site_features
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.draft import PRIORITIES, SECONDS, Draft
 from jepsen_tests.sim.application.evidence import Evidence
@@ -439,7 +439,9 @@ def _days_pass(draft: Draft) -> None:
 
 def _restore(draft: Draft) -> None:
     loss_s, until = draft.random.choice((0.5, 4.0)), draft.random.random() < 0.6
-    draft.add(steps.Restore, at_s=draft.random.uniform(1.0, SECONDS), loss_s=loss_s, until=until)
+    at_s, stops = draft.random.uniform(1.0, SECONDS), draft.random.random() < 0.25
+    draft.add(steps.Restore, at_s=at_s, loss_s=loss_s, until=until, stops_consumers=stops)
+    own_offsets.draw(draft)
 
 
 def _diagnoses(draft: Draft) -> None:

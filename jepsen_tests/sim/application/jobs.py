@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -23,6 +23,9 @@ from jepsen_tests.sim.application.payloads import id_of
 from jepsen_tests.sim.application.scenario import LEASING, ChangeJobs, Group, PauseGroup
 from jepsen_tests.sim.world import definite
 from store.state.feature_tables import POP
+
+if TYPE_CHECKING:
+    from jepsen_tests.sim.application.cluster import SimulatedCluster
 
 _SNOOZE_S: Final = 2.0
 _POLLS: Final = 10
@@ -69,8 +72,9 @@ def draw_pauses(draft: Draft) -> None:
             draft.add(PauseGroup, at_s=at_s, group=name, is_paused=False)
 
 
-async def change(journal: Journal, admin: AsyncAdmin, step: ChangeJobs) -> None:
+async def change(cluster: SimulatedCluster, admin: AsyncAdmin, step: ChangeJobs) -> None:
     """Try a change once, preferably while a job runs or waits. Record it if it may have acted."""
+    journal = cluster.journal
     group, random = journal.scenario.group(step.group), Random(f"jobs/{step}")
     for _ in range(_POLLS):
         if started := _unfinished(journal, group, is_started=True):
@@ -87,7 +91,8 @@ async def change(journal: Journal, admin: AsyncAdmin, step: ChangeJobs) -> None:
             count = await getattr(admin.jobs(), f"{step.action}_all")(group.name, *delay)
         else:
             operation.letter, operation.key = copy.position, copy.id
-            count = await _change_one(admin, step, copy, delay)
+            base = cluster.censuses[copy.position.broker_name].base
+            count = await _change_one(admin, step, copy, base, delay)
     except DLedgerError as error:
         if step.is_all or not definite(error):
             return
@@ -99,9 +104,12 @@ async def change(journal: Journal, admin: AsyncAdmin, step: ChangeJobs) -> None:
         journal.operations.remove(operation)
 
 
-async def _change_one(admin: AsyncAdmin, step: ChangeJobs, copy: Copy, delay: list[float]) -> bool:
+async def _change_one(
+    admin: AsyncAdmin, step: ChangeJobs, copy: Copy, base: int, delay: list[float]
+) -> bool:
     broker_name, topic, queue_id, offset = copy.position
-    message = await admin.waiting().message_at(MessageQueue(topic, broker_name, queue_id), offset)
+    queue = MessageQueue(topic, broker_name, queue_id)
+    message = await admin.waiting().message_at(queue, base + offset)
     if message is None or id_of(message.body) != copy.id:
         return False
     return bool(await getattr(admin.jobs(), step.action)(step.group, message, *delay))

@@ -20,8 +20,9 @@ from dledger.message import Message, Property, ReceivedMessage
 from dledger.model import MessageQueue
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, OFFSET_FILES, SimulatedCluster
 from jepsen_tests.sim.application.fatal_messages import is_fatal
-from jepsen_tests.sim.application.ledger.journal import Delivery, Labels, Position, Sent
+from jepsen_tests.sim.application.ledger.journal import Delivery, Labels, Sent
 from jepsen_tests.sim.application.ledger.outcomes import ROUNDING_S, output_id
+from jepsen_tests.sim.application.own_offsets import OwnOffsets
 from jepsen_tests.sim.application.payloads import ORIGIN, body_of, id_of
 from jepsen_tests.sim.application.scenario import DRAIN_TIMEOUT_S, KEYS, OLD_FILTER, Group
 from jepsen_tests.sim.application.senders import record_result
@@ -35,7 +36,7 @@ _CLOSE_S: Final = 10.0
 _CONCURRENCY: Final = 4
 _INVALID: Final = 0.1  # of the first calls of ack-and-send
 _CANCELLED: Final = 0.1
-_DEPLOYS: Final = 0.2  # of the breaks, after which the member closes and starts again
+_DEPLOYS: Final = 0.2  # of the breaks and late commits, after which the member restarts
 _SNOOZES_MAX: Final = 5  # per message; the last ones without a delay get a pause
 _FAILURES_MAX: Final = 2  # per message, so that a replayed dead letter can succeed
 
@@ -57,6 +58,7 @@ class Member:
         self._name = f"{group.name}/{number}"
         self._topics = group.members[number]
         self._random = Random(f"member/{cluster.scenario.seed}/{self._name}")
+        self._offsets = OwnOffsets(cluster, group, self._random)
         self._starts = 0
         self._started_s = 0.0
         self._process: Process | None = None
@@ -65,6 +67,11 @@ class Member:
         self._deliveries: list[Delivery] = []  # to the present process
         self._is_wanted = False
         self._holds = 0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the member has a process."""
+        return self._process is not None
 
     def start(self) -> None:
         """Start the member, at once or when the operator no longer holds it."""
@@ -257,9 +264,14 @@ class Member:
             else:
                 return
             self._cluster.trace.note(self._name, "left a loop before reading its message")
-            if self._random.random() < _DEPLOYS and self._journal.drain_s == math.inf:
-                self._cluster.process("operator").spawn(self._end(is_killed=False))
+            if self._may_deploy():
                 return
+
+    def _may_deploy(self) -> bool:
+        """At times, close the member and start it again. Return whether that has begun."""
+        if is_due := self._random.random() < _DEPLOYS and self._journal.drain_s == math.inf:
+            self._cluster.process("operator").spawn(self._end(is_killed=False))
+        return is_due
 
     async def _dispatch(self, consumer: Any) -> None:
         async with asyncio.TaskGroup() as workers:
@@ -289,6 +301,7 @@ class Member:
                     workers.create_task(worker(message, self._record(message)))
 
     async def _pull(self, consumer: AsyncPullConsumer) -> None:
+        self._offsets.resume(consumer)
         while True:
             with contextlib.suppress(DLedgerError):
                 for queue in await consumer.queues(self._topics[0]):
@@ -311,7 +324,10 @@ class Member:
                 break
             finally:
                 delivery.end_s = self._journal.tick()
-        await consumer.commit(queue)
+            self._offsets.processed(queue, message)
+        if await self._offsets.commit(consumer, queue):
+            self._may_deploy()
+        await self._offsets.look_back(consumer, queue)
 
     async def _receive(self, consumer: _Leasing) -> None:
         slots = asyncio.Semaphore(_CONCURRENCY)
@@ -361,10 +377,12 @@ class Member:
 
     def _record(self, message: ReceivedMessage) -> Delivery:
         topic = message.source_topic or message.topic
+        queue = MessageQueue(topic, message.broker_name, message.queue_id)
+        self._cluster.record_offset(queue, message.queue_offset, id_of(message.body))
         delivery = Delivery(
             group=self._group.name,
             id=id_of(message.body),
-            position=Position(message.broker_name, topic, message.queue_id, message.queue_offset),
+            position=self._cluster.position(queue, message.queue_offset),
             body=message.body,
             tag=message.tags,
             key=message.lite_topic or message.properties.get(Property.SHARDING_KEY, ""),
@@ -376,7 +394,9 @@ class Member:
         )
         self._journal.deliveries[delivery.group, delivery.id].append(delivery)
         self._deliveries.append(delivery)
-        self._cluster.trace.note(self._name, f"got {delivery.id} from {delivery.position}")
+        self._cluster.trace.note(
+            self._name, f"got {delivery.id} from {delivery.position} as {message.queue_offset}"
+        )
         return delivery
 
     async def _handle(self, consumer: Any, message: ReceivedMessage, delivery: Delivery) -> None:

@@ -29,7 +29,7 @@ from jepsen_tests.sim.application import jobs, teams, tools
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.backups import Backup
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
-from jepsen_tests.sim.application.ledger.journal import Action, Operation, Position, Setting
+from jepsen_tests.sim.application.ledger.journal import Action, Operation, Setting
 from jepsen_tests.sim.application.ledger.rewind import rewind
 from jepsen_tests.sim.application.members import Member
 from jepsen_tests.sim.application.scenario import BROKER_NAMES, Group, Step, Topic, describe
@@ -259,7 +259,7 @@ class Operator:
 
     @_run.register
     async def _change_jobs(self, step: steps.ChangeJobs) -> None:
-        await jobs.change(self._journal, self.admin, step)
+        await jobs.change(self._cluster, self.admin, step)
 
     @_run.register
     async def _pause(self, step: steps.PauseGroup) -> None:
@@ -289,11 +289,8 @@ class Operator:
         async def replay() -> None:
             for queue in await dead.queues(step.group):
                 async for letter in dead.read(queue, queue.replayed or 0):
-                    offset, (topic, broker_name, queue_id) = (
-                        letter.message.queue_offset,
-                        queue.queue,
-                    )
-                    position = Position(broker_name, topic, queue_id, offset)
+                    offset = letter.message.queue_offset
+                    position = self._cluster.position(queue.queue, offset)
                     operation = self._begin(action, group=step.group, letter=position)
                     await send(letter)
                     operation.end_s = operation.done_s = self._journal.now()
@@ -459,7 +456,7 @@ class Operator:
                 break
             except DLedgerError as error:
                 await self._pause_after(error)
-        async with self._without_members(*self._members):
+        async with self._without_members(*(self._members if step.stops_consumers else ())):
             names = cluster.stop()
             try:
                 ends = {name: backup.restore(name, until_ms) for name in names}
@@ -469,10 +466,13 @@ class Operator:
                 self._report(f"restoring the whole backup instead: {error}")
                 ends, instant = {name: backup.restore(name, None) for name in names}, whole
             self._begin("restore").end_s = journal.now()
-            rewind(journal, *instant, self._senders.outbox_ids)
+            rewind(journal, *instant, self._senders.outbox_ids, self._running_groups())
             self._paused = dict.fromkeys(self._paused, True)
             self._senders.restart()
             await cluster.start_restored(ends)
+
+    def _running_groups(self) -> set[str]:
+        return {name for name, each in self._members.items() if any(it.is_running for it in each)}
 
     async def _date_changes(self) -> bool:
         """Send a message to each broker group. `--until` may omit the changes after the last.

@@ -100,6 +100,9 @@ class Group:
         snoozes: The share of the messages that the handler snoozes several times.
         timeout_s: The time limit of its handlers, if any.
         fatal_max: The most messages that kill a member at every delivery.
+        keeps_offsets: A pull consumer resumes from offsets in its own database, and seeks to those
+            of earlier messages.
+        commit_delay_s: How long a pull consumer waits before it commits a position.
     """
 
     name: str
@@ -123,6 +126,8 @@ class Group:
     snoozes: float = 0.0
     timeout_s: float = 0.0
     fatal_max: int = 0
+    keeps_offsets: bool = False
+    commit_delay_s: float = 0.0
 
     @property
     def topics(self) -> list[str]:
@@ -312,10 +317,12 @@ class Restore(OperatorStep):
     """Take a backup, let `loss_s` seconds pass, and replace the cluster with a restored one.
 
     With `until`, the backup is updated meanwhile, and restored to the time before those seconds.
+    Consumers keep running, unless `stops_consumers` is set.
     """
 
     loss_s: float = 0.0
     until: bool = False
+    stops_consumers: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

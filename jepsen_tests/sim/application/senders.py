@@ -11,6 +11,7 @@ from typing import Any, Final
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.producer.transactions import AsyncTransactionProducer, TransactionState
+from dledger.client.results import SendResult
 from dledger.codes import TASK_PROPERTY
 from dledger.errors import DLedgerError
 from dledger.message import Message, ReceivedMessage
@@ -170,13 +171,20 @@ class Senders:
             options["shard_key"] = step.key
         return options
 
-    async def _attempt(self, records: Sequence[Sent], send: Awaitable[object]) -> bool:
+    async def _attempt(
+        self, records: Sequence[Sent], send: Awaitable[SendResult | list[SendResult]]
+    ) -> bool:
         """Await a send, record its result, and return whether it has succeeded."""
         error, begin_s = None, self._journal.now()
         try:
-            await send
+            result = await send
         except DLedgerError as failure:
             error = failure
+        else:
+            results = result if isinstance(result, list) else [result]
+            for sent, each in zip(records, results, strict=True):
+                if not sent.delay_s:  # else it has yet to get an offset
+                    self._cluster.record_offset(each.queue, each.queue_offset, sent.id)
         for sent in records:
             record_result(self._cluster, sent, error)
             if error is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, Final, get_args
 
+from jepsen_tests.sim.application import own_offsets
 from jepsen_tests.sim.application.draft import Draft
 from jepsen_tests.sim.application.scenario import ForceSwitch, Outage, SupersedeSwitch, SwitchSite
 
@@ -22,7 +23,7 @@ def draw_planned(draft: Draft) -> None:
 
 
 def draw_forced(draft: Draft) -> None:
-    """Add forced switches, with sends that they lose and sends that take the same offsets."""
+    """Add forced switches, with sends that they lose and sends that take their places."""
     random = draft.random
     _add_site(draft)
     draft.seconds *= _STRETCH
@@ -51,6 +52,7 @@ def draw_forced(draft: Draft) -> None:
     for at, step in enumerate(draft.steps):
         if isinstance(step, ForceSwitch) and step.outage != "with-nameserver":  # that would tell it
             draft.steps[at] = replace(step, is_overruled=random.random() < 0.25)
+    own_offsets.draw(draft)
 
 
 def _add_site(draft: Draft) -> None:

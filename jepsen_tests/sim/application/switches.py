@@ -21,7 +21,6 @@ from jepsen_tests.sim.nemesis import serves
 
 _COMMAND_TIMEOUT_S: Final = 20.0
 _POLL_S: Final = 0.05
-_OWN_POSITIONS: Final = ("broadcasting", "pull")  # kinds of consumers that state no offset epoch
 _UNREACHABLE: Final = {
     "isolated": ("ns", *MACHINES),
     "with-clients": ("ns",),
@@ -115,10 +114,6 @@ class Switch:
         for sites in self._groups:
             sites.record_exports()
             sites.overruled = set()
-        groups = self._cluster.scenario.groups
-        # Only these consumers are safe without a sign that each has returned.
-        if all(it.kind not in _OWN_POSITIONS and it.consume_from == "earliest" for it in groups):
-            await self._repeat(self._admin.sites().trust_offsets)
         self._end(operation)
 
     def _end(self, operation: Operation) -> None:

@@ -41,6 +41,7 @@ async def explain_messages(cluster: SimulatedCluster, admin: AsyncAdmin, random:
         begin_s = journal.now()
         try:
             queue = MessageQueue(topic, broker_name, queue_id)
+            offset += cluster.censuses[broker_name].base
             if (message := await admin.waiting().message_at(queue, offset)) is None:
                 continue
             why = (await outcome_of(admin, message, group.name)).why

@@ -3,6 +3,7 @@
     journal    the facts: what was sent, stored, delivered, deleted and configured, and when
     outcomes   what each consumer group is owed, and the rules that can release it from that
     order      the order of sends and of deliveries
+    offsets    the queue offsets that clients see
     attempts   leases, retries and dead letters
     commands   the effects of the operator's commands
     limits     when a limit must refuse a send, and when it must not

@@ -48,7 +48,7 @@ MOVING_OFFSETS: Final[list[Action]] = [
 
 
 class Position(NamedTuple):
-    """The place of a stored message."""
+    """The place of a stored message. The offset is the store's, without a generation's base."""
 
     broker_name: str
     topic: str
@@ -269,6 +269,16 @@ class Exported(NamedTuple):
     body: bytes
 
 
+class Seek(NamedTuple):
+    """A seek to the offset at which a consumer had read the message `wanted`."""
+
+    position: Position
+    wanted: str
+    read_s: float
+    found: str
+    at_s: float
+
+
 class Journal:
     """Everything that the ledger knows about a run.
 
@@ -276,6 +286,7 @@ class Journal:
         starts: When each member's `start()` returned, by consumer group and topic.
         ends: How many processes of each consumer group's members have ended.
         short_disks: When each broker group was seen with disks that allow early deletion.
+        named: The messages that clients have seen at each offset, which includes its base.
         exported: The messages of all exports.
         lost_s: When a forced switch last left a message without any copy.
         lost_copies_s: When a forced switch last lost a copy, by topic and message.
@@ -298,6 +309,8 @@ class Journal:
         self.explanations: list[Explanation] = []
         self.diagnoses: list[Diagnosis] = []
         self.lag_reports: list[LagReport] = []
+        self.named: dict[Position, set[str]] = defaultdict(set)
+        self.seeks: list[Seek] = []
         self.exported: list[Exported] = []
         self.lost_s: dict[str, float] = {}
         self.lost_copies_s: dict[tuple[str, str], float] = {}

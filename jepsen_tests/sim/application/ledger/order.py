@@ -30,6 +30,7 @@ from jepsen_tests.sim.application.scenario import (
 )
 
 _DUE_ERROR_S: Final = 0.05
+_REORDERING: Final = [action for action in MOVING_OFFSETS if action != "force-switch"]
 
 
 def _in_sequences(journal: Journal) -> Iterator[tuple[Sent, Copy]]:
@@ -98,9 +99,7 @@ def _may_be_finished(journal: Journal, first: Delivery, at_s: float) -> bool:
         (output is not None and output.begin_s <= at_s)
         or journal.copies_in(DEAD_LETTERS + name, sent.id)
         or at_s < journal.lost_copies_s.get((DEAD_LETTERS + name, sent.id), 0.0)
-        or journal.find(
-            *MOVING_OFFSETS, group=name, during=(sent.begin_s, max(at_s, first.begin_s))
-        )
+        or journal.find(*_REORDERING, group=name, during=(sent.begin_s, max(at_s, first.begin_s)))
         or journal.purges(name, sent, at_s)
         or journal.cancels(name, sent, at_s)
         or min(removals, default=math.inf) <= at_s

@@ -5,10 +5,17 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from jepsen_tests.sim.application.ledger.journal import Journal, Removal, Sent
+from jepsen_tests.sim.application.ledger.journal import Delivery, Journal, Removal, Sent
+from jepsen_tests.sim.application.ledger.outcomes import SEEN_WITHIN_S
 
 
-def rewind(journal: Journal, earliest_s: float, latest_s: float, outbox: Collection[str]) -> None:
+def rewind(
+    journal: Journal,
+    earliest_s: float,
+    latest_s: float,
+    outbox: Collection[str],
+    running: Collection[str] = (),
+) -> None:
     """Return to an instant between two times.
 
     Every stored message counts as lost until the census finds it in the restored cluster.
@@ -18,7 +25,12 @@ def rewind(journal: Journal, earliest_s: float, latest_s: float, outbox: Collect
         earliest_s: Everything up to this time must be restored.
         latest_s: Nothing after this time may be restored.
         outbox: The messages that are still in the outbox.
+        running: The consumer groups with a member that keeps running.
     """
+    for key, deliveries in journal.deliveries.items():
+        valid = [each for each in deliveries if _is_valid(journal, each, latest_s, running)]
+        journal.voided[key] += (len(deliveries) - len(valid)) * (key[0] in running)
+        deliveries[:] = valid
     lost = Removal(at_s=journal.now(), cause="restore")
     for copies in journal.copies.values():
         copies[:] = [copy for copy in copies if copy.seen_s <= earliest_s]
@@ -27,15 +39,28 @@ def rewind(journal: Journal, earliest_s: float, latest_s: float, outbox: Collect
                 copy.removal = lost
             elif copy.removal.at_s > earliest_s:
                 copy.removal = replace(copy.removal, offsets={})  # those commits are void
-    for deliveries in journal.deliveries.values():
-        deliveries[:] = [each for each in deliveries if each.begin_s <= latest_s]
-    for starts in journal.starts.values():
-        starts[:] = [at_s for at_s in starts if at_s <= earliest_s]
+    for (name, _), starts in journal.starts.items():
+        again = [journal.now()] if starts and name in running else []
+        starts[:] = [at_s for at_s in starts if at_s <= earliest_s] + again
     for sent in journal.sent.values():
         if sent.begin_s > latest_s and sent.kind in ("single", "batch"):
             sent.status, sent.error = "refused", "it was sent after the restored time"
         elif sent.status == "acknowledged" and not _is_safe(journal, sent, earliest_s, outbox):
             sent.status = "unknown"
+
+
+def _is_valid(
+    journal: Journal, delivery: Delivery, latest_s: float, running: Collection[str]
+) -> bool:
+    """A consumer with its own position does not go back over the messages that are restored."""
+    if delivery.begin_s <= latest_s:
+        return True
+    group = journal.scenario.group(delivery.group)
+    is_pulling = group.kind == "pull" and group.name in running
+    return (group.kind == "broadcasting" or group.keeps_offsets or is_pulling) and any(
+        copy.position == delivery.position and copy.seen_s <= latest_s + SEEN_WITHIN_S
+        for copy in journal.copies[delivery.id]
+    )
 
 
 def _is_safe(journal: Journal, sent: Sent, earliest_s: float, outbox: Collection[str]) -> bool:

@@ -8,7 +8,15 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger import attempts, claims, commands, limits, order, switches
+from jepsen_tests.sim.application.ledger import (
+    attempts,
+    claims,
+    commands,
+    limits,
+    offsets,
+    order,
+    switches,
+)
 from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
     MOVING_OFFSETS,
@@ -290,6 +298,8 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "refused": refused,
     "accepted": accepted,
     "same-id": same_id,
+    "offset-reused": offsets.never_reused,
+    "seek": offsets.seeks,
     "protection": commands.protections,
     "retention": retention,
     "stored": stored,

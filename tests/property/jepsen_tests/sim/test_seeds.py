@@ -76,7 +76,8 @@ QUICK_S, QUICK_SEEDS = 20.0, 25
 QUICK_APPLICATION_S = 10.0  # most of that layer's seeds are skipped, so their number is no cost
 ALWAYS = {  # quick only from the recorded seed
     *("full-disk-refuses-deliveries", "wall-clock-ages"),
-    *("former-voters-campaign", "consumers-not-rewound"),
+    *("former-voters-campaign", "base-not-raised", "restore-not-renumbered"),
+    "former-commit-accepted",
     *("second-set-stored", "lite-purge-incomplete", "second-outputs-in-other-group"),
 }
 MORE_SEEDS = {"raft": 100, "broker": 100, "application": 3000}  # code changes alter a seed

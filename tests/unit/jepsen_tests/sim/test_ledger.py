@@ -17,6 +17,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     Operation,
     Position,
     Removal,
+    Seek,
     Sent,
     Setting,
 )
@@ -403,6 +404,55 @@ def test_a_restore_must_bring_back_what_was_stored_and_voids_what_came_later():
     assert story.broken == []
 
 
+@pytest.mark.parametrize(
+    ("group", "running", "broken"),
+    [
+        ({"kind": "push"}, ["g"], ["delivered"]),
+        ({"kind": "pull"}, [], ["delivered"]),
+        ({"kind": "pull"}, ["g"], []),
+        ({"kind": "pull", "keeps_offsets": True}, [], []),
+        ({"kind": "broadcasting"}, [], []),
+    ],
+)
+def test_a_restore_takes_back_all_consumers_without_their_own_position(group, running, broken):
+    story = Story(**group)
+    story.deliver(copy := story.send("m", offset=0), 6.0)
+    story.operate("restore", 8.0)
+    rewind(story.journal, 5.0, 5.0, outbox=(), running=running)
+    copy.removal = None
+    assert story.broken == broken
+
+
+def test_a_consumer_with_its_own_position_is_owed_what_a_restore_stores_again():
+    story = Story("pull", keeps_offsets=True)
+    story.send("m", delay_s=5.0)
+    story.deliver(story.store("m", 0, 6.0), 6.5)
+    story.operate("restore", 8.0)
+    rewind(story.journal, 5.0, 5.0, outbox=(), running=["g"])
+    story.store("m", 0, 9.0)
+    assert story.broken == ["delivered"]
+
+
+@pytest.mark.parametrize(("offset", "broken"), [(0, ["offset-reused"]), (10**15, [])])
+def test_an_offset_names_one_message(offset, broken):
+    story = Story()
+    story.journal.named[Position("broker-a", "t", 0, 0)].add("lost")
+    story.journal.named[Position("broker-a", "t", 0, offset)].add("new")
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(
+    ("found", "deleted_s", "broken"),
+    [("m", 30.0, []), ("next", 30.0, ["seek"]), ("next", 15.0, [])],
+)
+def test_a_seek_finds_its_message_while_that_is_stored(found, deleted_s, broken):
+    story = Story("pull")
+    story.deliver(copy := story.send("m", offset=0))
+    copy.removal = deleted(deleted_s)
+    story.journal.seeks.append(Seek(copy.position, "m", 2.0, found, 20.0))
+    assert story.broken == broken
+
+
 def test_an_ordered_consumer_must_finish_a_message_before_it_gets_the_next():
     story = Story("ordered")
     story.deliver(story.send("first", offset=0), 2.0, processed_s=4.0)
@@ -738,4 +788,4 @@ def test_a_lost_dead_letter_finishes_its_message_only_until_the_switch(second_s,
     story.journal.lost_copies_s["%DLQ%g", "first"] = 3.0
     story.deliver(story.send("second", offset=1), second_s)
     story.deliver(first, 4.0)
-    assert story.broken == broken
+    assert after_a_forced_switch(story) == broken
