@@ -323,8 +323,8 @@ CATALOG: Final[Mapping[str, Advice]] = {
         "start the missing replicas, and run `dledger site switch` if the votes are to move",
     ),
     Kind.DOUBTED_OFFSETS: Advice(
-        "operations/sites.md#end-the-doubt-about-offsets",
-        "once all consumers are back, run `dledger site trust-offsets`",
+        "operations/upgrade.md#feature-levels",
+        "complete the upgrade, or remove the replicas that cannot be upgraded",
     ),
     Kind.STANDBY: Advice(
         "operations/monitoring.md#watch-the-standbys",

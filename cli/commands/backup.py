@@ -301,7 +301,6 @@ def restore(
         print_notice(f"{name} has been retired: at the restored time it was {part} of the cluster")
     _name_standby_sites(configs)
     _warn_of_shorter_retention(manifests, configs)
-    print_notice("stop all consumers before the first start, or they can skip new messages")
     if json_output:
         print_json(
             [

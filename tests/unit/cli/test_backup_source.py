@@ -212,7 +212,6 @@ def test_restore_names_the_broker_groups_that_the_plan_lacks(monkeypatch, tmp_pa
     backup.restore(tmp_path, cluster=tmp_path / "new.toml")
     assert capsys.readouterr().err.splitlines() == [
         "not restored, because the plan lacks them: other",
-        "stop all consumers before the first start, or they can skip new messages",
     ]
 
 
