@@ -92,10 +92,10 @@ def size_gb(folder: Path) -> float:
 
 
 def offset(nameserver: str) -> int:
-    """Return the consumer group's committed offset."""
+    """Return the consumer group's committed offset, without the base that a restore adds."""
     with PullConsumer(GROUP, nameserver=nameserver) as consumer:
         [queue] = consumer.queues(TOPIC)
-        return consumer.committed(queue) or 0
+        return max(0, (consumer.committed(queue) or 0) - consumer.offset_min(queue))
 
 
 def numbers(nameserver: str, stop: int) -> set[int]:

@@ -6,11 +6,13 @@ import os
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from broker.backup.create import take_backup
 from broker.backup.files import BackupError
 from broker.backup.restore import restore_replica
 from broker.disk import stores
+from broker.replicated import offset_bases
 from dledger.codes import RequestCode
 from dledger.message import decode_stored_batch
 from dledger.remoting.bodies.membership import decode_group_configuration
@@ -59,13 +61,21 @@ async def restored_group(directory, backup, count=3, **more):
         await asyncio.gather(*(broker.stop() for broker in brokers.values()))
 
 
+def base_of(brokers):
+    """Return what a restored broker group adds to its offsets."""
+    base = max(offset_bases.bases(broker.store.rows)[-1] for broker in brokers.values())
+    assert base > 0
+    return base
+
+
 async def bodies(client, topic="t"):
-    found = []
+    found, offset = [], 0
     while True:
-        answer = await client.pull(topic, len(found))
+        answer = await client.pull(topic, offset)
         if answer.code != 0:
             return found
         found += [message.body for message in decode_stored_batch(answer.body, broker_name="")]
+        offset = int(answer.ext["nextBeginOffset"])
 
 
 async def send(client, start, stop, size=0):
@@ -135,9 +145,11 @@ def test_a_group_with_a_truncated_log_head_is_restored(tmp_path):
             assert manifest.first_index > 1
             held = await client.pull("t", 60)
             assert held.code == 0
-        async with restored_group(tmp_path / "new", tmp_path / "backup", 1) as (_, other):
+        async with restored_group(tmp_path / "new", tmp_path / "backup", 1) as (brokers, other):
             again = await other.pull("t", 60)
-            assert again.body == held.body
+            [message] = decode_stored_batch(held.body, broker_name="")
+            renumbered = replace(message, queue_offset=base_of(brokers) + 60)
+            assert decode_stored_batch(again.body, broker_name="") == [renumbered]
 
     asyncio.run(run())
 

@@ -30,7 +30,7 @@ def restored_count(cluster, backup, until_ms, **options):
     finally:
         cluster.mend()
     with Admin(nameserver=cluster.nameserver) as admin:
-        return admin.offset_max(admin.queues("t")[0])
+        return sum(each.offset_max - each.offset_min for each in admin.bounds("t"))
 
 
 @pytest.fixture
@@ -211,7 +211,7 @@ def test_the_time_of_an_earlier_cut_includes_nothing_later(tmp_path, monkeypatch
         restore_replica(tmp_path / "broker-a", config, until_ms=printed_ms)
         cluster.mend()
         with Admin(nameserver=nameserver) as admin:
-            assert admin.offset_max(admin.queues("t")[0]) == 1
+            assert sum(each.offset_max - each.offset_min for each in admin.bounds("t")) == 1
 
 
 def test_a_run_that_ends_at_a_cut_records_only_the_cut(tmp_path):

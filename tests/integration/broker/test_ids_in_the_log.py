@@ -27,7 +27,7 @@ from dledger.message import encode_batch_element, encode_properties
 from dledger.model import TopicConfig
 from dledger.remoting.headers import SendMessageHeaderV2
 from store.state import id_index
-from tests.integration.broker.test_backup import back_up, restored_group
+from tests.integration.broker.test_backup import back_up, base_of, restored_group
 from tests.integration.broker.test_delayed_bodies import DAY_S, SEGMENT, running
 from tests.integration.broker.test_delays import crash
 from tests.support.brokers import InspectableBroker, make_leader
@@ -330,9 +330,10 @@ async def test_a_restored_group_knows_the_moved_ids(tmp_path, is_point_in_time):
         assert await send(group.client, ["a", "b"]) == [50, 51]
         await back_up(group.leader, group.client, tmp_path / "backup")
     restoring = restored_group(tmp_path / "new", tmp_path / "backup", count=1, until_ms=until_ms)
-    async with restoring as (_, client):
-        assert await send(client, range(50)) == first
-        assert await send(client, ["b"]) == [50 if is_point_in_time else 51]
+    async with restoring as (brokers, client):
+        base = base_of(brokers)
+        assert await send(client, range(50)) == [base + offset for offset in first]
+        assert await send(client, ["b"]) == [base + (50 if is_point_in_time else 51)]
 
 
 @pytest.mark.parametrize("found_by", ["a lookup", "a merge", "the scrub"])

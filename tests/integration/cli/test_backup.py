@@ -12,7 +12,6 @@ from cli.cluster.layout import ClusterSpec
 from dledger import Admin, LiteConsumer, Message, Producer
 from tests.support.commands import run_command
 from tests.support.ports import free_port_base
-from tests.support.programs import stored
 
 
 def dledger(*arguments, code=0, **streams):
@@ -41,7 +40,8 @@ def test_a_new_cluster_is_restored_from_a_backup(tmp_path):
             assert b"500 were duplicates" in dledger(
                 *produce, nameserver=again.nameserver, stdin=numbers
             )
-            assert stored(again, "t") == 500
+            with Admin(nameserver=again.nameserver) as admin:
+                assert sum(it.offset_max - it.offset_min for it in admin.bounds("t")) == 500
     assert b"holds no backup" in dledger("restore", tmp_path, "--data", tmp_path / "x", code=2)
     (folder / "broker-a").rename(folder / "broker-b")
     refusal = dledger("restore", folder, "--data", tmp_path / "y", code=2)
@@ -80,12 +80,15 @@ def test_lite_topics_are_restored_with_their_positions_and_subscriptions(tmp_pat
     dledger("restore", folder, "--data", new, "--replicas", 1, "--port-base", free_port_base())
     with (
         LocalCluster(new) as again,
+        Admin(nameserver=again.nameserver) as admin,
         LiteConsumer("g", "t", nameserver=again.nameserver) as consumer,
     ):
         consumer._inner._session.client_id = client_id  # it has not subscribed in this cluster
-        assert [(each.lite_topic, each.queue_offset) for each in consumer.receive()] == [("a", 1)]
+        [(base, end)] = [(it.offset_min, it.offset_max) for it in admin.bounds("t")]
+        assert end == base + 3
+        assert [(it.lite_topic, it.queue_offset - base) for it in consumer.receive()] == [("a", 1)]
         consumer.subscribe("b")
-        assert [(each.lite_topic, each.queue_offset) for each in consumer.receive()] == [("b", 2)]
+        assert [(it.lite_topic, it.queue_offset - base) for it in consumer.receive()] == [("b", 2)]
 
 
 def test_a_cluster_is_restored_from_the_only_surviving_replica(tmp_path):

@@ -267,7 +267,8 @@ def test_a_point_in_time_includes_the_inputs_that_were_completed_before_it(old, 
     assert dledger("backup", tmp_path / "backup", "--data", old.directory) == 0
     assert restore(tmp_path, "--until", datetime.fromtimestamp(until_s).astimezone()) == 0
     with LocalCluster(tmp_path / "new") as cluster, Admin(nameserver=cluster.nameserver) as admin:
-        assert [each.consumer_offset for each in admin.consumer_progress("g", "in")] == [1]
+        [progress] = admin.consumer_progress("g", "in")
+        assert progress.consumer_offset == admin.offset_min(progress.queue) + 1
         assert bodies_in(cluster, "out") == [b"1"]
 
 
