@@ -76,19 +76,16 @@ def test_lite_topics_are_restored_with_their_positions_and_subscriptions(tmp_pat
         with LiteConsumer("g", "t", lite_topics="a", **place) as consumer:
             consumer.ack(consumer.receive()[0])
             dledger("backup", folder, "--data", old)
-            client_id = consumer._inner._session.client_id
     dledger("restore", folder, "--data", new, "--replicas", 1, "--port-base", free_port_base())
-    with (
-        LocalCluster(new) as again,
-        Admin(nameserver=again.nameserver) as admin,
-        LiteConsumer("g", "t", nameserver=again.nameserver) as consumer,
-    ):
-        consumer._inner._session.client_id = client_id  # it has not subscribed in this cluster
-        [(base, end)] = [(it.offset_min, it.offset_max) for it in admin.bounds("t")]
+    with LocalCluster(new) as again, Admin(nameserver=again.nameserver) as admin:
+        assert [admin.lite_topic("t", it).lags[0].progress.subscribers for it in "ab"] == [1, 0]
+        [(base, end)] = [(each.offset_min, each.offset_max) for each in admin.bounds("t")]
         assert end == base + 3
-        assert [(it.lite_topic, it.queue_offset - base) for it in consumer.receive()] == [("a", 1)]
-        consumer.subscribe("b")
-        assert [(it.lite_topic, it.queue_offset - base) for it in consumer.receive()] == [("b", 2)]
+        with LiteConsumer("g", "t", nameserver=again.nameserver) as consumer:
+            for name, offset in (("a", base + 1), ("b", base + 2)):
+                consumer.subscribe(name)
+                [message] = consumer.receive()
+                assert (message.lite_topic, message.queue_offset) == (name, offset)
 
 
 def test_a_cluster_is_restored_from_the_only_surviving_replica(tmp_path):
