@@ -54,8 +54,7 @@ class _Activity:
     Attributes:
         used_s: The time of its steps, of which older ones count less.
         long_step_s, pause_end_s: When its last long step began, and when a pause would end.
-        request_s: When its latest request began.
-        next_request_s: When the next one is due, at the interval of the last two.
+        request_s, interval_s: When its latest request began, and how long after the previous one.
         is_open: Returns whether the latest request is in progress.
     """
 
@@ -63,8 +62,16 @@ class _Activity:
     long_step_s: float = -math.inf
     pause_end_s: float = -math.inf
     request_s: float = -math.inf
-    next_request_s: float = math.inf
+    interval_s: float = math.inf
     is_open: Callable[[], bool] = bool
+
+    def is_due(self, start_s: float, stop_s: float) -> bool:
+        """Return whether a period has another request, at the interval of the last two.
+
+        A request within the period counts from its start, because a step may have delayed it.
+        """
+        first_s = min(self.request_s, start_s) + self.interval_s
+        return start_s < self.request_s + self.interval_s and first_s < stop_s
 
 
 def team_of(connection: Connection) -> _Team:
@@ -99,7 +106,7 @@ class Scheduler:
         if connection not in self._waiting.get(team_of(connection), ()):
             connection.context[_TEAM] = team
         activity, now_s = self._activity[team], self._now()
-        activity.next_request_s = 2 * now_s - activity.request_s
+        activity.interval_s = now_s - activity.request_s
         activity.request_s, activity.is_open = now_s, is_open
 
     def run(self, connection: Connection, step: _Step, name: str = "") -> None:
@@ -192,7 +199,7 @@ class Scheduler:
         if own.pause_end_s <= self._now() or team == _OVERDUE:
             return False
         return any(
-            other.is_open() or own.long_step_s < other.next_request_s < own.pause_end_s
+            other.is_open() or other.is_due(own.long_step_s, own.pause_end_s)
             for other in self._activity.values()
             if other.used_s * HEAVY_RATIO < own.used_s
         )
