@@ -108,6 +108,7 @@ from broker.send.resource_limits import limit_of
 from broker.send.send_back import SendBackHandlers
 from broker.service import Service
 from broker.sites.handlers import SiteHandlers
+from broker.sites.recovery_handlers import RecoveryHandlers
 from broker.task_health import TaskHealth
 from broker.tasks import Tasks
 from broker.teams.handlers import TeamHandlers
@@ -496,6 +497,7 @@ def make_services(
         InfoHandlers(context, forwarder),
         ReplicaHandlers(context),
         SiteHandlers(context),
+        RecoveryHandlers(context, reader),
         LockHandlers(context, lock_clock),
         TransactionHandlers(context, transactions),
         resets,

@@ -132,7 +132,8 @@ SECTIONS: Final = {
             "cli.commands.replica:app", "Rebuild a replica, or wait until it is up to date."
         ),
         "site": CommandEntry(
-            "cli.commands.site:app", "List the sites of a cluster, and switch between them."
+            "cli.commands.site:app",
+            "List the sites of a cluster, switch between them, and recover lost messages.",
         ),
         "backup": CommandEntry(
             "cli.commands.backup:backup", "Back up broker groups while they are running."

@@ -8,6 +8,9 @@ from dledger.errors import MessageRejectedError
 
 ID_LENGTH_MAX: Final = 256
 UNIQUE_KEY_BYTES_MAX: Final = 128  # of a message with an id, whose record holds the key
+# The log has only digests of ids. From an administrator, this prefix and a digest in hexadecimal
+# stand for the id of that digest. From others they do not, because it may be another topic's.
+DIGEST_ID_PREFIX: Final = "dledger-digest:"
 
 
 def check_dedup_id(dedup_id: object) -> str:

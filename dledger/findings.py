@@ -94,6 +94,8 @@ class Kind(StrEnum):
     TASKS = "tasks"
     LAG = "lag"
     SWITCH = "switch"
+    LOST_SITE = "lost-site"
+    LOST_MESSAGES = "lost-messages"
     DOUBTED_OFFSETS = "doubted-offsets"
     STANDBY = "standby"
     SITES = "sites"
@@ -318,6 +320,14 @@ CATALOG: Final[Mapping[str, Advice]] = {
     Kind.LAG: Advice(
         f"{_RUNBOOKS}#a-replica-is-down-or-behind", "check the replica's disk and network"
     ),
+    Kind.LOST_SITE: Advice(
+        "operations/sites.md#force-a-switch",
+        "start the voters, or if they are lost, run `dledger site switch SITE --force`",
+    ),
+    Kind.LOST_MESSAGES: Advice(
+        "operations/sites.md#when-the-old-site-returns",
+        "send or discard them with `dledger site recover`",
+    ),
     Kind.SWITCH: Advice(
         "operations/sites.md#switch-as-planned",
         "start the missing replicas, and run `dledger site switch` if the votes are to move",
@@ -352,7 +362,11 @@ CATALOG: Final[Mapping[str, Advice]] = {
 _OF_NEWER_BROKER: Final = Advice(_RUNBOOKS, "see the manual of the broker's version")
 _RANKS: Final[Mapping[str, int]] = {kind: rank for rank, kind in enumerate(Kind)}
 # Scripts know these kinds by the name of a broader check.
-_CHECKS: Final[Mapping[str, str]] = {Kind.KEPT_DISK: Kind.RETENTION, Kind.BACKLOG: Kind.RETENTION}
+_CHECKS: Final[Mapping[str, str]] = {
+    Kind.KEPT_DISK: Kind.RETENTION,
+    Kind.BACKLOG: Kind.RETENTION,
+    Kind.LOST_SITE: Kind.SWITCH,
+}
 
 
 class Finding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -18,7 +18,13 @@ from typing import Final
 
 from broker.messages.retention_policy import policy_of
 from dledger.codes import GROUP_TOPIC_PREFIXES
-from dledger.message import get_property, stored_earlier_age_ms, stored_properties
+from dledger.message import (
+    Property,
+    decode_stored,
+    get_property,
+    stored_earlier_age_ms,
+    stored_properties,
+)
 from dledger.message.send_rules import TTL_NAME as TTL_NAME
 from dledger.message.send_rules import has_ttl as has_ttl
 from dledger.message.send_rules import parse_ttl_ms
@@ -29,6 +35,7 @@ HAS_MESSAGE_TTL: Final = "message.ttl.used"
 # A scan stops after it has collected about this much for the dead-letter queue.
 DEAD_LETTER_BYTES_MAX: Final = 1024 * 1024
 UNITS_PER_CHECK: Final = 8  # between checks of that limit
+_ARRIVE_TIME: Final = Property.ARRIVE_TIME.encode()
 
 
 def may_expire(topic: TopicConfig) -> bool:
@@ -47,7 +54,17 @@ def ttl_ms_of(stored: bytes | memoryview, default_ttl_ms: int | None) -> int | N
     """Return the TTL that a message had left when it was stored, or None if it has none."""
     own = get_property(stored_properties(stored), TTL_NAME)
     ttl_ms = (own and parse_ttl_ms(own)) or default_ttl_ms
-    return None if ttl_ms is None else max(0, ttl_ms - stored_earlier_age_ms(stored))
+    return None if ttl_ms is None else max(0, ttl_ms - _earlier_age_ms(stored))
+
+
+def _earlier_age_ms(stored: bytes | memoryview) -> int:
+    """Return the age of a moved or recovered message when it was stored."""
+    age_ms = stored_earlier_age_ms(stored)
+    if arrival := get_property(stored_properties(stored), _ARRIVE_TIME):
+        message, (topic, _, text) = decode_stored(stored, decompress=False), arrival.partition(b"@")
+        if topic == message.topic.encode() and (arrived_ms := parse_ttl_ms(text)):
+            return max(age_ms, message.store_timestamp_ms - arrived_ms)
+    return age_ms
 
 
 class ExpiryFilter:

@@ -6,6 +6,7 @@ with its message: a copy of the message, such as a retry or a replayed dead lett
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -27,7 +28,7 @@ from broker.replicated.uniform_messages import UniformMessages
 from broker.send.admission import SendAdmission
 from broker.send.encoding import EncodedSend, Origin, SendEncoder
 from dledger.codes import DEDUP_ID_PROPERTY
-from dledger.dedup import ID_LENGTH_MAX, UNIQUE_KEY_BYTES_MAX, check_dedup_id
+from dledger.dedup import DIGEST_ID_PREFIX, ID_LENGTH_MAX, UNIQUE_KEY_BYTES_MAX, check_dedup_id
 from dledger.errors import DLedgerError, MessageRejectedError, TopicNotFoundError
 from dledger.message import (
     Property,
@@ -47,6 +48,7 @@ from dledger.remoting.send_codec import SendHeader
 from dledger.resources import Resource
 
 _KEYS_BYTES_MAX: Final = 256  # that are remembered of a duplicate
+_DIGEST_ID: Final = re.compile(f"{DIGEST_ID_PREFIX}([0-9a-f]{{32}})".encode())
 _KEYS: Final = Property.KEYS.encode()
 _UNIQUE_KEY: Final = Property.UNIQUE_KEY.encode()
 
@@ -98,6 +100,12 @@ class Send:
         self.unique_keys: Sequence[bytes] = ()
         self.queue_offset = 0
         self.physical_offsets: list[int] = []
+
+    def adopt_digests(self) -> None:
+        """Take the ids that name a digest as that digest; see `DIGEST_ID_PREFIX`."""
+        for number, dedup_id in enumerate(self.ids):
+            if match := _DIGEST_ID.fullmatch(dedup_id):
+                self.digests[number] = bytes.fromhex(match[1].decode())
 
 
 class _Run:

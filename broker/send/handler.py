@@ -16,7 +16,7 @@ from msgspec import field
 
 from broker import system_topics
 from broker.access.authorizer import principal_of
-from broker.access.permissions import published
+from broker.access.permissions import ADMINISTER, published
 from broker.append.deduplication import MessageId
 from broker.append.validation import MessageEncoder, has_dedup_id
 from broker.context import BrokerContext
@@ -58,6 +58,7 @@ from dledger.codes import (
     RequestCode,
 )
 from dledger.codes import RequestCode as Code
+from dledger.dedup import DIGEST_ID_PREFIX
 from dledger.errors import (
     DLedgerError,
     FlowControlError,
@@ -442,6 +443,8 @@ class SendHandlers:
             queue_id = self._choose_queue(topic, header, body if header.batch else b"")
         origin, host = _origin(header), self.born_host(connection, command)
         send = Send(topic, queue_id, origin, header, body, ids, host, is_delayed=header.delayed)
+        if DIGEST_ID_PREFIX.encode() in b"".join(ids) and self._context.may(command, ADMINISTER):
+            send.adopt_digests()
         writer = self.deduplicated
 
         def stored(found: Found, error: DLedgerError | None) -> None:

@@ -1,12 +1,14 @@
-"""The export of the messages that a forced switch has lost, for `dledger produce --format json`.
+"""The export of the messages that a forced switch has lost, for `dledger site recover`.
 
     DATA/exported-<time of the switch>/TOPIC.jsonl           the messages of a topic, in order
     DATA/exported-<time of the switch>/prepared/TOPIC.jsonl  those of open transactions
     DATA/exported-<time of the switch>/failed/TOPIC.jsonl    those for a single consumer group
     DATA/exported-<time of the switch>/INCOMPLETE            present if damaged entries were skipped
+    DATA/exported-<time of the switch>/CHANGES               the lost administrative changes
+    DATA/exported-<time of the switch>/SETTLED               see `export_files`
 
-Each line has a deduplication id that is the same on all replicas, so that their exports can be sent
-one after another. The log has only a digest of an id that the producer gave.
+`dledger produce --format json` reads the lines too. Each has a deduplication id that is the same on
+all replicas: the digest of the producer's id, or else one that derives from its place in the log.
 """
 
 from __future__ import annotations
@@ -24,6 +26,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
+from broker.sites.export_files import CHANGES, FAILED, INCOMPLETE, PREPARED
 from broker.sites.lost_messages import LostMessage, LostMessages
 from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.errors import RemoteProtocolError
@@ -36,9 +41,6 @@ from store.state.lmdb_env import store_errors
 
 logger = logging.getLogger(__name__)
 
-PREPARED: Final = "prepared"
-FAILED: Final = "failed"
-INCOMPLETE: Final = "INCOMPLETE"
 _PROGRESS_S: Final = 5.0
 _STEM_MAX: Final = 255 - len(".jsonl")  # a retry or dead-letter topic can have 255 characters
 
@@ -73,6 +75,8 @@ async def export(lost: LostMessages, directory: Path, now_ms: int) -> int:
                 report_at = loop.time() + _PROGRESS_S
                 logger.info("exporting the messages that a forced switch lost: count=%d", count)
             await asyncio.sleep(0)
+        with open_private(unfinished / CHANGES, "wb") as file:
+            file.write(msgspec.json.encode(lost.changes))
         if lost.damaged:
             with open_private(unfinished / INCOMPLETE, "w", encoding="utf-8") as file:
                 file.writelines(f"log entry {index} is damaged\n" for index in sorted(lost.damaged))
@@ -132,6 +136,9 @@ def _line(lost: LostMessage, now_ms: int) -> str:
         fields["compressed_body_base64"] = base64.b64encode(message.body).decode()
     if message.flag:
         fields["flag"] = message.flag
+    fields["consumed_by"] = lost.consumed_by
+    if lost.due_ms:
+        fields["properties"] = {**message.properties, Property.TIMER_OUT_MS: str(lost.due_ms)}
     if lost.due_ms > now_ms:
         fields["delay"] = (lost.due_ms - now_ms) / 1000
     return json.dumps(fields) + "\n"

@@ -37,16 +37,27 @@ from broker.replicated.transaction_table import (
     transactions_before,
 )
 from broker.sites.damage_gaps import DamageGaps
+from broker.sites.lost_history import LostHistory, Queue
 from broker.sites.waiting_outputs import WaitingOutputs
 from broker.system_topics import SCHEDULE_TOPIC, TIMER_TOPIC
+from dledger.codes import EXCHANGE_SUFFIX
 from dledger.errors import CorruptRecordError, DLedgerError
 from dledger.group_origin import ForcedSwitch
-from dledger.message import Property, ReceivedMessage, decode_stored, stored_physical_offset
+from dledger.message import (
+    Property,
+    ReceivedMessage,
+    decode_stored,
+    iter_stored,
+    stored_physical_offset,
+)
 from dledger.message.properties import encode_properties
 from dledger.raft.interfaces import LogEntry
+from dledger.remoting.bodies.exports import LostChange
 from store.state import keys
 from store.state.state_store import StateStore
 from store.state.timer_rows import TIMER_KEY
+
+type _Place = tuple[Queue, int]  # with the queue offset
 
 _STEP_ENTRIES: Final = 1000
 _STEP_BYTES: Final = 4 << 20
@@ -77,13 +88,16 @@ class LostMessage(NamedTuple):
         message: The message, under the topic to which it was sent.
         due_ms: The delivery time of a delayed message, otherwise 0.
         is_prepared: Whether it belongs to a transaction that has not ended.
-        dedup_id: The deduplication id of a waiting output, otherwise "".
+        dedup_id: The deduplication id that its producer gave, or "".
+        consumed_by: The consumer groups that are known to have consumed it. None if that is not
+            recorded, as in lite topics and exchanges.
     """
 
     message: ReceivedMessage
     due_ms: int = 0
     is_prepared: bool = False
     dedup_id: str = ""
+    consumed_by: Sequence[str] | None = ()
 
 
 def first_lost_index(log: EntryReader, switches: Iterable[ForcedSwitch]) -> int:
@@ -151,6 +165,13 @@ class LostMessages:
         self._moved: set[int] = set()
         self._first_read: dict[tuple[str, int], int] = {}  # queue offsets, by topic and queue ID
         self._prepared: dict[int, LostMessage] = {}  # by the queue offset of the half message
+        self._history = LostHistory(store)
+        self._delivered: dict[tuple[str, int], _Place] = {}  # by unique key and born time
+
+    @property
+    def changes(self) -> list[LostChange]:
+        """The lost administrative changes, once `batches` has ended."""
+        return list(self._history.changes.values())
 
     def batches(self) -> Iterator[list[LostMessage]]:
         """Yield the messages in batches of a bounded size, and last those of open transactions.
@@ -158,6 +179,35 @@ class LostMessages:
         Raises:
             StoreError: The log cannot be read.
         """
+        for entries in self._entries(self.first_index):
+            for entry in entries:
+                self._history.record(entry.body)
+                if entry.body[0] == CommandType.DELIVER_TIMERS:
+                    self._record_deliveries(entry.body)
+            yield []
+        for batch in self._lost_batches():
+            yield list(map(self._with_history, batch))
+
+    def _record_deliveries(self, body: Buffer) -> None:
+        if delivered := messages_of(body):
+            for it in iter_stored(decode_messages(delivered).messages, decompress=False):
+                place = (it.topic, it.queue_id), it.queue_offset
+                self._delivered[it.unique_key, it.born_timestamp_ms] = place
+
+    def _with_history(self, lost: LostMessage) -> LostMessage:
+        message, history = lost.message, self._history
+        if lost.dedup_id or lost.is_prepared:  # it is in no queue yet
+            return lost
+        place: _Place | None = (message.topic, message.queue_id), message.queue_offset
+        if lost.due_ms:
+            place = self._delivered.get((message.unique_key, message.born_timestamp_ms))
+        is_unknown = message.lite_topic or message.topic.endswith(EXCHANGE_SUFFIX)
+        return lost._replace(
+            dedup_id=history.dedup_ids.get(message.physical_offset, ""),
+            consumed_by=None if is_unknown else history.consumers(*place) if place else (),
+        )
+
+    def _lost_batches(self) -> Iterator[list[LostMessage]]:
         if self._deleted:
             yield from self._preserved_batches()
             yield from self._moved_batches()

@@ -36,12 +36,14 @@ class Roles:
 
     Attributes:
         switched_ms: The time of the latest forced switch, or 0. It outranks terms.
+        kept_ms: The time of the last entry that it kept, or 0 if that is unknown.
         leaving: The voters that a planned switch has yet to demote.
         sites: The site of each replica that has one in the reporting replica's settings.
         lags: The lag of each standby. Only a leader reports it.
     """
 
     switched_ms: int = 0
+    kept_ms: int = 0
     voters: tuple[str, ...] = ()
     standbys: tuple[str, ...] = ()
     leaving: tuple[str, ...] = ()
@@ -59,9 +61,10 @@ def read_roles(table: Mapping[str, str]) -> Roles:
         lags = msgspec.json.decode(table.get("standbyLags", "{}"), type=dict[str, StandbyLag])
     except msgspec.DecodeError:
         lags = {}
-    switched = table.get("raftSwitchedMs", "")
+    switched, kept = table.get("raftSwitchedMs", ""), table.get("raftKeptMs", "")
     return Roles(
         switched_ms=int(switched) if switched.isdecimal() else 0,
+        kept_ms=int(kept) if kept.isdecimal() else 0,
         voters=names("raftVoters"),
         standbys=names("raftStandbys"),
         leaving=names("raftLeavingVoters"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, BinaryIO
 
@@ -21,11 +22,12 @@ from cli.streams.text_lines import TextLines, check_encoding
 from cli.streams.wait_notices import report_waits
 from dledger.codes import FRAME_BYTES_MAX, MESSAGE_BODY_BYTES_MAX
 from dledger.dedup import check_dedup_id
-from dledger.errors import InvalidParameterError, MessageRejectedError
+from dledger.errors import DLedgerError, InvalidParameterError, MessageRejectedError
 from dledger.lite import check_lite_name
 
 if TYPE_CHECKING:
     from dledger.client.producer.producer import AsyncProducer
+    from dledger.model import MessageQueue
 
 PRODUCER_GROUP = "dledger-cli"
 _JSON_GROWTH = 7  # maximum bytes of JSON per byte of body
@@ -211,6 +213,11 @@ def produce(
             print_line(counts.to_text())
         if counts.empty and not whole:
             print_notice(f"warning: {counts.empty:,} empty lines were sent as empty messages")
+        if counts.obsolete:
+            print_notice(
+                f"warning: skipped {counts.obsolete:,} exported events or control commands of "
+                "Celery, which workers would obey again"
+            )
         if counts.first_error:
             print_notice(f"error: {counts.first_error}")
         if counts.exit_code == INTERRUPTED:
@@ -340,11 +347,11 @@ async def _send_all(
             return False
         counts.lines += 1
         counts.taken -= 1
-        _send(job, producer, counts, line)
+        await _send(job, producer, counts, line)
     return True
 
 
-def _send(
+async def _send(
     job: ProduceJob, producer: AsyncProducer, counts: ProduceCounts, line: bytes | None
 ) -> None:
     number = counts.lines
@@ -357,12 +364,22 @@ def _send(
     except MessageRejectedError as error:
         counts.record_failure(number, error)
         return
+    if outgoing.is_obsolete:
+        counts.blank += 1
+        counts.obsolete += 1
+        return
+    queue: MessageQueue | int | None = job.queue
+    if outgoing.queue is not None and job.queue is job.priority is None:
+        with suppress(DLedgerError):  # the send creates the topic, or reports the error
+            queue = (
+                outgoing.queue if outgoing.queue in await producer.queues(job.form.topic) else None
+            )
     counts.empty += not line
     if outgoing.dedup_id is None and job.dedup_id is not None:
         outgoing.dedup_id = job.dedup_id if number == 1 else f"{job.dedup_id}#{number}"
     future = producer.send(
         outgoing.message,
-        queue=job.queue,
+        queue=queue,
         shard_key=outgoing.shard_key,
         delay=outgoing.delay,
         priority=job.priority,

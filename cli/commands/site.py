@@ -1,8 +1,9 @@
-"""`dledger site list|switch|export|trust-offsets`."""
+"""`dledger site list|switch|recover|export|trust-offsets`."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated
@@ -26,11 +27,13 @@ from cli.runner import run_admin
 from dledger.errors import DLedgerError
 
 if TYPE_CHECKING:
+    from cli.operations.site_recovery import Tally
     from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.sites import SwitchResult
 
 app = typer.Typer(
-    help="List the sites of a cluster, and switch between them.", no_args_is_help=True
+    help="List the sites of a cluster, switch between them, and recover lost messages.",
+    no_args_is_help=True,
 )
 
 _BEFORE_FORCE = (
@@ -41,8 +44,8 @@ _AFTER_FORCE = """\
 Messages that only the former voters have are missing. Next:
   1. Check the cluster with `dledger doctor`, and give clients a nameserver that is running.
   2. Start the other replicas when you can. They export the missing messages to
-     DATA/exported-TIME/TOPIC.jsonl, and rejoin as standbys.
-  3. Send those that you need again with `dledger produce TOPIC --format json`.
+     DATA/exported-TIME, and rejoin as standbys.
+  3. Run `dledger site recover` to send those messages again.
   4. Once all consumers are back, run `dledger site trust-offsets`.
 See docs/operations/sites.md#when-the-old-site-returns"""
 
@@ -53,7 +56,8 @@ def list_(
 ) -> None:
     """Show the servers of each site, their current roles and the lag of the standbys.
 
-    Only the cluster plan has the sites of the nameservers.
+    After a forced switch, it also shows the time of the last entry that was kept. Only the cluster
+    plan has the sites of the nameservers.
     """
     plan = selected_plan(nameserver) if cluster is None else load(cluster)[1]
     own = plan.nameserver_addresses if plan else None
@@ -76,6 +80,7 @@ def list_(
                 "nameservers": [{"address": it.address, "alive": is_up} for it, is_up in servers],
                 "replicas": [
                     {"id": it.id, "group": name, "role": role, "alive": it.alive, **it.site_json()}
+                    | ({"kept_ms": it.roles.kept_ms} if it.roles.kept_ms else {})
                     for it, name, role in members
                 ],
             }
@@ -84,6 +89,18 @@ def list_(
         print_json(found)
     else:
         print_table(["site", "server", "group", "role", "responds", "standby lag"], rows)
+        for group in status.groups:
+            if switched_ms := group.roles.switched_ms:
+                print_line(
+                    f"{group.name} was switched by force at {_moment(switched_ms)}; last entry "
+                    f"kept: {_moment(group.roles.kept_ms)}"
+                )
+
+
+def _moment(time_ms: int | None) -> str:
+    from broker.backup.files import moment_text
+
+    return moment_text(time_ms) if time_ms else "time unknown"
 
 
 def _role(group: GroupStatus, replica: ReplicaStatus) -> str:
@@ -179,7 +196,103 @@ def switch(
     if errors:
         raise _failure(errors, has_changed=bool(results))
     if not json_output:
-        print_line(f"all broker groups vote in {operation.target}")
+        already = "" if any(it.has_changed for it in results) else " already: nothing was changed"
+        print_line(f"all broker groups vote in {operation.target}{already}")
+
+
+@app.command("recover")
+def recover(
+    topic: Annotated[
+        list[str] | None,
+        typer.Option("--topic", help="Only the messages of this topic; may be repeated."),
+    ] = None,
+    discard: Annotated[
+        bool, typer.Option("--discard", help="Give the messages up instead of sending them.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what was lost.")] = False,
+    messages: Annotated[
+        bool,
+        typer.Option(
+            "--messages",
+            help="Only print each message as a JSON line, with the consumer groups that had it.",
+        ),
+    ] = False,
+    yes: ExplicitYesOption = False,
+    nameserver: NameserverOption = None,
+    json_output: JsonOption = False,
+) -> None:
+    """Show what a forced switch has lost, and send the lost messages again.
+
+    Run it once the old site has returned. Messages keep their ids, queues, due times and times to
+    live. It can be interrupted and repeated. Exit code 3: some messages or replicas are left.
+    """
+    from cli.operations.site_recovery import Recovery
+    from dledger.client.admin.client import AsyncAdmin
+
+    addresses = nameserver_list(nameserver)
+    found: dict[str, object] = {}
+
+    async def survey(recovery: Recovery) -> int:
+        tallies = await recovery.tally(lambda it: print_line(json.dumps(it)) if messages else None)
+        found.update(topics=tallies, changes=recovery.changes, unchecked=recovery.unchecked)
+        if not (json_output or messages):
+            _print_losses(tallies, recovery.changes)
+        return sum(it["messages"] + it["transactions"] + it["retries"] for it in tallies)
+
+    async def run() -> Recovery:
+        async with AsyncAdmin(nameserver=addresses) as admin:
+            count = await survey(recovery := await Recovery.of(admin, topic or ()))
+            for replica in sorted(recovery.incomplete):
+                print_notice(f"warning: the export of {replica} lacks damaged log entries")
+            for replica, reason in recovery.unchecked.items():
+                print_notice(f"warning: {replica} may have further lost messages: {reason}")
+            if dry_run or messages:
+                return recovery
+            question = f"Discard {count:,} messages?" if discard else f"Send {count:,} messages?"
+            if count and not yes and not confirm(question, needs_answer=True):
+                raise typer.Abort
+            if discard:
+                await recovery.discard()
+            else:
+                await recovery.send(addresses, lambda done: print_notice(f"sent {done:,}"))
+            found.update(sent=recovery.sent, duplicates=recovery.duplicates)
+            found.update(discarded=count if discard else 0)
+            if count and not json_output:
+                sent = f"sent {recovery.sent:,}; already stored {recovery.duplicates:,}"
+                print_line(f"discarded {count:,}" if discard else sent)
+            return recovery
+
+    recovery = asyncio.run(run())
+    failed = {name: str(error) for name, error in recovery.failures.items()}
+    if json_output and not messages:
+        print_json(found | {"failed": failed})
+    for name, reason in failed.items():
+        print_notice(f"{name} failed: {reason}")
+    if failed or recovery.unchecked:
+        raise CommandError(
+            "the recovery is incomplete: remove the cause, and run the command again",
+            ExitCode.UNKNOWN,
+        )
+
+
+def _print_losses(tallies: Sequence[Tally], changes: Sequence[str]) -> None:
+    if changes:
+        print_line("Lost administrative changes; repeat those that you still need:")
+        for text in changes:
+            print_line(f"  {text}")
+    rows = []
+    for it in tallies:
+        consumed = [f"{group}: {count:,}" for group, count in sorted(it["consumed"].items())]
+        consumed += [f"unknown: {it['unknown']:,}"] if it["unknown"] else []
+        rows.append(
+            [it["topic"], it["messages"], it["transactions"], it["retries"], ", ".join(consumed)]
+        )
+    if rows:
+        print_table(
+            ["topic", "messages", "open transactions", "retries", "already consumed by"], rows
+        )
+    else:
+        print_line("no lost message is waiting")
 
 
 @app.command("export")
@@ -262,6 +375,7 @@ def _as_json(result: SwitchResult) -> dict[str, object]:
         "voters": result.voters,
         "forced": result.is_forced,
         "superseded": result.has_superseded,
+        "changed": result.has_changed,
         "kept": kept and {"replica": kept.replica_id, "index": kept.index, "time_ms": kept.time_ms},
     }
 
@@ -279,10 +393,7 @@ def _kept_text(result: SwitchResult) -> str:
     kept = result.kept
     if kept is None:
         return "unknown" if result.is_forced else "not forced by this command"
-    from broker.backup.files import moment_text
-
-    when = "time unknown" if kept.time_ms is None else moment_text(kept.time_ms)
-    return f"{when} (entry {kept.index} of {kept.replica_id})"
+    return f"{_moment(kept.time_ms)} (entry {kept.index} of {kept.replica_id})"
 
 
 def _reason(error: DLedgerError) -> str:

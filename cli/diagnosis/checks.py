@@ -61,11 +61,9 @@ CHECKS: Final[Mapping[str, Check]] = {
         "a nameserver does not know a follower, or is not yet in the leader's settings",
     ),
     Kind.LAG: Check("", f"a replica is more than {ENTRIES_BEHIND_MAX:,} entries behind"),
-    Kind.SWITCH: Check(
-        "",
-        "a switch is in progress, or has reached only some broker groups; only a forced switch "
-        "can replace the voters that do not respond",
-    ),
+    Kind.SWITCH: Check("", "a switch is in progress, or has reached only some broker groups"),
+    Kind.LOST_SITE: Check("", "only a forced switch can replace the voters that do not respond"),
+    Kind.LOST_MESSAGES: Check("", "messages that a forced switch lost wait in a replica's export"),
     Kind.STANDBY: Check(
         "a former leader has missed a forced switch",
         (

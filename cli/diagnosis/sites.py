@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Final
 
 from cli.diagnosis.checks import STANDBY_LAG_MAX_S, Observation, best_informed
 from dledger.findings import Finding, Kind, Level
 from dledger.raft.membership import HOW_TO_REBUILD
-
-_FORCE_PAGE: Final = "docs/operations/sites.md#force-a-switch"
 
 
 class _Group:
@@ -56,6 +53,10 @@ def site_findings(
     groups = [_Group(name, [each for each in replicas if each.group == name]) for name in names]
     for group in groups:
         yield from _standbys(group)
+        if holders := [it.name for it in group.members if it.number("unsettledExportBytes")]:
+            text = f"{group.name}: messages that a forced switch lost were neither sent again nor "
+            text += f"discarded; they are in the exports of {', '.join(holders)}"
+            yield Finding(kind=Kind.LOST_MESSAGES, level=Level.WARNING, text=text)
     yield from _switches(groups)
     if doubting := [group.name for group in groups if group.doubts_offsets]:
         yield Finding(
@@ -100,7 +101,7 @@ def _missed_switch(replica: Observation) -> tuple[Level, str]:
 
 
 def _switches(groups: Sequence[_Group]) -> Iterator[Finding]:
-    texts = []
+    texts, is_site_lost = [], False
     for group in groups:
         roles = group.roles
         voters = group.available.intersection(roles.voters)
@@ -111,13 +112,13 @@ def _switches(groups: Sequence[_Group]) -> Iterator[Finding]:
                 + ", ".join(roles.leaving)
             )
         elif standby_sites and not group.has_leader and 2 * len(voters) <= len(roles.voters):
-            texts.append(
-                f"{group.name}: its standbys in {', '.join(standby_sites)} respond; if the voters "
-                f"are lost, force a switch as in {_FORCE_PAGE}"
-            )
+            is_site_lost = True
+            text = f"{group.name}: its standbys in {', '.join(standby_sites)} respond; if the "
+            text += "voters are lost, force a switch"
+            yield Finding(kind=Kind.LOST_SITE, level=Level.WARNING, text=text)
     voting = {site: each.name for each in groups for site in each.sites_of(each.roles.voters)}
     standing = {site: each.name for each in groups for site in each.sites_of(each.roles.standbys)}
-    if not texts and (mixed := sorted(voting.keys() & standing.keys())):
+    if not (texts or is_site_lost) and (mixed := sorted(voting.keys() & standing.keys())):
         site = mixed[0]
         texts.append(
             f"a switch is incomplete: {site} has voters of {voting[site]}, but standbys of "

@@ -5,13 +5,17 @@ from __future__ import annotations
 import base64
 import binascii
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from cli.errors import CommandError
+from dledger.dedup import UNIQUE_KEY_BYTES_MAX
 from dledger.errors import InvalidParameterError, MessageRejectedError
 from dledger.message import RESERVED_PROPERTIES, Message, Property
+from dledger.message.task_envelopes import is_celery_signal
+from dledger.model import MessageQueue
 
 # Fields of `dledger consume --json` that describe the stored original. They are ignored.
 _IGNORED_FIELDS: Final = frozenset(
@@ -28,6 +32,7 @@ _IGNORED_FIELDS: Final = frozenset(
         "store_timestamp_ms",
         "store_host",
         "reconsume_times",
+        "consumed_by",
     }
 )
 # A copy keeps the system properties that its producer chose, apart from its id and its delay.
@@ -41,6 +46,8 @@ _DROPPED_PROPERTIES: Final = RESERVED_PROPERTIES - {
     Property.TRACE_CONTEXT,
     Property.BUYER_ID,
 }
+_EXPORT_ID: Final = re.compile("[0-9a-f]{32}")
+_SELECTING: Final = frozenset({Property.LITE_TOPIC, Property.PRIORITY})  # they select the queue
 _CONTENT: Final = frozenset(
     {
         "body",
@@ -59,12 +66,19 @@ _CONTENT: Final = frozenset(
 
 @dataclass(kw_only=True)
 class Outgoing:
-    """A message with its send options."""
+    """A message with its send options.
+
+    Attributes:
+        queue: The former queue of an exported message, to be used if it still takes sends.
+        is_obsolete: Whether it is an exported event or control command of Celery.
+    """
 
     message: Message
     shard_key: str | None = None
     delay: float | None = None
     dedup_id: str | None = None
+    queue: MessageQueue | None = None
+    is_obsolete: bool = False
 
 
 @dataclass(kw_only=True)
@@ -91,7 +105,7 @@ class MessageParser:
             MessageRejectedError: The line is not a valid message.
         """
         if self.is_json:
-            return self._read_object(_parsed(line))
+            return self.read_object(_parsed(line))
         message = Message(
             self.topic, line, tags=self.tag, keys=list(self.keys), properties=dict(self.properties)
         )
@@ -101,7 +115,8 @@ class MessageParser:
             delay=self.delay,
         )
 
-    def _read_object(self, content: dict[str, Any]) -> Outgoing:
+    def read_object(self, content: dict[str, Any]) -> Outgoing:
+        """Like `read`, for a line that is already parsed."""
         unknown = sorted(content.keys() - _IGNORED_FIELDS - _CONTENT)
         if unknown:
             raise MessageRejectedError(f"unknown fields {unknown}; known: {sorted(_CONTENT)}")
@@ -122,12 +137,42 @@ class MessageParser:
             properties={**self.properties, **properties},
             flag=_field(content, "flag", int, 0),
         )
-        return Outgoing(
+        outgoing = Outgoing(
             message=_in_lite_topic(message, _field(content, "lite_topic", str, self.lite_topic)),
             shard_key=_field(content, "shard_key", str, self.shard_key),
             delay=delay,
             dedup_id=_field(content, "dedup_id", str, None),
         )
+        is_of_0_3 = "offset_message_id" in content and _EXPORT_ID.fullmatch(outgoing.dedup_id or "")
+        if "consumed_by" in content or is_of_0_3:
+            _keep_identity(outgoing, content)
+        return outgoing
+
+
+def _keep_identity(outgoing: Outgoing, content: dict[str, Any]) -> None:
+    """Give an exported message its former id, due time, time to live and queue."""
+    former, message = _field(content, "properties", dict, {}), outgoing.message
+    topic = _field(content, "topic", str, "")
+    outgoing.is_obsolete = is_celery_signal(topic)
+    if 0 < len(key := former.get(Property.UNIQUE_KEY, "")) <= UNIQUE_KEY_BYTES_MAX:
+        message.properties[Property.UNIQUE_KEY] = key
+    due_ms = _number(former.get(Property.TIMER_OUT_MS, ""))
+    if due_ms and "delay" in content:  # that is the delay which remained at the export
+        message.properties[Property.TIMER_DELIVER_MS], outgoing.delay = str(due_ms), None
+    if topic != message.topic:
+        return
+    if arrived_ms := max(due_ms, _field(content, "store_timestamp_ms", int, 0)):
+        arrival = former.get(Property.ARRIVE_TIME, f"{topic}@{arrived_ms}")
+        message.properties[Property.ARRIVE_TIME] = arrival
+    if not outgoing.shard_key and _SELECTING.isdisjoint(message.properties):
+        queue_id = _field(content, "queue_id", int, 0)
+        if former.get(Property.REAL_TOPIC) == topic:  # it waited in an internal queue
+            queue_id = _number(former.get(Property.REAL_QUEUE_ID, ""))
+        outgoing.queue = MessageQueue(topic, _field(content, "broker_name", str, ""), queue_id)
+
+
+def _number(text: str) -> int:
+    return int(text) if text.isascii() and text.isdigit() and len(text) < 19 else 0
 
 
 def check_json_lines(first_line: bytes) -> None:

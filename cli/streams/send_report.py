@@ -24,7 +24,8 @@ class ProduceCounts:
 
     Attributes:
         acknowledged: Lines stored on a majority.
-        blank: Blank lines between JSON objects, which are skipped.
+        blank: Skipped lines: blank ones between JSON objects, and `obsolete` ones.
+        obsolete: Exported events and control commands of Celery.
         empty: Lines that were sent as messages without a body.
         failed: Lines definitely not stored.
         unknown: Lines that were not acknowledged but may be stored.
@@ -39,6 +40,7 @@ class ProduceCounts:
     lines: int = 0
     acknowledged: int = 0
     blank: int = 0
+    obsolete: int = 0
     empty: int = 0
     failed: LineSet = field(default_factory=LineSet)
     unknown: LineSet = field(default_factory=LineSet)

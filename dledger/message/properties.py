@@ -63,6 +63,8 @@ class Property:
     CRC32 = "__CRC32#"
     TRACE_CONTEXT = "TRACE_CONTEXT"
     BUYER_ID = "BUYER_ID"
+    # On a recovered message: `TOPIC@MS`, when it first entered that topic. Its TTL began then.
+    ARRIVE_TIME = "ARRIVE_TIME"
     # dledger extension: the user who opened a transaction. Set only on the half message.
     OPENER = "dlOpener"
     # dledger extension: when the requester stops waiting, by the broker's clock. Set on a reply.
@@ -87,7 +89,6 @@ RESERVED_PROPERTIES = frozenset(
     "INNER_MULTI_DISPATCH",
     "INNER_MULTI_QUEUE_OFFSET",
     "DUP_INFO",
-    "ARRIVE_TIME",
     "PUSH_REPLY_TIME",
     "MSG_TYPE",
     "POP_CK_OFFSET",

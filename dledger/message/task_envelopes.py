@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import Final
 
+from dledger.codes import EXCHANGE_SUFFIX
+
 _PROTOCOL_1_FIELD: Final = b"taskset"
 
 
@@ -18,3 +20,8 @@ def is_celery_task(
     headers = headers or ()
     is_opaque = content_type != "application/json" or "compression" in headers
     return "task" in headers or (is_request and (is_opaque or _PROTOCOL_1_FIELD in body))
+
+
+def is_celery_signal(topic: str) -> bool:
+    """Return whether a topic carries Celery's events, its control commands or their replies."""
+    return topic.endswith((f"celeryev{EXCHANGE_SUFFIX}", f"%2Epidbox{EXCHANGE_SUFFIX}"))

@@ -49,6 +49,7 @@ _DELAY_PROPERTIES = {
     Property.TIMER_OUT_MS,
     Property.REAL_TOPIC,
     Property.REAL_QUEUE_ID,
+    Property.ARRIVE_TIME,
 }
 _DEAD_LETTER_PROPERTIES = {
     Property.DEAD_LETTER_ORIGIN_TOPIC,

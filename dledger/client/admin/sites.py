@@ -6,6 +6,7 @@ The replicas are addressed directly, because nameservers know neither standbys n
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Final
@@ -23,6 +24,7 @@ from dledger.errors import (
     RequestTimeoutError,
 )
 from dledger.group_origin import decode_generations
+from dledger.remoting.bodies.exports import ExportPage, ExportRange, Exports
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.sites import (
     LEADERLESS_MIN_S,
@@ -59,6 +61,7 @@ class SwitchResult:
             or if its response was lost.
         is_forced: Whether force was used, so that messages may be lost.
         has_superseded: Whether any earlier forced switch that it had missed is now overruled.
+        has_changed: False if these replicas were the voters already, and nothing was done.
     """
 
     broker_name: str
@@ -67,6 +70,7 @@ class SwitchResult:
     kept: KeptLog | None = None
     is_forced: bool = False
     has_superseded: bool = False
+    has_changed: bool = True
 
 
 def choose_survivors(states: Iterable[ReplicaState]) -> list[ReplicaState]:
@@ -218,6 +222,30 @@ class Sites:
         )
         return await switch.run(timeout_s, report or (lambda _text: None))
 
+    async def exports(self, address: str) -> Exports:
+        """Return what the replica at an address has exported after forced switches."""
+        body = await _call(self._session, address, RequestCode.GET_EXPORTS, None)
+        return decode_body(body, Exports)
+
+    async def read_export(
+        self, address: str, name: str, start: int, stop: int
+    ) -> tuple[list[bytes], int]:
+        """Return the first lines in a byte range of an exported file, and the position after them.
+
+        Lines are left out if the replica's log has their messages.
+        """
+        request = ExportRange(name, start, stop)
+        body = await _call(self._session, address, RequestCode.READ_EXPORT, request)
+        page = decode_body(body, ExportPage)
+        return zlib.decompress(page.lines).splitlines(), page.end
+
+    async def settle_export(
+        self, address: str, name: str, stop: int, *, is_discarded: bool = False
+    ) -> None:
+        """Record that the lines of an exported file before a position were sent or discarded."""
+        request = ExportRange(name, 0, stop, is_discarded)
+        await _call(self._session, address, RequestCode.SETTLE_EXPORT, request)
+
     async def trust_offsets(self) -> list[str]:
         """Stop taking consumers back after a forced switch. Idempotent.
 
@@ -268,6 +296,7 @@ class _Switch:
         self._supersede_since_ms = supersede_since_ms
         self._allows_early_deletion = allows_early_deletion
         self._is_forced = False
+        self._has_waited = False
         self._superseded_ms: int | None = None  # the generation that a request may have superseded
         self._kept: KeptLog | None = None
 
@@ -341,6 +370,7 @@ class _Switch:
         if active != wanted and not self._is_forced:
             if not state.leader_address:
                 raise _StalledError(f"waiting for a leader of {self._name}")
+            self._has_waited = True
             await self._begin(state)
             return f"{self._name} is switching to {', '.join(self._active)}"
         voters = tuple(member.id for member in members if member.is_voter)
@@ -354,7 +384,9 @@ class _Switch:
                 kept=self._kept,
                 is_forced=self._is_forced,
                 has_superseded=self._superseded_ms is not None,
+                has_changed=self._has_waited or self._is_forced or self._superseded_ms is not None,
             )
+        self._has_waited = True
         return f"the voters of {self._name} are {', '.join(voters)}"
 
     async def _begin(self, state: ReplicaState) -> None:

@@ -59,6 +59,7 @@ _SETTABLE = frozenset(
         Property.INSTANCE_ID,
         Property.TRACE_CONTEXT,
         Property.BUYER_ID,
+        Property.ARRIVE_TIME,
     }
 )
 _FORBIDDEN = RESERVED_PROPERTIES - _SETTABLE

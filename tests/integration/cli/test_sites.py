@@ -63,9 +63,11 @@ def test_planned_and_forced_switch_need_no_nameserver(
         for queue in producer.queues("t"):
             producer.send(Message("t", b"x"), queue=queue)
     switch = ["site", "switch", "--cluster", plan]
-    for _ in range(2):
+    for has_changed in (True, False):
         done = as_json(*switch, "west")
+        assert [each["changed"] for each in done["groups"]] == [has_changed] * 2
         assert [each["voters"] for each in done["groups"]] == [["broker-a-1"], ["broker-b-1"]]
+    assert b"nothing was changed" in run_command(*switch, "west").stdout
     pairs.wait_until_replicated()
 
     pairs.kill("broker-a-1")

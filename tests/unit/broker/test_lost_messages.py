@@ -43,7 +43,7 @@ from store.state.timer_rows import timer_key
 
 NO_OP = b"\x01"
 NO_ROWS = SimpleNamespace(scan=lambda *_arguments, **_options: [], get=lambda *_arguments: None)
-NO_STATE = SimpleNamespace(rows=NO_ROWS, applied_index=0)
+NO_STATE = SimpleNamespace(rows=NO_ROWS, applied_index=0, groups_in=lambda _topic: [])
 CONFIG = SimpleNamespace(broker_name="broker-a", timers=TimersSection())
 
 
@@ -211,7 +211,11 @@ def lines_of(directory, *changes):
     fields = {"topic": "t", "body": b"", "properties": {"UNIQ_KEY": "AB"}}
     batch = [LostMessage(ReceivedMessage(**fields, **each)) for each in changes]
     asyncio.run(
-        export(SimpleNamespace(damaged=set(), batches=lambda: [batch]), directory / "exported", 0)
+        export(
+            SimpleNamespace(damaged=set(), changes=[], batches=lambda: [batch]),
+            directory / "exported",
+            0,
+        )
     )
     return (directory / "exported" / "t.jsonl").read_bytes().splitlines()
 
@@ -236,7 +240,11 @@ def test_topics_with_the_longest_names_get_files_of_their_own(tmp_path):
     topics = ["%RETRY%".ljust(254, "g") + last for last in "12"]
     batch = [LostMessage(ReceivedMessage(topic=topic, body=b"")) for topic in topics]
     asyncio.run(
-        export(SimpleNamespace(damaged=set(), batches=lambda: [batch]), tmp_path / "exported", 0)
+        export(
+            SimpleNamespace(damaged=set(), changes=[], batches=lambda: [batch]),
+            tmp_path / "exported",
+            0,
+        )
     )
     files = (tmp_path / "exported" / "failed").iterdir()
     assert sorted(json.loads(path.read_text())["topic"] for path in files) == topics

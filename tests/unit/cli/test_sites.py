@@ -312,3 +312,11 @@ def test_force_warns_of_a_leader_that_only_the_standbys_reach(leaderless_s: floa
     standby = state_of("w1", is_serving=False, leaderless_s=leaderless_s)
     text = " ".join(describe_force("g", ["w1"], {"w1": standby}))
     assert ("block its Raft port" in text) == (leaderless_s < 1)
+
+
+def test_the_advice_for_a_lost_site_is_the_forced_switch() -> None:
+    silent = Observation(group="g", address="a1", table=None)
+    found = site_findings([silent, observed("a1", "b1")[1]], {}, [])
+    [finding] = [each for each in found if each.check == "switch"]
+    assert finding.advice is not None
+    assert finding.advice.page.endswith("#force-a-switch")

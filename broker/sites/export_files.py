@@ -1,0 +1,120 @@
+"""The finished exports in a data directory, and the record of their settled lines.
+
+A line is *settled* once its message was sent again or discarded. The record lies in the export
+itself, so that neither a further forced switch nor a restore can undo it.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dledger.errors import NotFoundError
+from dledger.message.task_envelopes import is_celery_signal
+from dledger.remoting.bodies.exports import ExportFile, LostChange
+from store.durable_io import replace_file
+from store.state.lmdb_env import store_errors
+
+PREPARED: Final = "prepared"
+FAILED: Final = "failed"
+INCOMPLETE: Final = "INCOMPLETE"
+CHANGES: Final = "CHANGES"
+_SETTLED: Final = "SETTLED"
+_NAME: Final = re.compile(rf"exported-[\w.-]+/({PREPARED}/|{FAILED}/)?[\w%|.-]+\.jsonl")
+_PAGE_BYTES: Final = 1 << 20
+
+
+class Line(msgspec.Struct):
+    """The fields of an exported line that identify its message in the log."""
+
+    topic: str = ""
+    message_id: str = ""
+    physical_offset: int = 0
+    store_timestamp_ms: int = 0
+
+
+def parse_line(text: bytes) -> Line:
+    """Return the fields of a line, which are empty if it is damaged."""
+    return _decoded(text, Line, Line())
+
+
+class ExportFiles:
+    """The exports of one replica. Methods block, and raise `StoreError`."""
+
+    def __init__(self, data_directory: Path) -> None:
+        self._root = data_directory
+
+    def all(self) -> list[ExportFile]:
+        """Return the files with lost messages."""
+        with store_errors(self._root):
+            return [
+                ExportFile(name, size, settled, self._first_ms(name), self._is_complete(name))
+                for name, size, settled in self._sizes()
+            ]
+
+    def unsettled_bytes(self) -> int:
+        """Return the size of the lines that were neither sent again nor discarded."""
+        try:
+            return sum(max(0, size - settled) for _, size, settled in self._sizes())
+        except OSError:  # as while an export is being deleted
+            return 0
+
+    def changes(self) -> list[LostChange]:
+        """Return the lost administrative changes. Exports of version 0.3 have none."""
+        with store_errors(self._root):
+            files = [path.read_bytes() for path in sorted(self._root.glob(f"exported-*/{CHANGES}"))]
+        return [change for data in files for change in _decoded(data, list[LostChange], [])]
+
+    def read(self, name: str, start: int, stop: int) -> list[bytes]:
+        """Return the first lines of a range of bytes, about 1 MiB of them."""
+        with store_errors(self._root), self._path(name).open("rb") as file:
+            file.seek(start)
+            data = file.read(max(0, min(stop - start, _PAGE_BYTES)))
+            return (data if data.endswith(b"\n") else data + file.readline()).splitlines(True)
+
+    def settle(self, name: str, position: int) -> None:
+        """Record that a file is settled up to a position. Durability: synced on return."""
+        with store_errors(self._root):
+            end = min(position, self._path(name).stat().st_size)
+            directory, _, file = name.partition("/")
+            settled = self._settled(self._root / directory)
+            settled[file] = max(end, settled.get(file, 0))
+            replace_file(self._root / directory / _SETTLED, msgspec.json.encode(settled))
+
+    def _sizes(self) -> list[tuple[str, int, int]]:
+        """Return the name, size and settled size of each file, except Celery's signals."""
+        found = []
+        for directory in sorted(self._root.glob("exported-*/")):
+            settled = self._settled(directory)
+            for path in sorted(directory.rglob("*.jsonl")):
+                if not is_celery_signal(path.stem):
+                    file = path.relative_to(directory).as_posix()
+                    size = path.stat().st_size
+                    found.append((f"{directory.name}/{file}", size, settled.get(file, 0)))
+        return found
+
+    def _path(self, name: str) -> Path:
+        if not (_NAME.fullmatch(name) and (self._root / name).is_file()):
+            raise NotFoundError(f"this replica has no exported file {name!r:.300}")
+        return self._root / name
+
+    def _settled(self, directory: Path) -> dict[str, int]:
+        path = directory / _SETTLED
+        return _decoded(path.read_bytes(), dict[str, int], {}) if path.exists() else {}
+
+    def _first_ms(self, name: str) -> int:
+        with (self._root / name).open("rb") as file:
+            return parse_line(file.readline()).store_timestamp_ms
+
+    def _is_complete(self, name: str) -> bool:
+        return not (self._root / name.partition("/")[0] / INCOMPLETE).exists()
+
+
+def _decoded[T](data: bytes, type_: type[T], if_damaged: T) -> T:
+    try:
+        return msgspec.json.decode(data, type=type_)
+    except msgspec.DecodeError, UnicodeDecodeError:
+        return if_damaged

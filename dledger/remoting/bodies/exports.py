@@ -1,0 +1,60 @@
+"""Bodies of the requests for the messages that a forced switch has lost. All are msgpack."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from dledger.model import TopicConfig
+
+
+class ExportFile(Struct, frozen=True):
+    """A file with the lost messages of one topic, as JSON lines.
+
+    Attributes:
+        name: Its path in the replica's data directory.
+        size, settled: Its size, and how many of its bytes were sent again or discarded.
+        first_ms: The store time of its first message.
+        is_complete: Whether its export has skipped no damaged log entry.
+    """
+
+    name: str
+    size: int
+    settled: int
+    first_ms: int
+    is_complete: bool
+
+
+class LostChange(Struct, frozen=True):
+    """An administrative change that was lost, with the topic if it created or changed one."""
+
+    text: str
+    topic: TopicConfig | None = None
+
+
+class Exports(Struct, frozen=True):
+    """Response of GET_EXPORTS: what one replica has exported."""
+
+    files: list[ExportFile]
+    changes: list[LostChange]
+
+
+class ExportRange(Struct, frozen=True):
+    """Request of READ_EXPORT and SETTLE_EXPORT: whole lines of a file, by their byte positions.
+
+    Attributes:
+        is_discarded: Whether the lines that are settled were discarded instead of sent.
+    """
+
+    name: str
+    start: Annotated[int, Meta(ge=0)]
+    stop: Annotated[int, Meta(ge=0)]
+    is_discarded: bool = False
+
+
+class ExportPage(Struct, frozen=True):
+    """Response of READ_EXPORT: lines compressed with zlib, and the position after them."""
+
+    lines: bytes
+    end: int

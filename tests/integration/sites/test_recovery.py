@@ -1,0 +1,286 @@
+"""The recovery of lost messages, with `dledger site recover` and with `dledger produce`."""
+
+import json
+
+import pytest
+import sqlalchemy as sa
+
+from dledger import (
+    Admin,
+    Message,
+    Producer,
+    PushConsumer,
+    SimpleConsumer,
+    TransactionProducer,
+    TransactionState,
+)
+from dledger.inbox.sqlalchemy import Inbox
+from dledger.message.json_format import message_to_json
+from dledger.testing import LocalCluster
+from tests.integration.cli.test_sites import as_json, run_command
+from tests.integration.sites.test_forced_switch import (
+    bring_back,
+    cut_off_west,
+    lose_east,
+    numbers,
+    read,
+    send,
+)
+from tests.support.waiting import wait_until
+
+
+@pytest.fixture
+def pair():
+    """A broker group with one voter in the site east, and one standby in the site west."""
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        yield cluster
+
+
+def configure(cluster, topic, **options):
+    with Admin(nameserver=cluster.nameserver) as admin:
+        admin.create_topic(topic, **options)
+
+
+def lose_and_return(cluster):
+    lose_east(cluster)
+    bring_back(cluster)
+
+
+def recover(cluster, *options, code=0):
+    return as_json("site", "recover", "--yes", *options, code=code, nameserver=cluster.nameserver)
+
+
+def produce(cluster, topic):
+    lines = b"".join(path.read_bytes() for path in cluster.exported_files(topic))
+    words = "produce", topic, "--format", "json"
+    return run_command(*words, stdin=lines, nameserver=cluster.nameserver)
+
+
+def is_reported(cluster):
+    found = as_json("doctor", code=None, nameserver=cluster.nameserver)["findings"]
+    return any(each["kind"] == "lost-messages" and "export" in each["text"] for each in found)
+
+
+def receive(cluster, topic, wait_s=5):
+    with SimpleConsumer("g", subscriptions={topic: "*"}, nameserver=cluster.nameserver) as consumer:
+        for message in (messages := consumer.receive(wait_s=wait_s)):
+            consumer.ack(message)
+    return messages
+
+
+def as_of_version_0_3(cluster):
+    for directory in cluster._home.path.glob("*/exported-*"):
+        (directory / "CHANGES").unlink()
+        for path in directory.glob("*.jsonl"):
+            lines = [json.loads(line) for line in path.read_text().splitlines()]
+            for line in lines:
+                del line["consumed_by"]
+            path.write_text("".join(json.dumps(line) + "\n" for line in lines))
+
+
+@pytest.mark.parametrize("way", ["recover", "produce", "recover 0.3", "produce 0.3"])
+def test_messages_keep_their_ids_queues_due_times_and_times_to_live(pair, way):
+    engine, metadata = sa.create_engine("sqlite://"), sa.MetaData()
+    inbox = Inbox(metadata)
+    metadata.create_all(engine)
+
+    def book():
+        with engine.begin() as connection:
+            return [inbox.record(connection, it, scope="bank") for it in receive(pair, "t")]
+
+    pair.create_topic("queues", queue_count=4)
+    pair.create_topic("delays", queue_count=1)
+    configure(pair, "quotes", queue_count=1, ttl_s=3 * 3600)
+    cut_off_west(pair)
+    with Producer("p", nameserver=pair.nameserver) as producer:
+        producer.send(Message("t", b"500", tags="a", keys=["k"], properties={"by": "ann"}))
+        placed = [producer.send(Message("queues", b"x"), queue=n).message_id for n in (3, 3, 1)]
+        producer.send(Message("delays", b"overdue"), delay=3600)
+        producer.send(Message("delays", b"waiting"), delay=6 * 3600)
+        producer.send(Message("quotes", b"expired by the topic"))
+        producer.send(Message("quotes", b"expired").with_ttl(4 * 3600))
+        producer.send(Message("quotes", b"valid").with_ttl(6 * 3600))
+    assert book() == [True]
+    lose_and_return(pair)
+    pair.advance(hours=5)
+    if way.endswith("0.3"):
+        as_of_version_0_3(pair)
+    if way.startswith("recover"):
+        assert recover(pair)["sent"] == 9
+    else:
+        for topic in ("t", "queues", "delays", "quotes"):
+            produce(pair, topic)
+        assert recover(pair)["duplicates"] == 9
+
+    assert book() == [False]
+    with Admin(nameserver=pair.nameserver) as admin:
+        found = [admin.messages_by_key("queues", each, unique=True)[0] for each in placed]
+    assert [it.queue_id for it in found] == [3, 3, 1]
+    assert found[0].queue_offset < found[1].queue_offset
+    assert [it.body for it in receive(pair, "quotes")] == [b"valid"]
+    pair.advance(minutes=1)
+    assert [it.body for it in read(pair, "delays")] == [b"overdue"]
+    pair.advance(hours=1)
+    assert [it.body for it in read(pair, "delays")] == [b"overdue", b"waiting"]
+    engine.dispose()
+
+
+def test_the_exports_of_all_replicas_are_sent_once_and_then_no_longer_reported(cluster):
+    configure(cluster, "t", dedup_window_s=60)
+    cut_off_west(cluster)
+    send(cluster, range(3))
+    assert numbers(receive(cluster, "t")) == [0, 1, 2]
+    send(cluster, [3, 4])
+    lose_east(cluster)
+    late = cluster.replicas(site="east")[0]
+    bring_back(cluster)
+    cluster.kill(late)
+    assert is_reported(cluster)
+    [row] = recover(cluster, "--dry-run", code=3)["topics"]
+    assert (row["topic"], row["messages"], row["consumed"]) == ("t", 5, {"g": 3})
+    listed = run_command("site", "recover", "--messages", code=3, nameserver=cluster.nameserver)
+    consumers = [json.loads(line)["consumed_by"] for line in listed.stdout.splitlines()]
+    assert consumers == [["g"], ["g"], ["g"], [], []]
+    run_command("site", "recover", code=130, nameserver=cluster.nameserver)
+    assert not read(cluster)
+
+    done = recover(cluster, code=3)
+    assert (done["sent"], [*done["unchecked"]]) == (5, [late])
+    cluster.restart()
+    cluster.wait_until_replicated(60)
+    cluster.advance(hours=1)  # past the deduplication window
+    assert recover(cluster)["topics"] == []
+    assert numbers(read(cluster)) == [0, 1, 2, 3, 4]
+    assert not is_reported(cluster)
+
+
+def test_the_time_of_the_last_kept_entry_can_be_looked_up(pair):
+    send(pair, [0])
+    cut_off_west(pair)
+    kept_ms = lose_east(pair).kept.time_ms
+    send(pair, [1])
+    bring_back(pair)
+    sites = as_json("site", "list", nameserver=pair.nameserver)
+    assert [it["kept_ms"] for site in sites for it in site["replicas"]] == [kept_ms, kept_ms]
+    assert b"last entry kept: 2" in run_command("site", "list", nameserver=pair.nameserver).stdout
+
+
+def test_a_producers_deduplication_id_holds_in_both_directions(pair):
+    def order(*ids):
+        with Producer("p", nameserver=pair.nameserver) as producer:
+            sent = [producer.send(Message("t", b"%d" % n), dedup_id=f"order-{n}") for n in ids]
+        return [result.deduplicated for result in sent]
+
+    cut_off_west(pair)
+    order(1, 2)
+    lose_and_return(pair)
+    assert order(1) == [False]
+    done = recover(pair)
+    assert (done["sent"], done["duplicates"]) == (1, 1)
+    assert order(2) == [True]
+    assert numbers(read(pair)) == [1, 2]
+
+
+def test_lost_changes_are_listed_and_a_lost_topic_gets_its_settings_back(pair):
+    pair.create_topic("old")
+    cut_off_west(pair)
+    configure(pair, "new", queue_count=2, retention_s=86_400 * 30)
+    pair.create_topic("chats", lite=True)
+    with Admin(nameserver=pair.nameserver) as admin:
+        admin.delete_topic("old")
+        [before] = admin.topic("new").values()
+    with Producer("p", nameserver=pair.nameserver) as producer:
+        producer.send(Message("new", b"1").with_ttl(600))
+        producer.send(Message("chats", b"2").with_lite_topic("ann"))
+        producer.send(Message("t", b"3"))
+    lose_and_return(pair)
+    with Admin(nameserver=pair.nameserver) as admin:
+        admin.delete_topic("t")
+        done = recover(pair, code=3)
+        [after] = admin.topic("new").values()
+        assert [it.body for it in admin.lite_messages("chats", "ann")] == [b"2"]
+    assert {"created or changed topic new", "deleted topic old"} <= {*done["changes"]}
+    assert after.write_queue_count == 2 and before.attributes.items() <= after.attributes.items()
+    assert (done["sent"], [*done["failed"]]) == (2, ["t"])
+    assert is_reported(pair)
+    assert recover(pair, "--discard", "--topic", "other")["discarded"] == 0
+    assert recover(pair, "--discard", "--topic", "t")["discarded"] == 1
+    assert not is_reported(pair)
+
+
+def test_a_recovery_that_was_not_recorded_stores_nothing_twice_when_it_is_repeated(pair):
+    outcomes = {b"1": TransactionState.COMMIT, b"2": TransactionState.ROLLBACK}
+    asked = []
+
+    def check(message):
+        asked.append(message.body)
+        return outcomes[message.body]
+
+    cut_off_west(pair)
+    send(pair, [0])
+    with TransactionProducer(
+        "tx", checker=lambda _message: TransactionState.UNKNOWN, nameserver=pair.nameserver
+    ) as producer:
+        for body in outcomes:
+            producer.send(Message("t", body), lambda _message, _half: TransactionState.UNKNOWN)
+    lose_and_return(pair)
+    assert recover(pair)["sent"] == 3
+    [record] = pair._home.path.glob("*/exported-*/SETTLED")
+    record.unlink()
+    assert recover(pair)["sent"] == 0
+    assert numbers(read(pair)) == [0]
+    with TransactionProducer("tx", checker=check, nameserver=pair.nameserver):
+        wait_until(lambda: pair.advance(seconds=30) or (len(read(pair)) > 1 and len(asked) > 1))
+    assert numbers(read(pair)) == [0, 1]
+
+
+def test_a_retry_is_sent_only_if_its_original_is_neither_kept_nor_exported(pair):
+    pair.create_topic("gone", queue_count=1)
+    send(pair, [0])
+    cut_off_west(pair)
+    send(pair, [1])
+    send(pair, [2], "gone")
+    topics = {"t": "*", "gone": "*"}
+    with PushConsumer(
+        "g", subscriptions=topics, consume_from="earliest", nameserver=pair.nameserver
+    ) as consumer:
+        for count, message in enumerate(consumer, 1):
+            message.nack()
+            if count == 3:
+                break
+    lose_and_return(pair)
+    assert len(pair.exported_files("failed/%RETRY%g")[0].read_text().splitlines()) == 3
+    pair.exported_files("gone")[0].unlink()  # as if retention had deleted the original
+    assert recover(pair)["sent"] == 2
+    pair.advance(minutes=1)  # the retry keeps its due time
+    assert (numbers(read(pair)), numbers(read(pair, "gone"))) == ([0, 1], [2])
+
+
+def test_celerys_events_and_control_commands_are_never_sent(pair):
+    topics = "celeryev%exchange", "celery%2Epidbox%exchange", "reply%2Ecelery%2Epidbox%exchange"
+    for topic in topics:
+        pair.create_topic(topic, queue_count=1)
+    cut_off_west(pair)
+    for topic in topics:
+        send(pair, [1], topic)
+    lose_and_return(pair)
+    assert not is_reported(pair)
+    assert recover(pair)["topics"] == []
+    assert b"skipped 1 exported" in produce(pair, topics[1]).stderr
+    assert not any(read(pair, topic) for topic in topics)
+
+
+def test_damaged_lines_are_reported_and_messages_that_the_log_has_are_left_out(pair):
+    send(pair, [0])
+    [kept] = read(pair)
+    cut_off_west(pair)
+    send(pair, [1, 2])
+    lose_and_return(pair)
+    [path] = pair.exported_files("t")
+    first, second = path.read_bytes().splitlines(keepends=True)
+    surplus = json.loads(first) | message_to_json(kept) | {"dedup_id": "0" * 32}
+    path.write_bytes(json.dumps(surplus).encode() + b"\n" + first[:40] + b"\n" + second)
+    assert "damaged" in recover(pair, code=3)["failed"]["t"]
+    assert numbers(read(pair)) == [0, 2]
+    assert is_reported(pair)
