@@ -38,9 +38,11 @@ from broker.pull.admission import (
     readable_topic,
 )
 from broker.pull.expired_messages import ExpiredMessages
+from broker.pull.latest_offset import lost_start
 from broker.pull.long_polls import LongPolls
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.offset_resets import PendingResets, is_fenced
+from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.group_filters import Holdback
 from broker.runtime.numbering import BASES
 from broker.runtime.waiting_requests import WaitingRequest
@@ -215,6 +217,7 @@ class Pull(WaitingRequest):
         "base",
         "bytes_max",
         "codes",
+        "commits",
         "count_max",
         "filter",
         "has_own_start",
@@ -242,6 +245,7 @@ class Pull(WaitingRequest):
         self.base, self.is_ahead = 0, False
         self.offset_epoch = header.offset_epoch
         self.has_own_start = header.has_own_start or bool(header.sys_flag & _LITE_PULL)
+        self.commits = bool(header.sys_flag & _COMMIT_OFFSET) or header.offset_epoch is not None
         self.count_max = 1
         self.bytes_max = BYTES_DEFAULT
         self.filter = EVERYTHING
@@ -407,6 +411,9 @@ class PullHandlers(Service):
                 offset = max(committed or 0, store.queue_bounds(*pull.queue_key[1:])[0])
             elif may_retry and committed is not None:
                 offset = min(numbering.without_base(pull.requested), committed)
+            elif may_retry and pull.commits:  # its first commit is lost
+                queue = GroupQueue(pull.group, pull.topic.name, pull.queue_id)
+                offset = min(offset, lost_start(self._context, queue))
         pull.offset = pull.scanned_to = offset
         return offset
 

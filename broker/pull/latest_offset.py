@@ -24,7 +24,7 @@ from broker.replicated import topic_groups
 from broker.replicated.interim_subscriptions import subscriptions_of
 from broker.runtime.consumer_activity import GroupQueue
 from broker.runtime.message_reader import MessageReader
-from broker.system_topics import is_tool_group
+from broker.system_topics import is_tool_group, reads_whole
 from broker.topics.consumption import awaited_groups
 from broker.topics.subscribers import Subscribers
 from broker.topics.topic_owners import TopicOwners
@@ -272,6 +272,20 @@ def end_at_subscription(
     by_time = reader.search_by_time(topic, queue.queue_id, subscribed_ms, upper=False)
     recorded = _recorded_end(context, queue)
     return by_time if recorded is None else min(by_time, recorded)
+
+
+def lost_start(context: BrokerContext, queue: GroupQueue) -> int:
+    """Return where a running consumer group has started, if its first commit is lost.
+
+    That is the oldest message, unless its members have stated that they start at the latest.
+    """
+    group, name, queue_id = queue
+    low, high = context.store.queue_bounds(context.existing_topic(name).topic_id, queue_id)
+    is_latest = _start_settings(context, group, name) == {ConsumeFrom.LATEST.value}
+    if not is_latest or reads_whole(group, name) or is_kept(context, name):
+        return low
+    recorded = _recorded_end(context, queue)
+    return high if recorded is None else recorded
 
 
 def _recorded_end(context: BrokerContext, queue: GroupQueue) -> int | None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from msgspec.structs import replace
 
 from broker.access.permissions import ANY_USER, UPDATE, on_cluster
@@ -11,10 +9,10 @@ from broker.cluster.raft_setup import check_standby_flush, check_standby_level, 
 from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
-from broker.replicated.entry_times import time_of
+from broker.replicated.entry_times import time_until
 from broker.replicated.forced_switch import RewindConsumers, TrustOffsets, are_offsets_doubted
 from dledger.codes import RequestCode as Code
-from dledger.errors import ChangeRefusedError, NotFoundError, StoreError
+from dledger.errors import ChangeRefusedError, NotFoundError
 from dledger.group_origin import GroupOrigin
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.sites import (
@@ -28,8 +26,6 @@ from dledger.remoting.bodies.sites import (
 )
 from dledger.remoting.commands import Command
 from dledger.remoting.server import Connection
-
-_SCANNED_MAX: Final = 10_000
 
 
 class SiteHandlers:
@@ -172,14 +168,4 @@ class SiteHandlers:
         return min(context.raft.leaderless_s, context.clock.monotonic() - self._started_s)
 
     def _last_time_ms(self) -> int | None:
-        log = self._context.log
-        first = max(log.first_index, log.last_index - _SCANNED_MAX)
-        newest_first = (
-            time_of(entry.body)
-            for index in range(log.last_index, first - 1, -1)
-            for entry in log.peek_entries(index, 1, 1)
-        )
-        try:
-            return next(filter(None, newest_first), None)
-        except StoreError:
-            return None
+        return time_until(self._context.log, self._context.log.last_index)

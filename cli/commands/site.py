@@ -28,7 +28,6 @@ from dledger.errors import DLedgerError
 
 if TYPE_CHECKING:
     from cli.operations.site_recovery import Tally
-    from dledger.client.admin.client import AsyncAdmin
     from dledger.client.admin.sites import SwitchResult
 
 app = typer.Typer(
@@ -36,17 +35,12 @@ app = typer.Typer(
     no_args_is_help=True,
 )
 
-_BEFORE_FORCE = (
-    "Stop the consumers that use RocketMQ's 4.x clients for C++ or Node first, and start them "
-    "after the switch. They can skip messages if they run throughout."
-)
 _AFTER_FORCE = """\
 Messages that only the former voters have are missing. Next:
   1. Check the cluster with `dledger doctor`, and give clients a nameserver that is running.
   2. Start the other replicas when you can. They export the missing messages to
      DATA/exported-TIME, and rejoin as standbys.
   3. Run `dledger site recover` to send those messages again.
-  4. Once all consumers are back, run `dledger site trust-offsets`.
 See docs/operations/sites.md#when-the-old-site-returns"""
 
 
@@ -134,7 +128,7 @@ def switch(
             "--supersede",
             metavar="TIME",
             help="With --force: also overrule an earlier forced switch that these sites have "
-            "missed. Give the earliest time that it printed: consumers go back to that time.",
+            "missed. Give the time that it printed.",
         ),
     ] = None,
     allow_early_deletion: Annotated[
@@ -170,7 +164,6 @@ def switch(
     if force:
         for line in asyncio.run(operation.preview(supersede=since_ms is not None)):
             print_notice(line)
-        print_notice(_BEFORE_FORCE)
         question = f"Force the switch to {operation.target}? Acknowledged messages may be lost."
         if not yes and not confirm(question, needs_answer=True):
             raise typer.Abort
@@ -338,33 +331,19 @@ def trust_offsets(
     yes: ExplicitYesOption = False,
     json_output: JsonOption = False,
 ) -> None:
-    """Stop taking consumers back after a forced switch.
+    """Do nothing: from feature level 5 on, offsets are never in doubt.
 
-    Run it once every consumer that ran before the switch has run again or has been reset. One that
-    returns later with its former offsets can skip messages.
+    Below that level, --yes confirms that all consumers have run again since a forced switch.
     """
-    question = "Are all consumers back? One that returns later can skip messages."
-    generations = run_admin(nameserver, lambda admin: admin.sites().generations(), needs=())
-    if not yes and not confirm(question, needs_answer=True):
-        raise typer.Abort
-
-    async def trust(admin: AsyncAdmin) -> list[str]:
-        now = await admin.sites().generations()
-        # A broker group whose voters were lost at the time of the question was not listed.
-        if any(generations.get(name, (0, 0)) != times for name, times in now.items()):
-            raise CommandError(
-                "nothing was done: a broker group has been switched by force, restored or started "
-                "since the question; wait for the consumers, and run the command again"
-            )
-        return await admin.sites().trust_offsets()
-
-    changed = run_admin(nameserver, trust, changes=True)
+    changed = []
+    if yes:
+        changed = run_admin(nameserver, lambda admin: admin.sites().trust_offsets(), changes=True)
     if json_output:
         print_json({"groups": changed})
     elif changed:
         print_line(f"offsets are trusted again in {', '.join(changed)}")
     else:
-        print_line("no broker group doubts offsets")
+        print_line("no broker group doubts offsets" if yes else "nothing to do without --yes")
 
 
 def _as_json(result: SwitchResult) -> dict[str, object]:

@@ -181,30 +181,6 @@ def describe_force(
             f"warning: only {len(own)} of the {len(active)} replicas of {name} that are to vote "
             f"respond. Newer messages on {silent} would be lost: start them first if you can"
         )
-    if not supersede and (rivals := _possible_successors(survivors[0], active, states)):
-        yield (
-            f"warning: if a switch of {name} was forced to {', '.join(rivals)} meanwhile, pass "
-            f"--supersede TIME, or consumers can skip messages: see {_SWITCH_BACK_PAGE}"
-        )
-
-
-def _possible_successors(
-    chosen: ReplicaState, active: Collection[str], states: Mapping[str, ReplicaState]
-) -> list[str]:
-    """Return the other replicas to which a switch may have been forced without a chosen one."""
-    members, switched_ms = chosen.configuration.members, chosen.origin.switched_ms
-    # A switch to standbys is one away from the voters, so their silence suggests nothing.
-    has_voted = any(each.is_voter and each.id in active for each in members)
-    return [
-        each.id
-        for each in members
-        if each.id not in active
-        and (
-            states[each.id].origin.switched_ms > switched_ms
-            if each.id in states
-            else has_voted or each.is_standby
-        )
-    ]
 
 
 def _describe_leader(
@@ -218,7 +194,7 @@ def _describe_leader(
     name, later = leader.broker_name, _later_replicas(leader, states)
     if supersede:
         yield (
-            f"{name} will keep the whole log of its leader, and take its consumers back. It will "
+            f"{name} will keep the whole log of its leader. It will "
             "lose everything that was stored after a forced switch which that leader has missed"
         )
         if later:

@@ -190,7 +190,7 @@ class Sites:
                 loses what only the other replicas have. With a leader, force is not used.
             supersede_since_ms: With `force`, also overrule an earlier forced switch which these
                 replicas have missed, and lose what was stored after it. Give the time of the last
-                entry that it kept, or an earlier one: consumers go back to that time.
+                entry that it kept. A leader whose clock is before that time refuses.
             allow_early_deletion: Use force even if the disks of these replicas are so short that
                 they will delete messages before their retention ends.
             timeout_s: How long to wait. A planned switch that has begun continues by itself.
@@ -247,10 +247,9 @@ class Sites:
         await _call(self._session, address, RequestCode.SETTLE_EXPORT, request)
 
     async def trust_offsets(self) -> list[str]:
-        """Stop taking consumers back after a forced switch. Idempotent.
+        """End the doubt about offsets that a forced switch leaves below feature level 5.
 
-        Call this once every consumer that ran before the switch has run again or has been reset.
-        One that returns later with its former offsets can skip messages.
+        Call this only once every consumer has run again. From that level on, it has no effect.
 
         Returns:
             The broker groups that doubted offsets until now.

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from cli.main import run
 from dledger import Admin, AsyncAdmin, Message, Producer, PullConsumer
 from dledger.config import render_toml
 from dledger.raft.node import RaftNode
@@ -78,23 +77,19 @@ def test_planned_and_forced_switch_need_no_nameserver(
     refused = run_command(*switch, "east", "--force", code=130).stderr.decode()
     assert "broker-a will continue from the log of broker-a-0" in refused
     assert "broker-b has a leader" in refused
-    assert "clients for C++ or Node" in refused
     forced = run_command(*switch, "east", "--force", stdin=b"y\n")
     assert b"+00:00 (entry " in forced.stdout
     assert b"not forced by this command" in forced.stdout
     assert b"exported-TIME" in forced.stderr
     assert pairs.leader("broker-a") == "broker-a-0"
 
-    def doubts() -> list[str]:
-        found = as_json("doctor", code=None, nameserver=pairs.nameserver)["findings"]
-        return [each["text"].split(":")[0] for each in found if each["kind"] == "doubted-offsets"]
-
     pairs.wait_until_serving()
-    run_command("site", "trust-offsets", code=130, nameserver=pairs.nameserver)
-    assert doubts() == ["broker-a"]
-    trusted = as_json("site", "trust-offsets", "--yes", nameserver=pairs.nameserver)
-    assert trusted == {"groups": ["broker-a"]}
-    assert doubts() == []
+    found = as_json("doctor", code=None, nameserver=pairs.nameserver)["findings"]
+    assert "doubted-offsets" not in [each["kind"] for each in found]
+    for options in ([], ["--yes"]):
+        assert as_json("site", "trust-offsets", *options, nameserver=pairs.nameserver) == {
+            "groups": []
+        }
 
     assert b"requires --force" in run_command(*switch, "east", "--supersede", PAST, code=2).stderr
     switch += ["east", "--force", "--yes", "--supersede"]
@@ -122,28 +117,6 @@ def test_a_switch_to_a_leader_that_has_missed_a_forced_switch_fails(
         switch += ["--force", "--supersede", PAST]
         assert b"broker-a-1 of broker-a still responds" in run_command(*switch, code=130).stderr
         assert as_json(*switch, "--yes")["failed"] == {}
-
-
-@pytest.mark.parametrize("is_lost", [False, True])
-def test_a_confirmation_from_before_a_forced_switch_trusts_no_offsets(
-    is_lost, monkeypatch, capsys
-) -> None:
-    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
-        cluster.wait_until_replicated()
-        if is_lost:
-            cluster.kill_site("east")
-
-        def confirm_after_a_switch(*_arguments, **_options) -> bool:
-            cluster.kill_site("east")
-            cluster.switch_site("west", force=True)
-            return True
-
-        monkeypatch.setattr("cli.commands.site.confirm", confirm_after_a_switch)
-        command = ["site", "trust-offsets", "--nameserver", cluster.nameserver]
-        assert run(command) != 0
-        assert "since the question" in capsys.readouterr().err
-        assert run([*command, "--yes"]) == 0
-        assert "trusted again in broker-a" in capsys.readouterr().out
 
 
 def test_status_and_doctor_follow_the_standbys(

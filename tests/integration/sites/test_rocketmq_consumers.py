@@ -91,6 +91,16 @@ async def test_a_former_offset_skips_no_new_message(cluster, group, flags, offse
             assert await consumer.bodies_from(offset, flags) == kept + NEW
 
 
+@pytest.mark.parametrize(("start", "kept"), [("", [0, 1, 2]), ("FIRST", [0, 1, 2]), ("LAST", [])])
+async def test_a_group_whose_first_commit_is_lost_goes_back_to_its_start(cluster, start, kept):
+    async with JavaConsumer(cluster, group := f"from-{start}") as consumer:
+        if start:
+            setting = f"CONSUME_FROM_{start}_OFFSET"
+            await consumer.heartbeat("c", group, {"t": "*"}, consume_from=setting)
+        flags = PUSH | PullFlag.COMMIT_OFFSET
+        assert await consumer.bodies_from(LOST_END, flags, commit_offset=LOST_END) == kept + NEW
+
+
 async def test_all_offsets_of_a_response_are_above_the_former_ones(cluster):
     base = base_of(cluster)
     async with JavaConsumer(cluster, "broadcasts") as consumer:

@@ -22,7 +22,7 @@ from cli.diagnosis.sites import site_findings
 from cli.operations.site_switch import describe_force
 from dledger.config import build_config, render_toml
 from dledger.findings import Kind, Level
-from dledger.group_origin import ForcedSwitch, GroupOrigin, LogPosition
+from dledger.group_origin import GroupOrigin, LogPosition
 from dledger.remoting.bodies.sites import ReplicaState
 from tests.support.commands import run_command
 from tests.support.one_replica import group_of
@@ -235,46 +235,6 @@ def test_force_warns_that_it_does_not_fence_a_silent_site_if_there_is_a_leader()
     standby = msgspec.structs.replace(leader, replica_id="w1", is_serving=False)
     [line] = describe_force("g", ["e1"], {"e1": leader, "w1": standby})
     assert "has a leader" in line
-
-    lost = {"is_serving": False, "leaderless_s": 9.0}
-    for name, supersede, is_warned in (
-        ("e1", False, True),
-        ("e1", True, False),
-        ("w1", False, False),
-    ):
-        states = {name: msgspec.structs.replace(leader, replica_id=name, **lost)}
-        lines = describe_force("g", [name], states, supersede=supersede)
-        assert any("--supersede" in line for line in lines) == is_warned
-
-
-@pytest.mark.parametrize(
-    ("voters", "active", "switched", "named"),
-    [
-        (["e1"], "n1", {}, "w1"),
-        (["e1"], "n1", {"w1": False}, None),
-        (["e1"], "n1", {"e1": True, "w1": False}, "e1"),
-        (["e1"], "e1", {"w1": False, "n1": False}, None),
-        (["e1", "w1", "n1"], "e1", {"n1": False}, "w1"),
-    ],
-)
-def test_force_names_each_site_whose_switch_it_may_overrule(voters, active, switched, named):
-    members = group_of("e1", "w1", "n1").with_active(voters, voters=voters)
-    later = GroupOrigin(switches=(ForcedSwitch(1, LogPosition(1, 3, 3), 0, ()),))
-    states = {
-        name: ReplicaState(
-            broker_name="g",
-            replica_id=name,
-            configuration=describe(members),
-            origin=later if has_switched else GroupOrigin(),
-            position=LogPosition(1, 5, 5),
-            is_serving=False,
-            leader_address="",
-            leaderless_s=9.0,
-        )
-        for name, has_switched in {active: False, **switched}.items()
-    }
-    lines = [line for line in describe_force("g", [active], states) if "--supersede" in line]
-    assert [f"forced to {named} meanwhile" in line for line in lines] == ([True] if named else [])
 
 
 @pytest.mark.parametrize("last_leader", ["", "e:1"])
