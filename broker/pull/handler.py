@@ -390,6 +390,11 @@ class PullHandlers(Service):
     def _is_fenced(self, pull: Pull) -> bool:
         return is_fenced(self._context.store.rows, pull.queue_key, pull.offset_epoch)
 
+    def _has_lost_start(self, pull: Pull) -> bool:
+        """Return whether a consumer states the epoch of a committed offset that its group lacks."""
+        committed = self._context.store.consumer_offset(pull.group, pull.topic.name, pull.queue_id)
+        return committed is None and pull.offset_epoch is not None
+
     def _locate(self, pull: Pull) -> int:
         """Set and return the store's offset from which a pull reads.
 
@@ -501,6 +506,10 @@ class PullHandlers(Service):
             return Outcome(ResponseCode.PULL_NOT_FOUND, status, start, offset_min, start)
         if pull.is_ahead:
             return Outcome(ResponseCode.PULL_OFFSET_MOVED, RESET_REMARK, start, *bounds)
+        if pull.requested < pull.base and self._has_lost_start(pull):
+            # The consumer's commit of its former offset is ignored, so it chooses its start again.
+            former = pull.requested - pull.base
+            return Outcome(ResponseCode.PULL_OFFSET_MOVED, RESET_REMARK, former, *bounds)
         if self._is_fenced(pull):
             moved = store.consumer_offset(pull.group, pull.topic.name, pull.queue_id) or 0
             return Outcome(ResponseCode.PULL_OFFSET_MOVED, RESET_REMARK, moved, *bounds)

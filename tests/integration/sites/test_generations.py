@@ -7,7 +7,7 @@ import pytest
 from broker.backup.restore import restore_replica
 from cli.cluster import LocalCluster as ProcessCluster
 from cli.commands.backup import _back_up_group
-from dledger import Admin, MessageQueue, PullConsumer, SimpleConsumer
+from dledger import Admin, MessageQueue, PullConsumer, PushConsumer, SimpleConsumer
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import (
     base_of,
@@ -81,6 +81,41 @@ def test_a_consumer_keeps_running_through_restores(tmp_path):
         cluster.wait_until_serving()
         assert base_of(cluster) == base
         assert read_from(cluster, 0) == [0, 20, 21, 22, 23]
+
+
+@pytest.mark.parametrize(("consume_from", "first"), [("earliest", 0), ("latest", 2)])
+def test_a_push_consumer_whose_first_commit_is_lost_returns_to_its_start(
+    tmp_path, consume_from, first
+):
+    with LocalCluster(1) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        config = cluster._host("broker-a-0").config
+        send(cluster, [0, 1])
+        _back_up_group("broker-a", [config], tmp_path)
+        with PushConsumer(
+            "g",
+            subscriptions={"t": "*"},
+            consume_from=consume_from,
+            manual_ack=True,
+            nameserver=cluster.nameserver,
+        ) as consumer:
+
+            def take(last):
+                received = []
+                while last not in received:
+                    received += numbers([message := consumer.poll(30)])
+                    consumer.ack(message)
+                return received
+
+            wait_until(lambda: QUEUE in consumer.assignment)
+            send(cluster, [10])
+            take(10)
+            cluster.stop("broker-a-0")
+            shutil.rmtree(config.data_directory)
+            restore_replica(tmp_path, config, restored_ms=int(cluster.time() * 1000))
+            cluster.mend()
+            send(cluster, [2])
+            assert take(2) == [*range(first, 3)]
 
 
 def test_the_offsets_of_each_generation_find_their_kept_messages():
