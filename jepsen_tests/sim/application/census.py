@@ -72,7 +72,7 @@ class Census:
         """Record the leader's new messages and offsets, and whether disks are short."""
         if self._are_disks_short():
             self._journal.short_disks[self._broker_name].append(self._journal.now())
-        self._record_bases(self._world.serving())
+        self._record_bases()
         leader = self._world.leader()
         if leader is None or self._is_former(leader):
             return
@@ -86,11 +86,11 @@ class Census:
 
     def stored_offset(self, offset: int) -> int:
         """Return the store's offset for one that a client has just got, in any generation."""
-        self._record_bases(self._world.serving())
+        self._record_bases()
         return offset - max(base for base in self._bases if base <= offset)
 
-    def _record_bases(self, hosts: Sequence[Host]) -> None:
-        self._bases.update(map(_base, hosts))
+    def _record_bases(self) -> None:
+        self._bases.update(_base(host) for host in self._world.hosts.values() if host.is_running)
 
     def _is_former(self, host: Host) -> bool:
         is_overruled = host.name in Sites.of(self._world).overruled
@@ -285,7 +285,8 @@ class Census:
 
 
 def _base(host: Host) -> int:
-    return int(host.app.broker._require().context.numbering.base)
+    services = host.app.broker and host.app.broker._services
+    return int(services.context.numbering.base) if services else 0
 
 
 def _is_short(host: Host) -> bool:

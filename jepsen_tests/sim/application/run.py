@@ -10,7 +10,7 @@ from random import Random
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.cluster import SimulatedCluster
 from jepsen_tests.sim.application.ledger import rules, switches
-from jepsen_tests.sim.application.ledger.journal import ALWAYS
+from jepsen_tests.sim.application.ledger.journal import ALWAYS, LOSING
 from jepsen_tests.sim.application.members import Member
 from jepsen_tests.sim.application.operator import Operator
 from jepsen_tests.sim.application.pairs import Pair, exercised_pairs
@@ -85,7 +85,7 @@ class Run:
         for member in self._all_members():
             member.start()  # a release may have stopped it
         await self._senders.wait_idle()
-        if self._journal.find("force-switch", during=ALWAYS):
+        if self._journal.find(*LOSING, during=ALWAYS):
             await operator.wait(operator.process.spawn(cluster.take_census()))
             switches.void_lost(self._journal)
         self._journal.drain_s = self._journal.now()

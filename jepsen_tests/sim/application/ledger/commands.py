@@ -10,6 +10,7 @@ from jepsen_tests.sim.application.ledger.journal import ALWAYS, Action, Delivery
 from jepsen_tests.sim.application.scenario import LEASING
 
 _RETURNING: Final[list[Action]] = ["reset-earliest", "delete-group", "release", "restore"]
+_OUTAGE_S: Final = 5.0  # from a restore until the replicas have reported what they saw
 _UNSTARTED_S: Final = 1.5  # a worker starts or releases a leased message within this time
 
 
@@ -115,6 +116,8 @@ def releases(journal: Journal) -> Iterator[str]:
     if journal.scenario.faults:
         return  # a delayed request of a stopped member can enter the group again
     for each in journal.operations:
+        if journal.find("restore", during=(each.begin_s - _OUTAGE_S, each.begin_s)):
+            continue  # so can its subscription that has waited for the first leader
         for topic in each.waiting:
             if topic != each.group or each.action == "release":  # else it may be a task queue
                 yield f"{topic} waits for {each.group} after {each.action} at {each.done_s:.2f} s"

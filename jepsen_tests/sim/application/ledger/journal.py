@@ -42,9 +42,8 @@ Action = Literal[
     "switch",
     "force-switch",
 ]
-MOVING_OFFSETS: Final[list[Action]] = [
-    *("reset-earliest", "reset-latest", "delete-group", "restore", "force-switch")
-]
+LOSING: Final[list[Action]] = ["restore", "force-switch"]
+MOVING_OFFSETS: Final[list[Action]] = ["reset-earliest", "reset-latest", "delete-group", *LOSING]
 
 
 class Position(NamedTuple):

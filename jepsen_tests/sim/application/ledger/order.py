@@ -73,7 +73,8 @@ def delivery_order(journal: Journal) -> Iterator[str]:
     for (name, message_id), deliveries in journal.deliveries.items():
         kind, sent = journal.scenario.group(name).kind, journal.sent[message_id]
         for each in deliveries if kind in ("ordered", "lite") else ():
-            if each.position.topic == sent.topic:
+            # A prefetched message may have lost its position to another in a switch or restore.
+            if any(each.position == copy.position for copy in journal.originals(sent)):
                 sequences[name, each.position[:3], kind == "lite" and sent.key].append(each)
     for deliveries in sequences.values():
         deliveries.sort(key=lambda each: (each.position, each.begin_s))

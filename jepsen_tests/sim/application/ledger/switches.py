@@ -9,7 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger.journal import DEAD_LETTERS, Delivery, Journal, Sent
+from jepsen_tests.sim.application.ledger.journal import (
+    DEAD_LETTERS,
+    LOSING,
+    Delivery,
+    Journal,
+    Sent,
+)
 from jepsen_tests.sim.application.ledger.outcomes import may_be_past_retention
 
 _GROUP_TOPIC_PREFIXES: Final = ("%RETRY%", DEAD_LETTERS)
@@ -47,7 +53,7 @@ def _may_be_lost(journal: Journal, sent: Sent, exported: set[str]) -> bool:
 
 def _is_void(journal: Journal, delivery: Delivery) -> bool:
     sent = journal.sent.get(delivery.id)
-    if sent is None or not journal.find("force-switch", during=(0.0, delivery.begin_s)):
+    if sent is None or not journal.find(*LOSING, during=(0.0, delivery.begin_s)):
         return False
     if delivery.begin_s < journal.lost_s.get(sent.id, 0.0):
         return True
