@@ -47,7 +47,7 @@ help:
 	@echo "make check-controls   planted faults, each of which the simulation must find"
 	@echo "make mutants   small changes to the code, each of which something must notice; COUNT=300"
 	@echo "make interop   RocketMQ's official clients against a cluster (JDK, Maven, Go, Node, Cargo, micromamba)"
-	@echo "make interop-sites   two distant sites: latency with standbys, and switches under load (root, JDK, Maven)"
+	@echo "make interop-sites   two distant sites: latency with standbys, and switches and restores under load (root, JDK, Maven, Go, Node)"
 	@echo "make lint   format check, ruff, mypy, import contracts"
 	@echo "make fmt    format and fix what can be fixed"
 	@echo "make docs   regenerate the reference pages and tables, then build the site"
@@ -169,8 +169,8 @@ interop-traces: $(STAMP)
 interop-apache: $(STAMP)
 	PYTHONPATH=. $(BIN)/python -m interop.apache.run
 
-# Two sites 80 ms apart in network namespaces (root, JDK, Maven): docs/performance.md
-# About ten minutes; ARGS="--only latency" takes two.
+# Two sites 80 ms apart in network namespaces (root, JDK, Maven, Go, Node): interop/README.md
+# About twenty minutes; ARGS="--only latency" takes two.
 .PHONY: interop-sites
 interop-sites: $(STAMP)
 	@jepsen_tests/setup.sh

@@ -22,6 +22,7 @@ from harness import (
     PROBE,
     WAIT_S,
     check,
+    handle,
     main,
     output,
     send_while_the_leader_dies,
@@ -55,8 +56,12 @@ class Setting:
         expression: str = "*",
         orderly: bool = False,
         model: MessageModel = MessageModel.CLUSTERING,
+        kind: str = "",
     ) -> Counter[str]:
-        """Start a consumer and return its count of bodies. `accept` can reject a message."""
+        """Start a consumer and return its count of bodies. `accept` can reject a message.
+
+        A `kind` gives it a group of its own, and a name that a later process has too.
+        """
         seen: Counter[str] = Counter()
 
         def consume(message: RecvMessage) -> None:
@@ -64,8 +69,8 @@ class Setting:
             if str(message) != PROBE and not accept(message):
                 raise ValueError("not this time")
 
-        consumer = PushConsumer(self.group, orderly, model)
-        consumer.set_instance_name(_instance().decode())
+        consumer = PushConsumer(f"{self.topic}-{kind}" if kind else self.group, orderly, model)
+        consumer.set_instance_name(kind or _instance().decode())
         consumer.subscribe(self.topic, consume, expression)
         self._start(consumer)
         return seen
@@ -261,6 +266,20 @@ def leader_killed(setting: Setting) -> str:
     return send_while_the_leader_dies(lambda body: producer.send_sync(setting.message(body)), seen)
 
 
+def recovery(setting: Setting) -> str:
+    """Consume until stdin ends, as `interop/sites/recovery.py` describes."""
+    for kind, model in (("push", MessageModel.CLUSTERING), ("all", MessageModel.BROADCASTING)):
+        setting.consume(
+            lambda message, kind=kind: handle(kind, str(message), message.queue_offset),
+            model=model,
+            kind=kind,
+        )
+    result = setting.producer().send_sync(setting.message("own"))
+    output(event="sent", name="own", offset=result.offset)
+    sys.stdin.read()
+    return "ended"
+
+
 CASES: dict[str, Callable[[Setting], str]] = {
     "send-sync": sending(send_sync),
     "send-async": sending(send_async),
@@ -274,6 +293,7 @@ CASES: dict[str, Callable[[Setting], str]] = {
     "retry-dlq": retry_dlq,
     "reset-offset": reset_offset,
     "leader-killed": leader_killed,
+    "recovery": recovery,
 }
 
 

@@ -77,3 +77,32 @@ func tell(kind string, began int64, broker string) {
 		"event": kind, "began": began, "ended": time.Now().UnixMilli(), "broker": broker,
 	})
 }
+
+// recovery consumes until standard input ends, as interop/sites/recovery.py describes.
+func recovery(s *setting) (string, error) {
+	models := map[string]consumer.MessageModel{"push": consumer.Clustering, "all": consumer.BroadCasting}
+	for kind, model := range models {
+		handle := func(_ context.Context, messages ...*primitive.MessageExt) (consumer.ConsumeResult, error) {
+			if harness.Handle(kind, string(messages[0].Body), messages[0].QueueOffset) {
+				return consumer.ConsumeSuccess, nil
+			}
+			return consumer.ConsumeRetryLater, nil
+		}
+		err := s.consumeFrom(s.topic+"-"+kind, s.topic, consumer.MessageSelector{}, handle,
+			consumer.WithConsumerModel(model), consumer.WithInstance(kind))
+		if err != nil {
+			return "", err
+		}
+	}
+	p, err := s.producer()
+	if err != nil {
+		return "", err
+	}
+	result, err := p.SendSync(context.Background(), s.message("own"))
+	if err != nil {
+		return "", err
+	}
+	harness.Output(map[string]any{"event": "sent", "name": "own", "offset": result.QueueOffset})
+	_, err = io.Copy(io.Discard, os.Stdin)
+	return "ended", err
+}

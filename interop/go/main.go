@@ -32,6 +32,7 @@ var cases = map[string]func(*setting) (string, error){
 	"query-key":         absent("no queries"),
 	"pop":               absent("no pop"),
 	"leader-killed":     leaderKilled,
+	"recovery":          recovery,
 	"standstill":        standstill,
 	"told":              told,
 }

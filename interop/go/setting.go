@@ -5,6 +5,7 @@ import (
 	"dledger/harness"
 	"fmt"
 	"os"
+	"strings"
 	"sync/atomic"
 
 	rocketmq "github.com/apache/rocketmq-client-go/v2"
@@ -34,7 +35,7 @@ func (s *setting) producerOptions() []producer.Option {
 	return []producer.Option{
 		producer.WithGroupName(s.group + "-producer"),
 		producer.WithInstanceName(instance()),
-		producer.WithNameServer(primitive.NamesrvAddr{s.nameserver}),
+		producer.WithNameServer(strings.Split(s.nameserver, ";")),
 		producer.WithCredentials(credentials()),
 	}
 }
@@ -69,7 +70,7 @@ func (s *setting) consumeFrom(
 	options := append([]consumer.Option{
 		consumer.WithGroupName(group),
 		consumer.WithInstance(instance()),
-		consumer.WithNameServer(primitive.NamesrvAddr{s.nameserver}),
+		consumer.WithNameServer(strings.Split(s.nameserver, ";")),
 		consumer.WithCredentials(credentials()),
 		consumer.WithConsumeFromWhere(consumer.ConsumeFromFirstOffset),
 	}, more...)

@@ -119,6 +119,19 @@ func SendWhileTheLeaderDies(send func(body string) error, seen *Collection) (str
 	return fmt.Sprintf("%d acknowledged, all consumed; %d sends failed", killCount, failures), err
 }
 
+// Handle reports a delivery in the case "recovery", and returns whether it succeeds.
+func Handle(kind, name string, offset int64) bool {
+	Output(map[string]any{"event": "received", "group": kind, "name": name, "offset": offset})
+	exists := func(rule string) bool {
+		_, err := os.Stat(kind + "." + name + "." + rule)
+		return err == nil
+	}
+	for exists("hold") {
+		time.Sleep(100 * time.Millisecond)
+	}
+	return !exists("fail")
+}
+
 // Endings are what there is to close after a case, the last first.
 type Endings []func() error
 

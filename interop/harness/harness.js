@@ -1,6 +1,9 @@
 // What the programs on official clients for Node share: their output, waiting, and `main`.
 'use strict';
 
+const { existsSync } = require('node:fs');
+const { text } = require('node:stream/consumers');
+
 const WAIT_MS = 60_000;
 const KILL_COUNT = 600;
 const KILL_AT = 200;
@@ -54,6 +57,15 @@ async function sendWhileTheLeaderDies(send, seen) {
   return `${KILL_COUNT} acknowledged, all consumed; ${failures} sends failed`;
 }
 
+// Reports a delivery in the case `recovery`, and returns whether it succeeds.
+async function handle(kind, name, offset) {
+  output({ event: 'received', group: kind, name, offset });
+  while (existsSync(`${kind}.${name}.hold`)) await sleep(100);
+  return !existsSync(`${kind}.${name}.fail`);
+}
+
+const endOfInput = () => text(process.stdin);
+
 async function run(name, wanted, setting) {
   let verdict = 'yes';
   let detail;
@@ -80,5 +92,6 @@ async function main(cases, Setting) {
 }
 
 module.exports = {
-  PAUSE_MS, WAIT_MS, absent, check, logger, main, output, sendWhileTheLeaderDies, sleep, until,
+  PAUSE_MS, WAIT_MS, absent, check, endOfInput, handle, logger, main, output,
+  sendWhileTheLeaderDies, sleep, until,
 };

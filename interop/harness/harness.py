@@ -13,6 +13,7 @@ import time
 import traceback
 from collections.abc import Callable, Container, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Protocol
 
 WAIT_S = 90.0
@@ -79,6 +80,14 @@ def send_while_the_leader_dies(send: Callable[[str], object], seen: Container[st
         time.sleep(PAUSE_S)
     until("all consumed", lambda: all(body in seen for body in acknowledged), KILL_LIMIT_S)
     return f"{KILL_COUNT} acknowledged, all consumed; {at - KILL_COUNT} sends failed"
+
+
+def handle(kind: str, name: str, offset: int) -> bool:
+    """Report a delivery in the case `recovery`, and return whether it succeeds."""
+    output(event="received", group=kind, name=name, offset=offset)
+    while Path(f"{kind}.{name}.hold").exists():
+        time.sleep(0.1)
+    return not Path(f"{kind}.{name}.fail").exists()
 
 
 def main[S: Closing](

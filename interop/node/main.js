@@ -6,7 +6,8 @@
 const { Consumer, Message, Producer } = require('ali-ons');
 
 const {
-  PAUSE_MS, WAIT_MS, absent, check, logger, main, output, sendWhileTheLeaderDies, sleep, until,
+  PAUSE_MS, WAIT_MS, absent, check, endOfInput, handle, logger, main, output,
+  sendWhileTheLeaderDies, sleep, until,
 } = require('../harness/harness');
 
 const LATE_MS = 3_000;
@@ -28,7 +29,7 @@ class Setting {
   options(more) {
     instances += 1;
     return {
-      nameSrv: this.nameserver,
+      nameSrv: this.nameserver.split(';'),
       httpclient: {},
       logger,
       instanceName: `${process.pid}-${instances}`,
@@ -265,6 +266,24 @@ async function standstill(setting) {
   return 'measured';
 }
 
+// Consumes until standard input ends, as interop/sites/recovery.py describes.
+async function recovery(setting) {
+  for (const kind of [ 'push', 'all' ]) {
+    await setting.consume('*', async message => {
+      check(await handle(kind, message.body.toString(), message.queueOffset), 'not this time');
+    }, {
+      consumerGroup: `${setting.topic}-${kind}`,
+      instanceName: kind,
+      isBroadcast: kind === 'all',
+      persistent: true,
+    });
+  }
+  const result = await (await setting.producer()).send(setting.message('own'));
+  output({ event: 'sent', name: 'own', offset: result.queueOffset });
+  await endOfInput();
+  return 'ended';
+}
+
 const CASES = {
   'send-sync': sendSync,
   'send-async': sendAsync,
@@ -285,6 +304,7 @@ const CASES = {
   'query-key': absent('no queries'),
   pop: absent('no pop'),
   'leader-killed': leaderKilled,
+  recovery,
   standstill,
 };
 

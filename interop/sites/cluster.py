@@ -11,17 +11,18 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from cli.cluster.processes import ProcessPlan, Supervisor, broker_process, nameserver_process
-from dledger import AsyncAdmin, TlsConfig
+from dledger import AsyncAdmin, AsyncPullConsumer, ReceivedMessage, TlsConfig
 from dledger.clock import SystemClock
 from dledger.config import render_toml
 from dledger.errors import DLedgerError
@@ -99,16 +100,23 @@ def _both_ways(links: Iterable[tuple[str, str]]) -> list[tuple[str, str]]:
 
 
 class Cluster:
-    """Two broker groups that vote in the east, a nameserver in each site, and TLS only."""
+    """Broker groups that vote in the east, and a nameserver in each site."""
 
     def __init__(
-        self, sites: Sites, directory: Path, *, has_standbys: bool = True, first_port: int = 10_000
+        self,
+        sites: Sites,
+        directory: Path,
+        *,
+        groups: Sequence[str] = GROUPS,
+        has_standbys: bool = True,
+        has_tls: bool = True,
+        first_port: int = 10_000,
     ) -> None:
         """Write the cluster plan."""
         self.sites = sites
         self.directory = directory
         self.plan = directory / "dledger.toml"
-        self.tls = TlsConfig(ca=sites.ca)
+        self.tls = TlsConfig(ca=sites.ca) if has_tls else None
         self._first_port = first_port
         self._supervisor = Supervisor(SystemClock())
         self._processes: dict[str, list[ProcessPlan]] = {EAST: [], WEST: []}
@@ -120,14 +128,16 @@ class Cluster:
                     "id": f"{group}-{site}-{number}",
                     "address": self._address(site, 100 * place + 10 * number),
                     "raft_address": self._address(site, 100 * place + 10 * number + 1),
+                    "grpc_port": first_port + 100 * place + 10 * number + 2,
                     "site": site,
                     "standby": site == WEST,
                 }
                 for site in ((EAST, WEST) if has_standbys else (EAST,))
                 for number in range(REPLICAS_PER_SITE)
             ]
-            for place, group in enumerate(GROUPS, start=1)
+            for place, group in enumerate(groups, start=1)
         }
+        self.grpc_endpoints = ";".join(self._address(site, 102) for site in (EAST, WEST))
         directory.mkdir()
         self.plan.write_text(render_toml(self._plan()), encoding="utf-8")
         self._describe_processes()
@@ -148,11 +158,12 @@ class Cluster:
                 {"broker_name": group, "replicas": replicas}
                 for group, replicas in self._replicas.items()
             ],
-            "broker": {"tls": {**files, "mode": "enforcing"}},
+            "broker": {"tls": {**files, "mode": "enforcing"}} if self.tls else {},
         }
 
     def _describe_processes(self) -> None:
         tls = ["--tls", "enforcing", "--tls-certificate", str(self.sites.certificate)]
+        tls = tls if self.tls else []
         for site, processes in self._processes.items():
             prefix = self.sites.network.command_prefix(site)
             home = self.directory / f"nameserver-{site}"
@@ -183,6 +194,13 @@ class Cluster:
             if pid is not None:
                 self._supervisor.wait_gone(process, pid, 10.0)
 
+    def restore(self, backup: Path) -> None:
+        """Replace the data of all servers, which must have ended, with a backup."""
+        for site, processes in self._processes.items():
+            for process in processes:
+                shutil.rmtree(process.directory)
+            self.command("restore", str(backup), "--cluster", str(self.plan), host=site)
+
     def close(self) -> None:
         """Kill all servers."""
         self.kill(EAST, WEST)
@@ -196,21 +214,18 @@ class Cluster:
     def environment(self) -> dict[str, str]:
         """Return the environment of a client."""
         inherited = {name: value for name, value in os.environ.items() if "DLEDGER" not in name}
-        return inherited | {
-            "DLEDGER_NAMESERVER": self.nameserver,
-            "DLEDGER_TLS_CA": str(self.sites.ca),
-            "PYTHONPATH": str(ROOT),
-        }
+        tls = {"DLEDGER_TLS_CA": str(self.sites.ca)} if self.tls else {}
+        return inherited | tls | {"DLEDGER_NAMESERVER": self.nameserver, "PYTHONPATH": str(ROOT)}
 
-    def command(self, *arguments: str) -> str:
-        """Run `dledger` on the control host, and return its output.
+    def command(self, *arguments: str, host: str = CONTROL) -> str:
+        """Run `dledger` on a host, and return its output.
 
         Raises:
             HarnessError: The command failed.
         """
         program = Path(sys.executable).with_name("dledger")
         done = subprocess.run(
-            [*self.sites.network.command_prefix(CONTROL), program, *arguments],
+            [*self.sites.network.command_prefix(host), program, *arguments],
             env=self.environment(),
             capture_output=True,
             text=True,
@@ -241,16 +256,37 @@ class Cluster:
 
         return self.sites.run(host, call)
 
+    def read(self, topics: Iterable[str], site: str = "") -> list[ReceivedMessage]:
+        """Read every queue of these topics, none of which is empty, up to its current end."""
+        stored: list[ReceivedMessage] = []
+
+        async def read() -> None:
+            nameserver = self.nameserver_of(site) if site else self.nameserver
+            async with AsyncPullConsumer("audit", nameserver=nameserver, tls=self.tls) as reader:
+                for queue in [queue for topic in topics for queue in await reader.queues(topic)]:
+                    end, offset = await reader.offset_max(queue), 0
+                    reader.seek(queue, 0)
+                    while offset < end:
+                        batch = await reader.pull(queue, count_max=1000, timeout_s=10)
+                        if not batch:
+                            raise HarnessError(f"{queue} has no message at offset {offset}")
+                        offset = batch[-1].queue_offset + 1
+                        stored.extend(batch)
+
+        self.sites.run(CONTROL, read)
+        return stored
+
     def nameserver_of(self, site: str) -> str:
         """Return the address of a site's nameserver."""
         return self._nameservers[site]
 
     def create_topics(self, *topics: str) -> None:
-        """Create topics in both broker groups, as soon as these have leaders."""
+        """Create topics in all broker groups, as soon as these have leaders."""
 
         async def create(admin: AsyncAdmin) -> bool:
+            groups = list(self._replicas)
             for topic in topics:
-                await admin.create_topic(topic, queue_count=QUEUES_PER_GROUP, broker_names=GROUPS)
+                await admin.create_topic(topic, queue_count=QUEUES_PER_GROUP, broker_names=groups)
             return True
 
         wait_for("the topics are created", lambda: self.admin(create))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 
 
 class Report:
@@ -26,3 +27,8 @@ class Report:
         self.passed += holds
         self.failed += not holds
         print(f"  {'ok    ' if holds else 'FAILED'} {text}", flush=True)
+
+
+def some(items: Collection[str], shown: int = 5) -> str:
+    """Return the number of items, and the first few."""
+    return f"{len(items)} ({', '.join(sorted(items)[:shown])})" if items else "0"

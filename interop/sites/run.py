@@ -3,8 +3,10 @@
   latency   send latency with healthy, slow and absent standbys, against a cluster without any
   planned   a planned switch there and back, under load from Python, Celery and Java
   forced    the loss of a site under that load, a forced switch, and the site's return
+  recovery  RocketMQ's official consumers keep running through a forced switch and restores
 
-It needs root and the tools of jepsen_tests/setup.sh. The switches also need a JDK and Maven.
+It needs root and the tools of jepsen_tests/setup.sh. The switches also need a JDK and Maven, and
+the recovery Go and Node too.
 Exit codes: 0 if all checks pass, 1 otherwise. After a failure, the logs and data are kept.
 """
 
@@ -19,15 +21,15 @@ from pathlib import Path
 from typing import Final
 
 from dledger.errors import DLedgerError
-from interop.programs import ProgramError
-from interop.sites import latency
+from interop.programs import PROGRAMS, ProgramError
+from interop.sites import latency, recovery
 from interop.sites.cluster import Cluster, Sites
 from interop.sites.load import JAVA
 from interop.sites.report import Report
 from interop.sites.switches import Switches
 from jepsen_tests.hosts.cleanup import CleanUp
 
-PARTS: Final = ("latency", "planned", "forced")
+PARTS: Final = ("latency", "planned", "forced", "recovery")
 
 
 def _arguments() -> argparse.Namespace:
@@ -38,6 +40,12 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument(
         "--only", action="append", choices=PARTS, help="run only this part; may be repeated"
+    )
+    parser.add_argument(
+        "--client",
+        action="append",
+        choices=recovery.CLIENTS,
+        help="run only this client in the recovery; may be repeated",
     )
     parser.add_argument(
         "--round-trip-ms", type=float, default=80.0, help="between the sites (default: 80)"
@@ -54,9 +62,12 @@ def _arguments() -> argparse.Namespace:
 
 def _run(given: argparse.Namespace, directory: Path, report: Report) -> None:
     parts = {*(given.only or PARTS)}
-    has_switches = bool(parts - {"latency"})
-    if has_switches:
-        JAVA.prepare()
+    has_switches = bool(parts & {"planned", "forced"})
+    clients = (given.client or [*recovery.CLIENTS]) if "recovery" in parts else []
+    programs = [JAVA.name] * has_switches + [*clients, recovery.MQADMIN] * bool(clients)
+    for name in dict.fromkeys(programs):
+        report.step(f"building {name}")
+        PROGRAMS[name].prepare()
     with CleanUp() as clean_up:
         sites = Sites(directory, given.round_trip_ms, clean_up)
         if "latency" in parts:
@@ -68,6 +79,8 @@ def _run(given: argparse.Namespace, directory: Path, report: Report) -> None:
             if "forced" in parts:
                 switches.forced()
             switches.finish()
+        if clients:
+            recovery.Recovery(sites, directory / "recovery", clients, report).run()
 
 
 def main() -> int:

@@ -11,11 +11,11 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from dledger import AsyncAdmin, AsyncPullConsumer, MessageQueue
+from dledger import AsyncAdmin, MessageQueue, ReceivedMessage
 from interop.sites.cluster import APPS, EAST, GROUPS, QUEUES_PER_GROUP, WEST, Cluster, wait_for
 from interop.sites.events import NAME, Event, lane_of, now_ms, number_of
 from interop.sites.load import CONSUMERS, ORDERED, TOPICS, Load
-from interop.sites.report import Report
+from interop.sites.report import Report, some
 from jepsen_tests.hosts.network import CONTROL
 from jepsen_tests.hosts.shell import HarnessError
 
@@ -76,7 +76,7 @@ class Switches:
         for group in ORDERED:
             first = dict.fromkeys(event.name for event in consumed if event.group == group)
             late = _out_of_order(name for name in first if name in acknowledged)
-            self._report.check(not late, f"{group} consumed out of order: {_some(late)}")
+            self._report.check(not late, f"{group} consumed out of order: {some(late)}")
         counts = Counter((event.group, event.name) for event in consumed)
         repeats = Counter(group for (group, _), count in counts.items() if count > 1)
         self._report.note(f"delivered more than once: {dict(repeats) or 0}")
@@ -102,13 +102,15 @@ class Switches:
                 age_s = (killed_ms - time_ms) / 1000
                 report.note(f"{each['name']} kept the log until {age_s:.1f} s before the kill")
         kept = self._positions(WEST)
+        # The first message of a queue now has the base of its broker group as its offset.
+        bases = {each.queue: each.offset for each in reversed(self._read(WEST))}
         odd = [
             f"{key}: {kept.get(key)}"
             for key, before in earlier.items()
             if key not in kept
-            or not before.committed <= kept[key].committed <= at_cut[key].committed
+            or not before.committed <= kept[key].committed - bases[key[1]] <= at_cut[key].committed
         ]
-        report.check(not odd, f"offsets that are not those from the time of the cut: {_some(odd)}")
+        report.check(not odd, f"offsets that are not those from the time of the cut: {some(odd)}")
         resumed_ms = now_ms()
         sites.cut((EAST, WEST), (APPS, EAST), (CONTROL, EAST))
         self._wait_flowing()
@@ -117,7 +119,7 @@ class Switches:
         from_east = {each.name for each in self._load.events("sent") if each.ended < resumed_ms}
         stored = self._read(WEST)
         missing = acknowledged - {each.name for each in stored}
-        report.check(missing <= from_east, f"lost after the switch: {_some(missing - from_east)}")
+        report.check(missing <= from_east, f"lost after the switch: {some(missing - from_east)}")
         self._check_stored_order(stored)
         self._wait_consumed(stored)
         self._check_continuation(stored, kept, resumed_ms)
@@ -135,7 +137,7 @@ class Switches:
     def finish(self) -> None:
         """Check that no process has ended by itself, and stop all."""
         ended = [*self._load.ended(), *self._cluster.failures().values()]
-        self._report.check(not ended, f"processes that ended by themselves: {_some(ended)}")
+        self._report.check(not ended, f"processes that ended by themselves: {some(ended)}")
         self._load.close()
         self._cluster.close()
 
@@ -159,7 +161,7 @@ class Switches:
             errors = [each.why for each in _of_kind(failed, kind) if each.ended >= began_ms]
             report.check(
                 pause_s <= PAUSE_MAX_S,
-                f"{kind} producer: longest pause {pause_s:.2f} s; failed sends: {_some(errors, 1)}",
+                f"{kind} producer: longest pause {pause_s:.2f} s; failed sends: {some(errors, 1)}",
             )
         for group in CONSUMERS:
             own = [each for each in consumed if each.group == group]
@@ -176,8 +178,8 @@ class Switches:
         counts = Counter(each.name for each in stored)
         lost = expected - counts.keys()
         twice = [name for name, count in counts.items() if count > 1 and name not in repeatable]
-        self._report.check(not lost, f"missing of {len(expected)} messages: {_some(lost)}")
-        self._report.check(not twice, f"stored twice: {_some(twice)}")
+        self._report.check(not lost, f"missing of {len(expected)} messages: {some(lost)}")
+        self._report.check(not twice, f"stored twice: {some(twice)}")
         self._wait_consumed(stored)
         return stored
 
@@ -187,7 +189,7 @@ class Switches:
         late = _out_of_order(each.name for each in keyed)
         places = Counter(lane for lane, _ in {(lane_of(each.name), each.queue) for each in keyed})
         late += [f"{lane} is in {count} queues" for lane, count in places.items() if count > 1]
-        self._report.check(not late, f"stored out of order: {_some(late)}")
+        self._report.check(not late, f"stored out of order: {some(late)}")
 
     def _wait_consumed(self, stored: list[Stored]) -> None:
         def unconsumed() -> list[str]:
@@ -202,7 +204,7 @@ class Switches:
         try:
             wait_for("all are consumed", lambda: not unconsumed(), 60.0)
         except HarnessError:
-            self._report.check(False, f"not consumed: {_some(unconsumed())}")
+            self._report.check(False, f"not consumed: {some(unconsumed())}")
         else:
             self._report.check(True, f"all {len(stored)} are consumed by each of their groups")
 
@@ -226,7 +228,7 @@ class Switches:
             self._report.check(
                 not early and not skipped,
                 f"{group} continued from the standby's offsets: {repeated} delivered again, "
-                f"from before the offsets {_some(early)}, skipped {_some(skipped)}",
+                f"from before the offsets {some(early)}, skipped {some(skipped)}",
             )
 
     def _check_exports(self, missing: set[str], from_east: set[str], stored: set[str]) -> set[str]:
@@ -237,9 +239,9 @@ class Switches:
         exported = {name for path in own for name in _names_in(path)}
         kinds = dict(Counter(name.partition("-")[0] for name in missing))
         report.check(kinds.keys() == TOPICS.keys(), f"acknowledged and missing: {kinds}")
-        report.check(missing <= exported, f"missing but not exported: {_some(missing - exported)}")
+        report.check(missing <= exported, f"missing but not exported: {some(missing - exported)}")
         surplus = exported & from_east - missing
-        report.check(not surplus, f"exported and acknowledged but not missing: {_some(surplus)}")
+        report.check(not surplus, f"exported and acknowledged but not missing: {some(surplus)}")
         unknown = exported - from_east
         report.note(
             f"exported with an unknown outcome: {len(unknown)}, of which a retry has stored "
@@ -296,29 +298,10 @@ class Switches:
         return self._cluster.admin(ask, site)
 
     def _read(self, site: str) -> list[Stored]:
-        """Read every queue up to its current end."""
-        cluster = self._cluster
-        stored: list[Stored] = []
-
-        async def read() -> None:
-            nameserver = cluster.nameserver_of(site)
-            async with AsyncPullConsumer("audit", nameserver=nameserver, tls=cluster.tls) as reader:
-                for topic in TOPICS.values():
-                    for queue in await reader.queues(topic):
-                        end, offset = await reader.offset_max(queue), 0
-                        reader.seek(queue, 0)
-                        while offset < end:
-                            batch = await reader.pull(queue, count_max=1000, timeout_s=10)
-                            if not batch:
-                                raise HarnessError(f"{queue} has no message at offset {offset}")
-                            offset = batch[-1].queue_offset + 1
-                            stored.extend(
-                                Stored(_name_in(it.body), _queue_name(queue), it.queue_offset)
-                                for it in batch
-                            )
-
-        cluster.sites.run(CONTROL, read)
-        return stored
+        return [
+            Stored(_name_in(it.body), _queue_name(it), it.queue_offset)
+            for it in self._cluster.read(TOPICS.values(), site)
+        ]
 
 
 def _kind(message: Stored) -> str:
@@ -333,7 +316,7 @@ def _of_prefix(names: Iterable[str], prefix: str) -> list[str]:
     return [name for name in names if name.startswith(prefix)]
 
 
-def _queue_name(queue: MessageQueue) -> str:
+def _queue_name(queue: MessageQueue | ReceivedMessage) -> str:
     return f"{queue.broker_name}:{queue.queue_id}"
 
 
@@ -373,7 +356,3 @@ def _longest_pause_s(events: Iterable[Event], began_ms: int, ended_ms: int) -> f
 
 def _since(time_ms: int) -> str:
     return f"{(now_ms() - time_ms) / 1000:.1f} s"
-
-
-def _some(items: Collection[str], shown: int = 5) -> str:
-    return f"{len(items)} ({', '.join(sorted(items)[:shown])})" if items else "0"

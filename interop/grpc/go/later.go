@@ -5,6 +5,7 @@ import (
 	"context"
 	"dledger/harness"
 	"fmt"
+	"io"
 	"os"
 	"strings"
 	"sync"
@@ -251,4 +252,18 @@ func leaderKilled(s *setting) (string, error) {
 		_, err := p.Send(context.Background(), s.message(body))
 		return err
 	}, seen)
+}
+
+// recovery consumes until standard input ends, as interop/sites/recovery.py describes.
+func recovery(s *setting) (string, error) {
+	err := s.push(func(message *rmq.MessageView) rmq.ConsumerResult {
+		if harness.Handle("push", string(message.GetBody()), message.GetOffset()) {
+			return rmq.SUCCESS
+		}
+		return rmq.FAILURE
+	})
+	if err == nil {
+		_, err = io.Copy(io.Discard, os.Stdin)
+	}
+	return "ended", err
 }

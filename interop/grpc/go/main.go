@@ -24,6 +24,7 @@ var cases = map[string]func(*setting) (string, error){
 	"filter-sql":    filterSQL,
 	"retry-dlq":     retryDLQ,
 	"leader-killed": leaderKilled,
+	"recovery":      recovery,
 	"told":          told,
 
 	"lite-push":           litePush,

@@ -11,7 +11,7 @@ const {
 } = require('rocketmq-client-nodejs');
 
 const {
-  WAIT_MS, check, logger, main, output, sendWhileTheLeaderDies, sleep, until,
+  WAIT_MS, check, endOfInput, handle, logger, main, output, sendWhileTheLeaderDies, sleep, until,
 } = require('../../harness/harness');
 
 const AWAIT_MS = 3_000;
@@ -387,6 +387,16 @@ async function told(setting) {
   return 'told';
 }
 
+// Consumes until standard input ends, as interop/sites/recovery.py describes.
+async function recovery(setting) {
+  await setting.push(async message => {
+    const isDone = await handle('push', message.body.toString(), message.offset);
+    return isDone ? ConsumeResult.SUCCESS : ConsumeResult.FAILURE;
+  });
+  await endOfInput();
+  return 'ended';
+}
+
 const CASES = {
   simple,
   send,
@@ -400,6 +410,7 @@ const CASES = {
   'filter-sql': filterSql,
   'retry-dlq': retryDlq,
   'leader-killed': leaderKilled,
+  recovery,
   told,
 };
 

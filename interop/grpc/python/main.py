@@ -25,6 +25,7 @@ from harness import (
     PROBE,
     WAIT_S,
     check,
+    handle,
     main,
     output,
     send_while_the_leader_dies,
@@ -505,6 +506,13 @@ def told(setting: Setting) -> str:
     return "told"
 
 
+def recovery(setting: Setting) -> str:
+    """Consume until stdin ends, as `interop/sites/recovery.py` describes."""
+    setting.push(Listener(lambda message: handle("push", text(message), -1)))
+    sys.stdin.read()
+    return "ended"
+
+
 CASES: dict[str, Callable[[Setting], str]] = {
     "simple": simple,
     "send": send,
@@ -518,6 +526,7 @@ CASES: dict[str, Callable[[Setting], str]] = {
     "filter-sql": filter_sql,
     "retry-dlq": retry_dlq,
     "leader-killed": leader_killed,
+    "recovery": recovery,
     "told": told,
     **lite_cases.CASES,
 }

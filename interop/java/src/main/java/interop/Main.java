@@ -28,6 +28,7 @@ public final class Main {
         QueryCases.register(known);
         FailoverCases.register(known);
         SiteCases.register(known);
+        known.put("recovery", RecoveryCase::run);
         ToldCases.register(known);
         if (arguments.length < 3) {
             System.err.println("usage: NAMESERVER PREFIX CASE...; cases: " + known.keySet());

@@ -1,12 +1,14 @@
 package interop;
 
 import java.io.BufferedReader;
+import java.io.File;
 import java.io.InputStreamReader;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.locks.LockSupport;
 import org.apache.rocketmq.client.apis.ClientException;
 import org.apache.rocketmq.client.apis.consumer.ConsumeResult;
 import org.apache.rocketmq.client.apis.consumer.FilterExpression;
@@ -34,6 +36,23 @@ final class LaterCases {
         cases.put("transaction", LaterCases::transaction);
         cases.put("retry-dlq", LaterCases::retryDlq);
         cases.put("leader-killed", LaterCases::leaderKilled);
+        cases.put("recovery", LaterCases::recovery);
+    }
+
+    /** Consumes until standard input ends, as {@code interop/sites/recovery.py} describes. */
+    private static String recovery(Setting setting) throws Exception {
+        setting.push(
+                message -> {
+                    String name = Setting.body(message);
+                    Main.line("event", "received", "group", "push", "name", name);
+                    while (new File("push." + name + ".hold").exists()) {
+                        LockSupport.parkNanos(100_000_000);
+                    }
+                    boolean fails = new File("push." + name + ".fail").exists();
+                    return fails ? ConsumeResult.FAILURE : ConsumeResult.SUCCESS;
+                });
+        System.in.readAllBytes();
+        return "ended";
     }
 
     /** In each message group strictly in order, although one message fails at first. */
