@@ -263,11 +263,11 @@ def recover(
             return recovery
 
     recovery = asyncio.run(run())
-    failed = {name: str(error) for name, error in recovery.failures.items()}
+    failed = recovery.failures
     if json_output and not messages:
         print_json(found | {"failed": failed})
-    for name, reason in failed.items():
-        print_notice(f"{name} failed: {reason}")
+    for name, errors in failed.items():
+        print_notice(f"{name}: {len(errors):,} sends failed; the first: {errors[0]}")
     if failed or recovery.unchecked:
         raise CommandError(
             "the recovery is incomplete: remove the cause, and run the command again",

@@ -25,7 +25,7 @@ from dledger.client.admin.client import AsyncAdmin
 from dledger.client.config import ProducerConfig
 from dledger.client.producer.producer import AsyncProducer
 from dledger.client.results import SendResult
-from dledger.codes import FRAME_BYTES_MAX
+from dledger.codes import FRAME_BYTES_MAX, ResponseCode
 from dledger.errors import (
     DLedgerError,
     MessageRejectedError,
@@ -120,7 +120,7 @@ class Recovery:
         changes: The descriptions of the lost administrative changes.
         unchecked: The reason for each replica or broker group whose exports are unknown.
         incomplete: The replicas whose unsettled exports lack damaged entries.
-        failures: An error for each topic whose messages were not all sent.
+        failures: The errors of the messages that could not be sent, by topic.
         sent, duplicates: The numbers of messages that were stored, and that had been stored before.
     """
 
@@ -132,10 +132,11 @@ class Recovery:
         self._lost_topics: defaultdict[str, dict[str, TopicConfig]] = defaultdict(dict)
         self._queues: dict[str, list[MessageQueue]] = {}
         self._open: set[tuple[str, str]] = set()  # transactions, by topic and message id
+        self._stopped: set[str] = set()  # topics
         self.changes: list[str] = []
         self.unchecked: dict[str, str] = {}
         self.incomplete: set[str] = set()
-        self.failures: dict[str, BaseException] = {}
+        self.failures: dict[str, list[str]] = {}
         self.sent = self.duplicates = 0
 
     @classmethod
@@ -205,26 +206,34 @@ class Recovery:
     async def _send(self, producer: AsyncProducer, report: Callable[[int], None]) -> None:
         report_s = time.monotonic() + _PROGRESS_S
         async for source, batch, end in self._pages():
-            sends, name = [], source.topic
-            try:
-                # Only an invalid message may be passed. After other errors, that would leave a gap.
-                if isinstance(self.failures.get(name), MessageRejectedError | None):
-                    for lost in batch:
-                        sends.append(await self._begin(producer, lost))  # noqa: PERF401
-            except DLedgerError as error:
-                self.failures[name] = error
-            for result in await asyncio.gather(*sends, return_exceptions=True):
-                if isinstance(result, BaseException):
-                    if isinstance(self.failures.get(name), MessageRejectedError | None):
-                        self.failures[name] = result
+            name, sends = source.topic, []
+            for lost in batch:
+                if name not in self._stopped:
+                    try:
+                        sends.append((lost, await self._begin(producer, lost)))
+                    except DLedgerError as error:
+                        self._fail(name, lost, error)
+            for lost, future in sends:
+                try:
+                    is_duplicate = (await future).deduplicated
+                except DLedgerError as error:
+                    self._fail(name, lost, error)
                 else:
-                    self.duplicates += result.deduplicated
-                    self.sent += not result.deduplicated
+                    self.duplicates += is_duplicate
+                    self.sent += not is_duplicate
             if name not in self.failures:  # also in the other replicas' exports
                 await self._settle(source, end)
             if time.monotonic() >= report_s:
                 report_s = time.monotonic() + _PROGRESS_S
                 report(self.sent + self.duplicates)
+
+    def _fail(self, name: str, lost: Lost, error: DLedgerError) -> None:
+        """Record an error. Only an invalid message is passed: other errors would leave a gap."""
+        is_illegal = getattr(error, "code", None) == ResponseCode.MESSAGE_ILLEGAL
+        if not (is_illegal or isinstance(error, MessageRejectedError)):
+            self._stopped.add(name)
+        text = f"message {lost.fields.get('message_id', 'without an id')}: {error}"
+        self.failures.setdefault(name, []).append(text)
 
     async def _begin(self, producer: AsyncProducer, lost: Lost) -> Awaitable[SendResult]:
         """Begin to send a message. An open transaction is opened again, for its group to decide."""
@@ -232,12 +241,7 @@ class Recovery:
             await self._ensure_topic(lost.topic)
             self._queues[lost.topic] = await producer.queues(lost.topic)
         await producer.wait_room()
-        try:
-            outgoing = MessageParser(topic=lost.topic).read_object(lost.fields)
-        except MessageRejectedError as error:
-            refused = asyncio.get_running_loop().create_future()
-            refused.set_exception(error)
-            return refused
+        outgoing = MessageParser(topic=lost.topic).read_object(lost.fields)
         queue = outgoing.queue if outgoing.queue in self._queues[lost.topic] else None
         if lost.kind is Kind.TRANSACTION:
             group = lost.fields["properties"].get(Property.PRODUCER_GROUP, producer.group)

@@ -1,6 +1,7 @@
 """The recovery of lost messages, with `dledger site recover` and with `dledger produce`."""
 
 import json
+import random
 
 import pytest
 import sqlalchemy as sa
@@ -281,6 +282,21 @@ def test_damaged_lines_are_reported_and_messages_that_the_log_has_are_left_out(p
     first, second = path.read_bytes().splitlines(keepends=True)
     surplus = json.loads(first) | message_to_json(kept) | {"dedup_id": "0" * 32}
     path.write_bytes(json.dumps(surplus).encode() + b"\n" + first[:40] + b"\n" + second)
-    assert "damaged" in recover(pair, code=3)["failed"]["t"]
+    assert "damaged" in recover(pair, code=3)["failed"]["t"][0]
     assert numbers(read(pair)) == [0, 2]
     assert is_reported(pair)
+
+
+def test_a_message_that_the_broker_refuses_is_named_and_holds_up_no_other(pair):
+    cut_off_west(pair)
+    with Producer("p", nameserver=pair.nameserver) as producer:
+        large = producer.send(Message("t", random.Random(1).randbytes(1 << 20)))
+        producer.send(Message("t", b"1"))
+    lose_and_return(pair)
+    configure(pair, "t", message_bytes_max=1024)
+    [error] = recover(pair, code=3)["failed"]["t"]
+    assert large.message_id in error
+    assert numbers(read(pair)) == [1]
+    configure(pair, "t", message_bytes_max=0)
+    done = recover(pair)
+    assert (done["sent"], done["duplicates"]) == (1, 1)
