@@ -14,7 +14,7 @@ from cli.commands.confirmation import confirm_or_abort, print_loss, show_loss
 from cli.diagnosis.causes import plural
 from cli.errors import CommandError, UsageError
 from cli.operations import losses
-from cli.operations.reset import Target, check_group, describe_undo, plan_reset
+from cli.operations.reset import Target, check_group, current_offset, describe_undo, plan_reset
 from cli.options import ExplicitYesOption, JsonOption, NameserverOption, YesOption
 from cli.output import duration, print_json, print_line, print_notice, print_table
 from cli.runner import require_group, run_admin, warn_of_omissions
@@ -386,8 +386,9 @@ async def _skip_deleted(
     admin: AsyncAdmin, topic: str, offsets: dict[MessageQueue, int]
 ) -> dict[MessageQueue, int]:
     """Raise offsets to the oldest stored messages, so that a late undo restores what is left."""
-    lowest = {each.queue: each.offset_min for each in await admin.bounds(topic)}
-    stored = {queue: max(at, lowest.get(queue, 0)) for queue, at in offsets.items()}
+    bounds = {each.queue: each for each in await admin.bounds(topic)}
+    offsets = {it: await current_offset(admin, bounds[it], at) for it, at in offsets.items()}
+    stored = {queue: max(at, bounds[queue].offset_min) for queue, at in offsets.items()}
     if deleted := sum(stored.values()) - sum(offsets.values()):
         print_notice(
             f"warning: retention has deleted {plural(deleted, 'message')} from these offsets on, "
