@@ -36,6 +36,7 @@ class Lifetime(NamedTuple):
     dead_letter_bytes_max: float
     lite_expiration_minutes: float
     waits_for_all_groups: bool
+    readable_queues: int
     log_bytes: float
     free_bytes_negated: int
 
@@ -53,6 +54,7 @@ class Lifetime(NamedTuple):
             (drops_backlog and policy.backlog_bytes_max) or math.inf,
             value_of(topic.attributes, lite.EXPIRATION, math.inf),
             not value_of(topic.attributes, lite.WAIT_ONLY_FOR_SUBSCRIBERS),
+            topic.read_queue_goal or topic.read_queue_count,
             log.size_bytes,
             log.free_bytes_negated,
         )

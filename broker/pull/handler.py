@@ -402,21 +402,25 @@ class PullHandlers(Service):
     def _locate(self, pull: Pull) -> int:
         """Set and return the store's offset from which a pull reads.
 
-        A push consumer of a former generation repeats its uncommitted messages, because it may have
-        sent them back for a retry that is lost.
+        A consumer of a former generation repeats its uncommitted messages if their retries or dead
+        letters may be lost: as a push consumer, or in a topic that dead-letters expired messages.
         """
         numbering, store = self._context.numbering, self._context.store
         offset = numbering.position(*pull.queue_key[1:], pull.requested)
         pull.base, is_former = numbering.base, pull.requested < numbering.base
         pull.is_ahead = offset is None and not is_former
         if offset is None or is_former:
+            low, high = store.queue_bounds(*pull.queue_key[1:])
             committed = store.consumer_offset(pull.group, pull.topic.name, pull.queue_id)
-            may_retry = pull.deadline_ms and not (pull.has_own_start or is_tool_group(pull.group))
+            may_push = pull.deadline_ms > 0 and not pull.has_own_start
+            repeats = may_push or policy_of(pull.topic).dead_letter_expired
             if offset is None:
-                offset = max(committed or 0, store.queue_bounds(*pull.queue_key[1:])[0])
-            elif may_retry and committed is not None:
-                offset = min(numbering.without_base(pull.requested), committed)
-            elif may_retry and pull.commits:  # its first commit is lost
+                offset = min(max(committed or 0, low), high)
+            elif repeats and committed is not None and not is_tool_group(pull.group):
+                # Only a member that commits has a part in the group's progress since the switch.
+                own = numbering.without_base(pull.requested) if pull.commits else offset
+                offset = min(own, committed, high)
+            elif may_push and pull.commits:  # its first commit is lost
                 queue = GroupQueue(pull.group, pull.topic.name, pull.queue_id)
                 offset = min(offset, lost_start(self._context, queue))
         pull.offset = pull.scanned_to = offset

@@ -100,6 +100,10 @@ class SubscriptionTimeHandlers:
             is_kept=keeps,
             has_earlier_group=keeps and not _is_first_group(context, group, topic, found_ms),
         )
+        if (config := context.store.topic(topic)) is not None and not is_tool_group(group):
+            high = context.store.queue_bounds(config.topic_id, header.queue_id)[1]
+            start = context.numbering.start_offset(config.topic_id, header.queue_id, high)
+            response.kept_end = context.numbering.outward(start) if start < high else None
         connection.reply(command, 0, to_ext(response))
 
     @handles(Code.GET_LOCAL_SUBSCRIPTION_TIME, at=HandledBy.LEADER, requires=[SERVERS])

@@ -60,7 +60,7 @@ def add_generation(batch: WriteBatch, at_ms: int) -> None:
     elapsed_ms = max(0, at_ms - read_epoch_row(rows, _BEGAN_MS))
     put_epoch_row(rows, _BEGAN_MS, read_epoch_row(rows, _BEGAN_MS) + elapsed_ms)
     put_epoch_row(rows, ("", 0, 14 + 2 * len(known)), known[-1] + longest + GAP + 1000 * elapsed_ms)
-    put_epoch_row(rows, ("", 0, 15 + 2 * len(known)), group_clock.clock_ms(rows) or 0)
+    put_epoch_row(rows, ("", 0, 15 + 2 * len(known)), group_clock.clock_ms(rows) or at_ms)
 
 
 def _end_key(generation: int, topic_id: int, queue_id: int) -> Key:

@@ -566,6 +566,7 @@ def _delete_queue(batch: WriteBatch, command: DeleteQueue, effects: AppliedEffec
     if not may_delete(batch, command):
         return False
     _delete_topic(batch, DeleteTopic(command.name, command.wall_ms), effects)
+    topic_generations.forget_declaration(batch.rows, command.name)
     _delete_group(batch, command.name, effects, delete_offsets=True)
     _delete_topic(batch, DeleteTopic(retry_topic(command.name)), effects)
     return True

@@ -18,6 +18,7 @@ import msgspec
 
 from broker.replicated import bindings, filter_table, topic_groups
 from broker.replicated.feature_levels import Level
+from dledger.attributes import MESSAGE_TYPE
 from dledger.codes import EXCHANGE_AWAITS, EXCHANGE_DOUBTED
 from dledger.model import TopicConfig
 from store.state.feature_tables import TOPIC_GENERATIONS, RowChanges, RowReader
@@ -92,6 +93,18 @@ def end_generation(batch: WriteBatch, topic: TopicConfig, wall_ms: int, *, is_pi
     stored = rows.scan(TOPIC_GENERATIONS, b"", limit=GENERATIONS_MAX + 1)
     if len(stored) > GENERATIONS_MAX:
         rows.delete(TOPIC_GENERATIONS, min(stored, key=lambda row: _decode(row[1]).topic_id)[0])
+
+
+def forget_declaration(rows: RowChanges, name: str) -> None:
+    """Keep only an operator's attributes of a task queue that its program has deleted.
+
+    The program may declare it again with other priorities.
+    """
+    if (former := (generation := generation_of(rows, name)).settings) is not None:
+        kept = {key: text for key, text in former.attributes.items() if key != MESSAGE_TYPE}
+        settings = settings_of(TopicConfig(name=name, attributes=kept))
+        row = _encode(msgspec.structs.replace(generation, settings=settings))
+        rows.put(TOPIC_GENERATIONS, name.encode(), row)
 
 
 def settings_of(topic: TopicConfig) -> TopicConfig | None:

@@ -10,6 +10,8 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Set
 
+from msgspec.structs import replace
+
 from broker import system_topics as names
 from broker.append.write_gate import WriteGate
 from broker.config import BrokerConfig
@@ -19,7 +21,7 @@ from broker.replicated.topic_generations import generation_of
 from broker.runtime.team_usage import TeamUsage
 from broker.tasks import await_callback
 from broker.topics.initial_offsets import encode_initial_offsets, new_queues
-from dledger.codes import RETRY_PREFIX, Permission, ResponseCode
+from dledger.codes import DEAD_LETTER_PREFIX, RETRY_PREFIX, Permission, ResponseCode
 from dledger.errors import (
     DLedgerError,
     FlowControlError,
@@ -178,6 +180,9 @@ class Catalog:
         check_capacity(
             "topics_max", self._config.limits.topics_max, self._store.topics, {config.name}
         )
+        if config.name.startswith(DEAD_LETTER_PREFIX):  # no send restores its settings
+            former = generation_of(self._store.rows, config.name).settings or config
+            config = replace(config, attributes={**config.attributes, **former.attributes})
         if self._topics.join(config.name, callback):
             command = commands.encode_put_topic(config, only_create=True)
             self._propose(command, config.name, self._topics, TopicConfig)

@@ -65,12 +65,15 @@ async def check_group(admin: AsyncAdmin, group: str, topics: Iterable[str]) -> l
         return []
     if not queues and await _exists(admin, group):
         return []
+    for topic in sorted({queue.topic for queue in queues}):
+        if await _waits_for(admin, group, topic):  # an operator has confirmed the group
+            return []
     text = f"Consumer group {group} {'has never consumed' if queues else 'does not exist'}"
     text += " in the broker groups that respond." if None in backlogs.values() else "."
     names = [each.name for each in await admin.groups() if each.name != group]
     text += "".join(f" Did you mean {it}?" for it in difflib.get_close_matches(group, names, n=1))
     for topic in others:
-        if await _would_pin(admin, group, topic):
+        if await _waits_for(admin, group, topic) is False:
             raise InvalidParameterError(
                 f"nothing was done: {topic} would keep its messages for a new group. {text} If you "
                 "mean a new group, run the command with --create"
@@ -91,12 +94,12 @@ async def _exists(admin: AsyncAdmin, group: str) -> bool:
     return True
 
 
-async def _would_pin(admin: AsyncAdmin, group: str, topic: str) -> bool:
-    """Return whether a kept or limited topic would begin to wait for a consumer group."""
+async def _waits_for(admin: AsyncAdmin, group: str, topic: str) -> bool | None:
+    """Return whether a kept or limited topic waits for a consumer group; None for another topic."""
     policies = map(policy_of, (await admin.topic(topic)).values())
     if not any(each.keep_until_consumed or each.has_backlog_limit for each in policies):
-        return False
-    return not any(group in each for each in (await admin.retention().waiting_for(topic)).values())
+        return None
+    return any(group in each for each in (await admin.retention().waiting_for(topic)).values())
 
 
 async def current_offset(admin: AsyncAdmin, bounds: QueueBounds, offset: int) -> int:

@@ -198,7 +198,7 @@ class WorkQueueClient:
         """Create a topic with one queue in the cluster. For `force`, see `Admin.create_topic`."""
         running = sorted((await self.admin.cluster()).brokers)
         names = (await self.admin.migration().prefer_routed(running))[:1] or None
-        with for_output(self._is_worker()):
+        with for_output(self._is_worker()), declaring():
             await self.admin.create_topic(topic, queue_count=1, broker_names=names, force=force)
 
     async def extend_topic(self, topic: str, broker_name: str) -> None:

@@ -181,8 +181,13 @@ class DeadLetters:
         Args:
             queue: A queue returned by `queues`.
             start: The first offset to read. Defaults to the oldest retained dead letter.
+
+        Raises:
+            NotFoundError: The queue has shrunk, or was listed before a forced switch or a restore.
         """
         subscription = subscribe(queue.queue.topic, "*", 0)
+        if 0 < start < queue.offset_min:
+            start = await self._offsets.translate(queue.queue, start)
         at = max(start, queue.offset_min)
         while at < queue.offset_max:
             result = await self._puller.pull(
@@ -193,6 +198,11 @@ class DeadLetters:
                 bytes_max=_PULL_BYTES,
                 suspend_s=0,
             )
+            if at < result.offset_min and at != await self._offsets.translate(queue.queue, at):
+                raise NotFoundError(
+                    f"{queue.queue.topic} was listed before a forced switch or a restore: list the "
+                    "dead letters again"
+                )
             if result.status is not PullStatus.FOUND and result.next_offset <= at:
                 raise NotFoundError(
                     f"dead-letter topic {queue.queue.topic} ends at offset {at}: "

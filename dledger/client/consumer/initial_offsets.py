@@ -250,6 +250,7 @@ class InitialOffsets:
                 return oldest
             if oldest < end:
                 self._warn_of_skip(queue.topic, _NOT_FIRST)
+        end = end if first.kept_end is None else min(end, first.kept_end)
         owed = end if first.end_offset is None else min(end, first.end_offset)
         if not _is_since(first, start):
             owed = min(owed, await offsets.at_time(queue, first.subscribed_ms))

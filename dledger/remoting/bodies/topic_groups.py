@@ -47,6 +47,7 @@ class SubscriptionTime(Struct, kw_only=True):
         is_kept: Whether the topic keeps its messages until the group has consumed them.
         has_earlier_group: Whether a kept topic has a consumer group that subscribed before this one
             and has a committed offset. None from a broker before 0.4.
+        kept_end: Where a group begins whose start a recent forced switch or restore may have lost.
     """
 
     subscribed_ms: int
@@ -54,6 +55,7 @@ class SubscriptionTime(Struct, kw_only=True):
     end_offset: int | None = None
     is_kept: bool = False
     has_earlier_group: bool | None = None
+    kept_end: int | None = None
 
 
 class TopicGroups(Struct, frozen=True):

@@ -5,8 +5,10 @@ import itertools
 import json
 
 import pytest
+from kombu import Connection, Queue
 
-from dledger import Admin, AsyncAdmin, GroupConfig, Message, Producer, lite
+from dledger import Admin, AsyncAdmin, GroupConfig, Message, Producer, SimpleConsumer, lite
+from dledger.celery.cluster_client import CLUSTER_CLIENTS
 from dledger.client.admin.topology import Topology
 from dledger.client.workqueue import WorkQueueClient
 from dledger.codes import Refusal, RequestCode
@@ -142,11 +144,12 @@ def test_a_broker_group_that_has_missed_the_protection_deletes_nothing(cluster, 
         assert len(admin.topic(f"%RETRY%{topic}")) == 2
 
 
-def test_fewer_queues_hide_no_unconsumed_message_of_a_protected_topic(admin, topic, producer):
+def test_a_protected_topic_keeps_its_queues(admin, topic, producer):
     admin.create_topic(topic, protected=True)
     for queue in admin.queues(topic):
         producer.send(Message(topic, b"x"), queue=queue)
-    admin.create_topic(topic, queue_count=1)
+    with pytest.raises(DLedgerError, match=REFUSED):
+        admin.create_topic(topic, queue_count=1)
     assert stored(admin, topic) == 8
 
 
@@ -250,12 +253,13 @@ def test_a_send_restores_the_last_generation(cluster, admin, topic, holder, opti
     assert [each.attributes for each in admin.topic(topic).values()] in ([last], [last, last])
 
 
-def test_a_declaration_restores_the_settings_too(cluster, admin, topic):
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_a_declaration_restores_the_settings_too(cluster, admin, topic, is_ordered):
     async def declare():
         client = WorkQueueClient({"nameserver": cluster.nameserver}, "app")
         await client.start()
         try:
-            await client.ensure_topic(topic)
+            await client.ensure_topic(topic, is_ordered=is_ordered)
         finally:
             await client.close()
 
@@ -266,7 +270,31 @@ def test_a_declaration_restores_the_settings_too(cluster, admin, topic):
     before = settings()
     admin.delete_topic(topic)
     asyncio.run(declare())
-    assert settings() == before
+    assert settings() == before[: 1 if is_ordered else 2]
+
+
+def test_a_dead_letter_restores_the_settings_of_its_topic(cluster, admin, topic, producer):
+    letters = f"%DLQ%{topic}"
+    admin.create_topic(letters, queue_count=1, retention_s=90 * 86_400)
+    admin.delete_topic(letters)
+    admin.create_topic(topic)
+    producer.send(Message(topic, b"x"))
+    options = {"subscriptions": {topic: "*"}, "consume_from": "earliest"}
+    with SimpleConsumer(topic, nameserver=cluster.nameserver, **options) as consumer:
+        consumer.reject(*consumer.receive(wait_s=10), "failed")
+    [policy] = wait_until(
+        lambda: letters in admin.topics() and admin.retention().get(letters)
+    ).values()
+    assert policy.retention_ms == 90 * 86_400_000
+
+
+def test_a_queue_that_its_program_has_deleted_returns_without_priorities(cluster, admin, topic):
+    for priority in (9, None):
+        with Connection(f"dledger://{cluster.nameserver}") as connection:
+            (queue := Queue(topic, max_priority=priority)(connection.default_channel)).declare()
+            assert {each.has_priorities for each in admin.topic(topic).values()} == {bool(priority)}
+            queue.delete()
+    CLUSTER_CLIENTS.close()
 
 
 def test_no_send_restores_an_order_topic_without_its_pinned_queues(admin, topic, producer):

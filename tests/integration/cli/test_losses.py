@@ -316,6 +316,8 @@ def test_a_kept_topic_waits_for_every_new_group_that_gets_offsets(cluster, admin
     assert "warning" not in notices(cluster, f"{reset} --create")
     assert "warning" not in notices(cluster, reset)
     notices(cluster, "consumer clone --from-group first --to-group second --create")
+    admin.create_topic("more-audits", keep_until_consumed=True)
+    notices(cluster, reset.replace("audits", "more-audits"))  # one confirmation is enough
     admin.reset_offsets("third", "audits", "earliest")
     assert "its name is a mistake: group=third topic=audits" in caplog.text
     assert waiting_for(cluster, "audits") == {"first", "second", "third"}

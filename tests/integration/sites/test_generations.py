@@ -8,6 +8,7 @@ from broker.backup.restore import restore_replica
 from cli.cluster import LocalCluster as ProcessCluster
 from cli.commands.backup import _back_up_group
 from dledger import Admin, MessageQueue, PullConsumer, PushConsumer, SimpleConsumer
+from dledger.errors import NotFoundError
 from dledger.testing import LocalCluster
 from tests.integration.sites.test_forced_switch import (
     base_of,
@@ -155,6 +156,39 @@ def test_a_new_group_starts_at_the_latest_message_again_after_an_hour():
             with SimpleConsumer(group, consume_from="latest", **options) as consumer:
                 assert numbers(consumer.receive(wait_s=1)) == expected
             cluster.advance(minutes=61)
+
+
+def test_a_pull_consumer_whose_group_began_in_the_lost_time_skips_no_new_message():
+    with LocalCluster(replicas=1, sites=["east", "west"]) as cluster:
+        cluster.create_topic("t", queue_count=1)
+        send(cluster, [0])
+        cut_off_west(cluster)
+        lose_east(cluster)
+        send(cluster, [1])
+        cluster.advance(minutes=5)  # starts the group clock
+        with PullConsumer("g", consume_from="latest", nameserver=cluster.nameserver) as consumer:
+            assert numbers(consumer.pull(QUEUE, timeout_s=0)) == [1]
+
+
+def test_lost_dead_letters_of_expired_messages_are_stored_again():
+    with (
+        LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
+        Admin(nameserver=cluster.nameserver) as admin,
+        PullConsumer("g", nameserver=cluster.nameserver) as consumer,
+    ):
+        admin.create_topic("t", queue_count=1, ttl_s=60, dead_letter_expired=True)
+        send(cluster, range(3))
+        consumer.commit(QUEUE, 0)
+        cluster.advance(minutes=2)
+        cut_off_west(cluster)
+        assert consumer.pull(QUEUE, timeout_s=0) == []
+        letters = admin.dead_letters()
+        [earlier] = wait_until(lambda: letters.queues("g"))
+        lose_east(cluster)
+        assert consumer.pull(QUEUE, timeout_s=0) == []
+        assert numbers(letters.read(*wait_until(lambda: letters.queues("g")))) == [0, 1, 2]
+        with pytest.raises(NotFoundError, match="listed before a forced switch"):
+            list(letters.read(earlier))
 
 
 @pytest.mark.slow

@@ -120,6 +120,20 @@ async def test_a_commit_of_a_former_offset_has_no_effect(cluster):
         assert await consumer.commit(base + LOST_END) == base + LOST_END
 
 
+async def test_a_later_commit_of_its_group_lets_no_reader_pass_the_kept_end(cluster):
+    async with JavaConsumer(cluster, "ahead") as consumer:
+        await consumer.commit(base_of(cluster) + 6)
+        assert await consumer.bodies_from(LOST_END) == NEW
+
+
+async def test_a_stored_offset_far_beyond_the_end_blocks_no_consumer(cluster):
+    async with JavaConsumer(cluster, "far") as consumer:
+        stored = await consumer.commit(base_of(cluster) + 400_000)
+        for offset in (stored, stored + 400_000):
+            response = await consumer.poll(offset)
+            assert int(response.ext["nextBeginOffset"]) == base_of(cluster) + 6
+
+
 async def test_a_pull_commits_no_former_offset(cluster):
     """The C++ consumer follows with its pulls, but still states its lost offset in them."""
     base, flags = base_of(cluster), PUSH | PullFlag.COMMIT_OFFSET
