@@ -15,6 +15,7 @@ from typing import Final
 from jepsen_tests.sim.application.ledger.journal import (
     ABANDONED,
     DEAD_LETTERS,
+    LOSING,
     TASKS_ONLY,
     Action,
     Copy,
@@ -283,10 +284,10 @@ def _outcome_of_copy(journal: Journal, group: Group, sent: Sent, copy: Copy) -> 
 
 
 def _may_have_reappeared(journal: Journal, group: Group, sent: Sent) -> bool:
-    """Return whether a pull consumer may have passed a message whose deletion a switch has lost."""
+    """Return whether a pull consumer may have passed a message whose deletion was then lost."""
     return group.kind == "pull" and any(
         may_be_past_retention(journal, sent, min(each.end_s, journal.now()))
-        for each in journal.find("force-switch", during=_since(sent))
+        for each in journal.find(*LOSING, during=_since(sent))
     )
 
 
