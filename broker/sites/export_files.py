@@ -7,6 +7,7 @@ itself, so that neither a further forced switch nor a restore can undo it.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +15,7 @@ import msgspec
 
 from dledger.errors import NotFoundError
 from dledger.message.task_envelopes import is_celery_signal
-from dledger.remoting.bodies.exports import ExportFile, LostChange
+from dledger.remoting.bodies.exports import ExportFile, LostChange, Span
 from store.durable_io import replace_file
 from store.state.lmdb_env import store_errors
 
@@ -22,7 +23,7 @@ PREPARED: Final = "prepared"
 FAILED: Final = "failed"
 INCOMPLETE: Final = "INCOMPLETE"
 CHANGES: Final = "CHANGES"
-_SETTLED: Final = "SETTLED"
+_SETTLED: Final = "SETTLED"  # the spans that are left of each file with settled lines
 _NAME: Final = re.compile(rf"exported-[\w.-]+/({PREPARED}/|{FAILED}/)?[\w%|.-]+\.jsonl")
 _PAGE_BYTES: Final = 1 << 20
 
@@ -51,14 +52,14 @@ class ExportFiles:
         """Return the files with lost messages."""
         with store_errors(self._root):
             return [
-                ExportFile(name, size, settled, self._first_ms(name), self._is_complete(name))
-                for name, size, settled in self._sizes()
+                ExportFile(name, size, left, self._first_ms(name), self._is_complete(name))
+                for name, size, left in self._sizes()
             ]
 
     def unsettled_bytes(self) -> int:
         """Return the size of the lines that were neither sent again nor discarded."""
         try:
-            return sum(max(0, size - settled) for _, size, settled in self._sizes())
+            return sum(stop - start for _, _, left in self._sizes() for start, stop in left)
         except OSError:  # as while an export is being deleted
             return 0
 
@@ -75,35 +76,36 @@ class ExportFiles:
             data = file.read(max(0, min(stop - start, _PAGE_BYTES)))
             return (data if data.endswith(b"\n") else data + file.readline()).splitlines(True)
 
-    def settle(self, name: str, position: int) -> None:
-        """Record that a file is settled up to a position. Durability: synced on return."""
+    def settle(self, name: str, start: int, stop: int) -> None:
+        """Record that a range of a file is settled. Durability: synced on return."""
         with store_errors(self._root):
-            end = min(position, self._path(name).stat().st_size)
-            directory, _, file = name.partition("/")
-            settled = self._settled(self._root / directory)
-            settled[file] = max(end, settled.get(file, 0))
-            replace_file(self._root / directory / _SETTLED, msgspec.json.encode(settled))
+            size, (directory, _, file) = self._path(name).stat().st_size, name.partition("/")
+            left = self._left(self._root / directory)
+            left[file] = [
+                span
+                for low, high in left.get(file, [(0, size)])
+                for span in ((low, min(high, start)), (max(low, start, stop), high))
+                if span[0] < span[1]
+            ]
+            replace_file(self._root / directory / _SETTLED, msgspec.json.encode(left))
 
-    def _sizes(self) -> list[tuple[str, int, int]]:
-        """Return the name, size and settled size of each file, except Celery's signals."""
-        found = []
+    def _sizes(self) -> Iterator[tuple[str, int, list[Span]]]:
+        """Yield the name, size and unsettled lines of each file, except Celery's signals."""
         for directory in sorted(self._root.glob("exported-*/")):
-            settled = self._settled(directory)
+            left = self._left(directory)
             for path in sorted(directory.rglob("*.jsonl")):
-                if not is_celery_signal(path.stem):
+                if not is_celery_signal(path.stem) and (size := path.stat().st_size):
                     file = path.relative_to(directory).as_posix()
-                    size = path.stat().st_size
-                    found.append((f"{directory.name}/{file}", size, settled.get(file, 0)))
-        return found
+                    yield f"{directory.name}/{file}", size, left.get(file, [(0, size)])
 
     def _path(self, name: str) -> Path:
         if not (_NAME.fullmatch(name) and (self._root / name).is_file()):
             raise NotFoundError(f"this replica has no exported file {name!r:.300}")
         return self._root / name
 
-    def _settled(self, directory: Path) -> dict[str, int]:
+    def _left(self, directory: Path) -> dict[str, list[Span]]:
         path = directory / _SETTLED
-        return _decoded(path.read_bytes(), dict[str, int], {}) if path.exists() else {}
+        return _decoded(path.read_bytes(), dict[str, list[Span]], {}) if path.exists() else {}
 
     def _first_ms(self, name: str) -> int:
         with (self._root / name).open("rb") as file:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
+from itertools import accumulate, compress, pairwise
 from typing import Final
 
 from broker.access.permissions import ADMINISTER, GET, SUB, UPDATE, checks, of_topic, on_cluster
@@ -44,22 +45,24 @@ class RecoveryHandlers:
         lines = [parse_line(text) for text in texts]
         topics = {line.topic for line in lines}  # that of a damaged line is unknown
         self._context.require(command, *(of_topic(it, SUB) if it else ADMINISTER for it in topics))
-        lost = [text for text, line in zip(texts, lines, strict=True) if not self._has(line)]
-        packed = await asyncio.to_thread(zlib.compress, b"".join(lost), 1)
-        page = ExportPage(packed, request.start + sum(map(len, texts)))
+        is_lost = [not self._has(line) for line in lines]
+        packed = await asyncio.to_thread(zlib.compress, b"".join(compress(texts, is_lost)), 1)
+        bounds = [*accumulate(map(len, texts), initial=request.start)]
+        page = ExportPage(packed, [*compress(pairwise(bounds), is_lost)], bounds[-1])
         connection.reply(command, body=encode_body(page))
 
     @handles(Code.SETTLE_EXPORT, at=HandledBy.HERE, requires=[on_cluster(UPDATE)])
     async def settle(self, connection: Connection, command: Command) -> None:
-        """Record that the lines of a file up to a position were sent again or discarded.
+        """Record that some lines of a file were sent again or discarded.
 
         Durability: synced on this replica before the response.
         """
         request = decode_body(command.body, ExportRange)
         async with self._settling:
-            await asyncio.to_thread(self._files.settle, request.name, request.stop)
+            await asyncio.to_thread(self._files.settle, request.name, request.start, request.stop)
         verb = "discarded" if request.is_discarded else "recovered"
-        self._context.audit(command, f"{verb} lost messages: {request.name} end={request.stop}")
+        lines = f"{request.name} start={request.start} end={request.stop}"
+        self._context.audit(command, f"{verb} lost messages: {lines}")
         connection.reply(command)
 
     def _has(self, line: Line) -> bool:

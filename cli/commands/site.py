@@ -210,6 +210,9 @@ def recover(
             help="Only print each message as a JSON line, with the consumer groups that had it.",
         ),
     ] = False,
+    allow_unchecked: Annotated[
+        bool, typer.Option("--allow-unchecked", help="Send even if a replica does not respond.")
+    ] = False,
     yes: ExplicitYesOption = False,
     nameserver: NameserverOption = None,
     json_output: JsonOption = False,
@@ -217,7 +220,8 @@ def recover(
     """Show what a forced switch has lost, and send the lost messages again.
 
     Run it once the old site has returned. Messages keep their ids, queues, due times and times to
-    live. It can be interrupted and repeated. Exit code 3: some messages or replicas are left.
+    live. Retries and dead letters are only listed. It can be interrupted and repeated. Exit code 3:
+    a send failed, or a replica did not respond.
     """
     from cli.operations.site_recovery import Recovery
     from dledger.client.admin.client import AsyncAdmin
@@ -225,29 +229,34 @@ def recover(
     addresses = nameserver_list(nameserver)
     found: dict[str, object] = {}
 
-    async def survey(recovery: Recovery) -> int:
-        tallies = await recovery.tally(lambda it: print_line(json.dumps(it)) if messages else None)
-        found.update(topics=tallies, changes=recovery.changes, unchecked=recovery.unchecked)
-        if not (json_output or messages):
-            _print_losses(tallies, recovery.changes)
-        return sum(it["messages"] + it["transactions"] + it["retries"] for it in tallies)
-
     async def run() -> Recovery:
         async with AsyncAdmin(nameserver=addresses) as admin:
-            count = await survey(recovery := await Recovery.of(admin, topic or ()))
+            recovery = await Recovery.of(admin, topic or ())
+            rows = await recovery.tally(lambda it: print_line(json.dumps(it)) if messages else None)
+            found["topics"] = rows
+            if not (json_output or messages):
+                _print_losses(rows, recovery.changes)
             for replica in sorted(recovery.incomplete):
                 print_notice(f"warning: the export of {replica} lacks damaged log entries")
             for replica, reason in recovery.unchecked.items():
                 print_notice(f"warning: {replica} may have further lost messages: {reason}")
             if dry_run or messages:
                 return recovery
+            retries = sum(it["retries"] for it in rows)
+            count = sum(it["messages"] + it["transactions"] for it in rows) + retries * discard
+            if retries and not discard:
+                print_notice(
+                    f"warning: {retries:,} retries are not sent: see --messages, --discard"
+                )
             question = f"Discard {count:,} messages?" if discard else f"Send {count:,} messages?"
             if count and not yes and not confirm(question, needs_answer=True):
                 raise typer.Abort
             if discard:
                 await recovery.discard()
             else:
-                await recovery.send(addresses, lambda done: print_notice(f"sent {done:,}"))
+                await recovery.send(
+                    addresses, lambda n: print_notice(f"sent {n:,}"), is_forced=allow_unchecked
+                )
             found.update(sent=recovery.sent, duplicates=recovery.duplicates)
             found.update(discarded=count if discard else 0)
             if count and not json_output:
@@ -258,7 +267,8 @@ def recover(
     recovery = asyncio.run(run())
     failed = recovery.failures
     if json_output and not messages:
-        print_json(found | {"failed": failed})
+        found.update(changes=recovery.changes, unchecked=recovery.unchecked, failed=failed)
+        print_json(found)
     for name, errors in failed.items():
         print_notice(f"{name}: {len(errors):,} sends failed; the first: {errors[0]}")
     if failed or recovery.unchecked:

@@ -6,20 +6,14 @@ import asyncio
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Collection,
-    Hashable,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Sequence
 from enum import Enum
+from itertools import batched, chain
 from typing import Any, Final, NamedTuple, TypedDict
 
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC
 from broker.sites.export_files import FAILED, PREPARED
+from cli.errors import CommandError, ExitCode, UsageError
 from cli.streams.message_parser import MessageParser
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.config import ProducerConfig
@@ -35,21 +29,18 @@ from dledger.errors import (
 from dledger.message import Property
 from dledger.message.json_format import message_to_json
 from dledger.model import MessageQueue, TopicConfig
-from dledger.remoting.bodies.exports import ExportFile
+from dledger.remoting.bodies.exports import ExportFile, Span
 
 _TIMEOUT_S: Final = 60.0
 _PROGRESS_S: Final = 5.0
 
 
 class Kind(Enum):
-    """The kinds of lost messages. A line of one kind can make those of later kinds needless."""
+    """The kinds of lost messages. A committed transaction makes its open one needless."""
 
     MESSAGE = "messages"
     TRANSACTION = "transactions"  # open or abandoned
-    RETRY = "retries"  # or a dead letter, or its replay
-
-
-_ORIGINAL_TOPIC: Final = {Kind.TRANSACTION: Property.REAL_TOPIC, Kind.RETRY: Property.RETRY_TOPIC}
+    RETRY = "retries"  # or a dead letter, or its replay; only listed or discarded
 
 
 class Source(NamedTuple):
@@ -74,29 +65,25 @@ class Source(NamedTuple):
 class Lost(NamedTuple):
     """A lost message: the topic to which it is sent again, and its exported line."""
 
-    kind: Kind
     topic: str
     fields: dict[str, Any]
+    span: Span
 
     @classmethod
-    def of(cls, source: Source, line: bytes) -> Lost:
+    def of(cls, source: Source, line: bytes, span: Span) -> Lost:
         """Parse a line. A damaged one becomes a message that cannot be sent."""
         try:
             fields = json.loads(line)
-            name = _ORIGINAL_TOPIC.get(source.kind, "")
-            return cls(source.kind, fields["properties"].get(name) or fields["topic"], fields)
+            real_topic = fields["properties"].get(Property.REAL_TOPIC, source.topic)
+            is_abandoned = fields["topic"] == GIVEN_UP_TOPIC
+            return cls(real_topic if is_abandoned else fields["topic"], fields, span)
         except ValueError, LookupError, TypeError, AttributeError:
-            return cls(source.kind, source.topic, {"damaged_line": line.decode(errors="replace")})
+            return cls(source.topic, {"damaged_line": line.decode(errors="replace")}, span)
 
     @property
-    def keys(self) -> list[Hashable]:
-        """Its key among all exports, followed by that of the retries which it makes needless."""
-        of_retries = self.topic, _content(self.fields)
-        if self.kind is Kind.RETRY:
-            return [of_retries]
-        # A message that was recovered and lost again has the same id, but a new born time.
-        own = self.topic, self.fields.get("dedup_id"), self.fields.get("born_timestamp_ms")
-        return [own, of_retries]
+    def key(self) -> Hashable:
+        """Its key among all exports. If it is recovered and lost again, its born time is new."""
+        return self.topic, self.fields.get("dedup_id"), self.fields.get("born_timestamp_ms")
 
 
 class Tally(TypedDict):
@@ -125,14 +112,14 @@ class Recovery:
     """
 
     def __init__(self, admin: AsyncAdmin, topics: Collection[str]) -> None:
-        """Unless `topics` is empty, only their messages are listed, sent or discarded."""
         self._admin = admin
-        self._topics = topics
+        self._topics = {*topics}
         self._sources: list[Source] = []
         self._lost_topics: defaultdict[str, dict[str, TopicConfig]] = defaultdict(dict)
         self._queues: dict[str, list[MessageQueue]] = {}
         self._open: set[tuple[str, str]] = set()  # transactions, by topic and message id
         self._stopped: set[str] = set()  # topics
+        self._unsent: set[Hashable] = set()  # keys
         self.changes: list[str] = []
         self.unchecked: dict[str, str] = {}
         self.incomplete: set[str] = set()
@@ -141,11 +128,14 @@ class Recovery:
 
     @classmethod
     async def of(cls, admin: AsyncAdmin, topics: Collection[str]) -> Recovery:
-        """Ask all replicas for their exports."""
+        """Ask all replicas for their exports of these topics, or of all if there are none."""
         await (recovery := cls(admin, topics))._survey()
+        if unknown := recovery._topics - {it.topic for it in recovery._sources}:
+            raise UsageError(f"no export has the topic {min(unknown)}: run without --topic")
         return recovery
 
     async def _survey(self) -> None:
+        self._sources, self.unchecked = [], {}
         for group in sorted((await self._admin.cluster()).brokers):
             members = (await self._admin.replicas(group)).members
             asked = (self._admin.sites().exports(each.address) for each in members)
@@ -154,17 +144,20 @@ class Recovery:
                 if isinstance(exports, BaseException):
                     self.unchecked[member.id] = str(exports)
                     continue
-                self._sources += [Source(member.address, file) for file in exports.files]
-                if any(not it.is_complete and it.settled < it.size for it in exports.files):
+                sources = (Source(member.address, file) for file in exports.files)
+                self._sources += [it for it in sources if it.topic in (self._topics or {it.topic})]
+                if any(it.unsettled and not it.is_complete for it in exports.files):
                     self.incomplete.add(member.id)
                 for change in exports.changes:
                     self.changes.append(change.text)
                     if change.topic is not None:
                         self._lost_topics[change.topic.name][group] = change.topic
-        halves = await self._admin.waiting().halves()
-        self.unchecked |= halves.missing
-        for found in halves.found.values():
-            self._open.update((half.topic, half.unique_key) for half in found.halves)
+        if any(it.kind is Kind.TRANSACTION and it.file.unsettled for it in self._sources):
+            halves = await self._admin.waiting().halves()
+            self.unchecked |= halves.missing
+            self._open = {
+                (it.topic, it.unique_key) for n in halves.found.values() for it in n.halves
+            }
         self.changes = list(dict.fromkeys(self.changes))
         # Complete exports that begin together are prefixes of each other, so this keeps the order.
         self._sources.sort(
@@ -172,60 +165,70 @@ class Recovery:
         )
 
     async def tally(self, visit: Callable[[dict[str, Any]], None]) -> list[Tally]:
-        """Count the messages that `send` would send, and pass each one's line to `visit`."""
-        found: dict[str, Tally] = {}
-        async for source, batch, _ in self._pages():
-            for lost in batch:
+        """Count the unsettled messages, and pass each one's line to `visit`."""
+        found: defaultdict[str, Tally] = defaultdict(
+            lambda: Tally(
+                topic="", messages=0, transactions=0, retries=0, consumed=Counter(), unknown=0
+            )
+        )
+        async for source, _, _, needed in self._pages(*Kind):
+            for lost in needed:
                 visit(lost.fields)
-                if (tally := found.get(name := source.topic)) is None:
-                    tally = found[name] = Tally(
-                        topic=name,
-                        messages=0,
-                        transactions=0,
-                        retries=0,
-                        consumed=Counter(),
-                        unknown=0,
-                    )
-                tally[lost.kind.value] += 1
-                if lost.kind is Kind.MESSAGE:
+                (tally := found[source.topic])[source.kind.value] += 1
+                if source.kind is Kind.MESSAGE:
                     tally["consumed"].update(groups := lost.fields.get("consumed_by"))
                     tally["unknown"] += groups is None
-        return [found[name] for name in sorted(found)]
+        return [found[name] | {"topic": name} for name in sorted(found)]
 
     async def discard(self) -> None:
-        """Settle the messages without sending them."""
-        async for source, _, end in self._pages():
-            await self._settle(source, end, is_discarded=True)
+        """Settle the listed messages without sending them."""
+        for address, file in self._sources:
+            for span in file.unsettled:
+                await self._admin.sites().settle_export(address, file.name, span, is_discarded=True)
 
-    async def send(self, nameservers: Sequence[str], report: Callable[[int], None]) -> None:
-        """Send the messages and settle them. After a failure, those of other topics are sent."""
+    async def send(
+        self, nameservers: Sequence[str], report: Callable[[int], None], *, is_forced: bool = False
+    ) -> None:
+        """Send and settle the messages that are still unsettled, except retries.
+
+        Unless `is_forced`, send nothing if a replica is unchecked, since it may have settled them.
+        """
+        await self._survey()
         config = ProducerConfig(send_timeout_s=_TIMEOUT_S, message_bytes_max=FRAME_BYTES_MAX // 2)
-        async with AsyncProducer("dledger-cli", nameserver=nameservers, config=config) as producer:
-            await self._send(producer, report)
-
-    async def _send(self, producer: AsyncProducer, report: Callable[[int], None]) -> None:
         report_s = time.monotonic() + _PROGRESS_S
-        async for source, batch, end in self._pages():
-            name, sends = source.topic, []
-            for lost in batch:
-                if name not in self._stopped:
-                    try:
-                        sends.append((lost, await self._begin(producer, lost)))
-                    except DLedgerError as error:
-                        self._fail(name, lost, error)
-            for lost, future in sends:
+        async with AsyncProducer("dledger-cli", nameserver=nameservers, config=config) as producer:
+            async for source, page, lines, needed in self._pages(Kind.MESSAGE, Kind.TRANSACTION):
+                if needed and self.unchecked and not is_forced:
+                    raise CommandError(
+                        f"nothing was sent, because {', '.join(self.unchecked)} may have recorded "
+                        "an earlier recovery: start them, or pass --allow-unchecked",
+                        ExitCode.UNKNOWN,
+                    )
+                await self._send(producer, source, needed)
+                for span in _gaps(page, [it.span for it in lines if it.key in self._unsent]):
+                    await self._admin.sites().settle_export(source.address, source.file.name, span)
+                if time.monotonic() >= report_s:
+                    report_s = time.monotonic() + _PROGRESS_S
+                    report(self.sent + self.duplicates)
+
+    async def _send(self, producer: AsyncProducer, source: Source, batch: list[Lost]) -> None:
+        name, sends = source.topic, []
+        self._unsent.update(lost.key for lost in batch)
+        for lost in batch:
+            if name not in self._stopped:
                 try:
-                    is_duplicate = (await future).deduplicated
+                    sends.append((lost, await self._begin(producer, source.kind, lost)))
                 except DLedgerError as error:
                     self._fail(name, lost, error)
-                else:
-                    self.duplicates += is_duplicate
-                    self.sent += not is_duplicate
-            if name not in self.failures:  # also in the other replicas' exports
-                await self._settle(source, end)
-            if time.monotonic() >= report_s:
-                report_s = time.monotonic() + _PROGRESS_S
-                report(self.sent + self.duplicates)
+        for lost, future in sends:
+            try:
+                is_duplicate = (await future).deduplicated
+            except DLedgerError as error:
+                self._fail(name, lost, error)
+            else:
+                self._unsent.remove(lost.key)
+                self.duplicates += is_duplicate
+                self.sent += not is_duplicate
 
     def _fail(self, name: str, lost: Lost, error: DLedgerError) -> None:
         """Record an error. Only an invalid message is passed: other errors would leave a gap."""
@@ -235,7 +238,9 @@ class Recovery:
         text = f"message {lost.fields.get('message_id', 'without an id')}: {error}"
         self.failures.setdefault(name, []).append(text)
 
-    async def _begin(self, producer: AsyncProducer, lost: Lost) -> Awaitable[SendResult]:
+    async def _begin(
+        self, producer: AsyncProducer, kind: Kind, lost: Lost
+    ) -> Awaitable[SendResult]:
         """Begin to send a message. An open transaction is opened again, for its group to decide."""
         if lost.topic not in self._queues:
             await self._ensure_topic(lost.topic)
@@ -243,7 +248,7 @@ class Recovery:
         await producer.wait_room()
         outgoing = MessageParser(topic=lost.topic).read_object(lost.fields)
         queue = outgoing.queue if outgoing.queue in self._queues[lost.topic] else None
-        if lost.kind is Kind.TRANSACTION:
+        if kind is Kind.TRANSACTION:
             group = lost.fields["properties"].get(Property.PRODUCER_GROUP, producer.group)
             extra = {Property.TRANSACTION_PREPARED: "true", Property.PRODUCER_GROUP: group}
             return producer.send_half(outgoing.message, extra, queue=queue)
@@ -262,62 +267,50 @@ class Recovery:
                 await self._admin.topology().update(group, config, is_copy=True)
             await self._admin.create_topic(name, broker_names=[*configs])  # waits for its route
 
-    async def _settle(self, source: Source, end: int, *, is_discarded: bool = False) -> None:
-        sites = self._admin.sites()
-        await sites.settle_export(source.address, source.file.name, end, is_discarded=is_discarded)
-
-    async def _pages(self) -> AsyncIterator[tuple[Source, list[Lost], int]]:
-        """Yield the unsettled pages, each with its needed messages and the position after it."""
-        pending = [it for it in self._sources if it.file.settled < it.file.size]
+    async def _pages(
+        self, *kinds: Kind
+    ) -> AsyncIterator[tuple[Source, Span, list[Lost], list[Lost]]]:
+        """Yield the unsettled pages, each with all its lines and with the needed ones."""
         seen: set[Hashable] = set()
-        for kind in Kind if pending else ():
+        for kind in kinds if any(it.file.unsettled for it in self._sources) else ():
             sources = [it for it in self._sources if it.kind is kind]
             for source in sources:  # a replica that returns late has lines that others have settled
-                async for lines, _ in self._read(source, 0, source.file.settled):
-                    seen.update(key for lost in lines for key in lost.keys)
+                settled = _gaps((0, source.file.size), source.file.unsettled)
+                async for _, lines in self._read(source, settled):
+                    seen.update(lost.key for lost in lines)
             for source in sources:
-                is_selected = not self._topics or source.topic in self._topics
-                async for lines, end in self._read(source, source.file.settled, source.file.size):
-                    batch = []
-                    for lost in lines:
-                        is_new = lost.keys[0] not in seen
-                        seen.update(lost.keys)
-                        if is_new and is_selected and await self._is_needed(lost):
-                            batch.append(lost)
-                    if is_selected:
-                        yield source, batch, end
+                async for page, lines in self._read(source, source.file.unsettled):
+                    new = {it.key: it for it in lines if it.key not in seen}
+                    seen.update(new)
+                    needed = [*new.values()]
+                    if kind is Kind.TRANSACTION:
+                        needed = [it for it in needed if not await self._has_transaction(it)]
+                    yield source, page, lines, needed
 
     async def _read(
-        self, source: Source, position: int, stop: int
-    ) -> AsyncIterator[tuple[list[Lost], int]]:
-        while position < stop:
-            name = source.file.name
-            lines, end = await self._admin.sites().read_export(source.address, name, position, stop)
-            yield [Lost.of(source, line) for line in lines], end
-            position = end if end > position else stop
+        self, source: Source, spans: list[Span]
+    ) -> AsyncIterator[tuple[Span, list[Lost]]]:
+        sites, name = self._admin.sites(), source.file.name
+        for position, stop in spans:
+            start = position
+            while start < stop:
+                lines, end = await sites.read_export(source.address, name, start, stop)
+                yield (start, end), [Lost.of(source, line, span) for line, span in lines]
+                start = end if end > start else stop
 
-    async def _is_needed(self, lost: Lost) -> bool:
-        """Return False if the cluster has a transaction already, or delivers a retry's original.
-
-        The acknowledgement of that original was lost with the retry, if they share a broker group.
-        """
-        fields = lost.fields
-        if lost.kind is Kind.MESSAGE or "message_id" not in fields:
-            return True
-        key, is_transaction = fields["message_id"], lost.kind is Kind.TRANSACTION
-        if is_transaction and (lost.topic, key) in self._open:
-            return False
+    async def _has_transaction(self, lost: Lost) -> bool:
+        """Return whether it is open or committed. RocketMQ's clients can reuse a message id."""
+        if (key := lost.fields.get("message_id")) is None or (lost.topic, key) in self._open:
+            return key is not None
         try:
             copies = await self._admin.messages_by_key(lost.topic, key, unique=True)
         except TopicNotFoundError, RouteNotFoundError:
-            return True
-        return not any(
-            _content(message_to_json(it)) == _content(fields)
-            for it in copies
-            if is_transaction or it.broker_name == fields["broker_name"]
-        )
+            return False
+        body = {it for it in lost.fields.items() if it[0] in ("body", "body_base64")}
+        return any(body <= message_to_json(it).items() for it in copies if body)
 
 
-def _content(fields: Mapping[str, Any]) -> Hashable:
-    """Return what a message shares with its copies. RocketMQ's clients can reuse a message id."""
-    return fields.get("message_id"), hash((fields.get("body"), fields.get("body_base64")))
+def _gaps(whole: Span, parts: list[Span]) -> list[Span]:
+    """Return what is left of a span without its ordered parts."""
+    bounds = batched([whole[0], *chain(*parts), whole[1]], 2, strict=True)
+    return [(start, stop) for start, stop in bounds if start < stop]

@@ -24,7 +24,7 @@ from dledger.errors import (
     RequestTimeoutError,
 )
 from dledger.group_origin import decode_generations
-from dledger.remoting.bodies.exports import ExportPage, ExportRange, Exports
+from dledger.remoting.bodies.exports import ExportPage, ExportRange, Exports, Span
 from dledger.remoting.bodies.migration import decode_body, encode_body
 from dledger.remoting.bodies.sites import (
     LEADERLESS_MIN_S,
@@ -229,21 +229,21 @@ class Sites:
 
     async def read_export(
         self, address: str, name: str, start: int, stop: int
-    ) -> tuple[list[bytes], int]:
-        """Return the first lines in a byte range of an exported file, and the position after them.
+    ) -> tuple[list[tuple[bytes, Span]], int]:
+        """Return the first lines in a range of an exported file, with their spans, and their end.
 
         Lines are left out if the replica's log has their messages.
         """
         request = ExportRange(name, start, stop)
         body = await _call(self._session, address, RequestCode.READ_EXPORT, request)
         page = decode_body(body, ExportPage)
-        return zlib.decompress(page.lines).splitlines(), page.end
+        return [*zip(zlib.decompress(page.lines).splitlines(), page.spans, strict=True)], page.end
 
     async def settle_export(
-        self, address: str, name: str, stop: int, *, is_discarded: bool = False
+        self, address: str, name: str, span: Span, *, is_discarded: bool = False
     ) -> None:
-        """Record that the lines of an exported file before a position were sent or discarded."""
-        request = ExportRange(name, 0, stop, is_discarded)
+        """Record that these lines of an exported file were sent or discarded."""
+        request = ExportRange(name, *span, is_discarded)
         await _call(self._session, address, RequestCode.SETTLE_EXPORT, request)
 
     async def trust_offsets(self) -> list[str]:

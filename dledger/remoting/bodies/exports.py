@@ -8,20 +8,22 @@ from msgspec import Meta, Struct
 
 from dledger.model import TopicConfig
 
+type Span = tuple[int, int]  # the start and stop of whole lines, in bytes
+
 
 class ExportFile(Struct, frozen=True):
     """A file with the lost messages of one topic, as JSON lines.
 
     Attributes:
         name: Its path in the replica's data directory.
-        size, settled: Its size, and how many of its bytes were sent again or discarded.
+        size, unsettled: Its size, and the lines that were neither sent again nor discarded.
         first_ms: The store time of its first message.
         is_complete: Whether its export has skipped no damaged log entry.
     """
 
     name: str
     size: int
-    settled: int
+    unsettled: list[Span]
     first_ms: int
     is_complete: bool
 
@@ -54,7 +56,8 @@ class ExportRange(Struct, frozen=True):
 
 
 class ExportPage(Struct, frozen=True):
-    """Response of READ_EXPORT: lines compressed with zlib, and the position after them."""
+    """Response of READ_EXPORT: lines compressed with zlib, their spans, and the page's end."""
 
     lines: bytes
+    spans: list[Span]
     end: int

@@ -1,13 +1,16 @@
 """The recovery of lost messages, with `dledger site recover` and with `dledger produce`."""
 
+import asyncio
 import json
 import random
 
 import pytest
 import sqlalchemy as sa
 
+from cli.operations.site_recovery import Recovery
 from dledger import (
     Admin,
+    AsyncAdmin,
     Message,
     Producer,
     PushConsumer,
@@ -15,6 +18,7 @@ from dledger import (
     TransactionProducer,
     TransactionState,
 )
+from dledger.client.admin.sites import Sites
 from dledger.inbox.sqlalchemy import Inbox
 from dledger.message.json_format import message_to_json
 from dledger.testing import LocalCluster
@@ -144,9 +148,11 @@ def test_the_exports_of_all_replicas_are_sent_once_and_then_no_longer_reported(c
     consumers = [json.loads(line)["consumed_by"] for line in listed.stdout.splitlines()]
     assert consumers == [["g"], ["g"], ["g"], [], []]
     run_command("site", "recover", code=130, nameserver=cluster.nameserver)
+    refused = run_command("site", "recover", "--yes", code=3, nameserver=cluster.nameserver)
+    assert b"nothing was sent" in refused.stderr and late.encode() in refused.stderr
     assert not read(cluster)
 
-    done = recover(cluster, code=3)
+    done = recover(cluster, "--allow-unchecked", code=3)
     assert (done["sent"], [*done["unchecked"]]) == (5, [late])
     cluster.restart()
     cluster.wait_until_replicated(60)
@@ -205,7 +211,9 @@ def test_lost_changes_are_listed_and_a_lost_topic_gets_its_settings_back(pair):
     assert after.write_queue_count == 2 and before.attributes.items() <= after.attributes.items()
     assert (done["sent"], [*done["failed"]]) == (2, ["t"])
     assert is_reported(pair)
-    assert recover(pair, "--discard", "--topic", "other")["discarded"] == 0
+    assert recover(pair, "--discard", "--topic", "new")["discarded"] == 0
+    typo = run_command("site", "recover", "--topic", "typo", code=2, nameserver=pair.nameserver)
+    assert b"no export has the topic typo" in typo.stderr
     assert recover(pair, "--discard", "--topic", "t")["discarded"] == 1
     assert not is_reported(pair)
 
@@ -236,26 +244,87 @@ def test_a_recovery_that_was_not_recorded_stores_nothing_twice_when_it_is_repeat
     assert numbers(read(pair)) == [0, 1]
 
 
-def test_a_retry_is_sent_only_if_its_original_is_neither_kept_nor_exported(pair):
+def test_retries_are_never_sent_and_are_reported_until_they_are_discarded(pair):
     pair.create_topic("gone", queue_count=1)
     send(pair, [0])
+    [kept] = read(pair)
+    cut_off_west(pair)
+    send(pair, [1], "gone")
+    for group in "gh":
+        with PushConsumer(
+            group, subscriptions={"gone": "*"}, consume_from="earliest", nameserver=pair.nameserver
+        ) as consumer:
+            next(iter(consumer)).nack()
+
+    async def retry_as_an_operator():
+        async with AsyncAdmin(nameserver=pair.nameserver) as admin:
+            await admin.interventions().retry("g", kept)
+
+    asyncio.run(retry_as_an_operator())
+    lose_and_return(pair)
+    pair.exported_files("gone")[0].unlink()  # as if retention had deleted the original
+    done = recover(pair)
+    assert {it["topic"]: it["retries"] for it in done["topics"]} == {"%RETRY%g": 2, "%RETRY%h": 1}
+    assert done["sent"] == 0 and is_reported(pair)
+    listed = run_command("site", "recover", "--messages", nameserver=pair.nameserver).stdout
+    assert sorted(json.loads(line)["body"] for line in listed.splitlines()) == ["0", "1", "1"]
+    assert recover(pair, "--discard")["discarded"] == 3
+    assert not is_reported(pair)
+
+
+def test_a_property_does_not_choose_the_topic(pair, monkeypatch):
+    monkeypatch.setattr("dledger.client.producer.encoding._FORBIDDEN", frozenset())
+    pair.create_topic("payments", queue_count=1)
+    cut_off_west(pair)
+    named = {"RETRY_TOPIC": "payments", "REAL_TOPIC": "payments"}
+    with Producer("p", nameserver=pair.nameserver) as producer:
+        producer.send(Message("t", b"1", properties=named))
+        producer.send(Message("t", b"2", properties=named | {"dlOnlyForGroup": "g"}))
+    lose_and_return(pair)
+    assert [(it["messages"], it["retries"]) for it in recover(pair)["topics"]] == [(1, 1)]
+    assert (numbers(read(pair)), read(pair, "payments")) == ([1], [])
+
+
+def test_what_another_operator_settles_during_the_prompt_is_not_sent(pair):
+    pair.create_topic("spam", queue_count=1)
+    cut_off_west(pair)
+    with TransactionProducer(
+        "tx", checker=lambda _message: TransactionState.UNKNOWN, nameserver=pair.nameserver
+    ) as producer:
+        producer.send(Message("t", b"1"), lambda _message, _half: TransactionState.UNKNOWN)
+    send(pair, [2], "spam")
+    lose_and_return(pair)
+
+    async def confirm_late():
+        async with AsyncAdmin(nameserver=pair.nameserver) as admin:
+            recovery = await Recovery.of(admin, ())
+            await asyncio.to_thread(recover, pair, "--discard", "--topic", "spam")
+            assert (await asyncio.to_thread(recover, pair))["sent"] == 1
+            await recovery.send([pair.nameserver], print)
+            return recovery.sent
+
+    assert asyncio.run(confirm_late()) == 0
+
+
+def test_the_exports_of_other_topics_are_not_read(pair, monkeypatch):
+    pair.create_topic("other", queue_count=1)
     cut_off_west(pair)
     send(pair, [1])
-    send(pair, [2], "gone")
-    topics = {"t": "*", "gone": "*"}
-    with PushConsumer(
-        "g", subscriptions=topics, consume_from="earliest", nameserver=pair.nameserver
-    ) as consumer:
-        for count, message in enumerate(consumer, 1):
-            message.nack()
-            if count == 3:
-                break
+    send(pair, [2], "other")
     lose_and_return(pair)
-    assert len(pair.exported_files("failed/%RETRY%g")[0].read_text().splitlines()) == 3
-    pair.exported_files("gone")[0].unlink()  # as if retention had deleted the original
-    assert recover(pair)["sent"] == 2
-    pair.advance(minutes=1)  # the retry keeps its due time
-    assert (numbers(read(pair)), numbers(read(pair, "gone"))) == ([0, 1], [2])
+    names, read_export = set(), Sites.read_export
+
+    def recording(sites, address, name, *span):
+        names.add(name.rpartition("/")[2])
+        return read_export(sites, address, name, *span)
+
+    async def send_one_topic():
+        async with AsyncAdmin(nameserver=pair.nameserver) as admin:
+            await (await Recovery.of(admin, ["t"])).send([pair.nameserver], print)
+
+    monkeypatch.setattr(Sites, "read_export", recording)
+    asyncio.run(send_one_topic())
+    assert (names, numbers(read(pair)), read(pair, "other")) == ({"t.jsonl"}, [1], [])
 
 
 def test_celerys_events_and_control_commands_are_never_sent(pair):
@@ -290,13 +359,17 @@ def test_damaged_lines_are_reported_and_messages_that_the_log_has_are_left_out(p
 def test_a_message_that_the_broker_refuses_is_named_and_holds_up_no_other(pair):
     cut_off_west(pair)
     with Producer("p", nameserver=pair.nameserver) as producer:
+        producer.send(Message("t", b"0"))
         large = producer.send(Message("t", random.Random(1).randbytes(1 << 20)))
         producer.send(Message("t", b"1"))
     lose_and_return(pair)
     configure(pair, "t", message_bytes_max=1024)
     [error] = recover(pair, code=3)["failed"]["t"]
     assert large.message_id in error
-    assert numbers(read(pair)) == [1]
+    assert numbers(read(pair)) == [0, 1]
+    assert is_reported(pair)
+    pair.advance(hours=25)  # past the deduplication window
     configure(pair, "t", message_bytes_max=0)
     done = recover(pair)
-    assert (done["sent"], done["duplicates"]) == (1, 1)
+    assert (done["sent"], done["duplicates"], len(read(pair))) == (1, 0, 3)
+    assert not is_reported(pair)
