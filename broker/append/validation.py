@@ -2,7 +2,7 @@
 
 The broker adds the properties CLUSTER, MSG_REGION and TRACE_ON, and UNIQ_KEY if it is missing. It
 removes POP_CK, which consumers would mistake for a receipt handle. The stored properties always end
-in 0x02, which clients may omit.
+in 0x02, which clients may omit. It also removes `Property.FORMER_ID`, except in `trusting`.
 
 Source: RocketMQ `SendMessageProcessor`, `MessageExtEncoder`. Unlike in RocketMQ, delayed messages
 in an ordinary batch are refused rather than delivered immediately.
@@ -10,6 +10,7 @@ in an ordinary batch are refused rather than delivered immediately.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import NamedTuple, Protocol
@@ -29,6 +30,7 @@ from dledger.errors import InvalidParameterError, MessageRejectedError, Permissi
 from dledger.message import (
     RESERVED_PROPERTIES,
     BatchElement,
+    Property,
     StoredBatch,
     StoredTemplate,
     add_to_batch,
@@ -66,6 +68,7 @@ _TAG_HASHES_MAX = 4096
 _PLAIN_MAX = 4096
 _PLAIN_BYTES_MAX = 256
 _TEMPLATES_MAX = 4096
+_BROKER_MARKS = (b"CLUSTER\x01", b"MSG_REGION\x01", b"TRACE_ON\x01", b"POP_CK\x01")
 _UNIQUE_KEY_MARK, _KEYS_MARK = b"UNIQ_KEY\x01", b"KEYS\x01"
 
 
@@ -186,6 +189,7 @@ class MessageEncoder:
         """
         self._store_host = store_host
         self._new_unique_key = new_unique_key
+        self._removed: tuple[bytes, ...] = (*_BROKER_MARKS, f"{Property.FORMER_ID}\x01".encode())
         self._suffix = (
             f"CLUSTER\x01{cluster_name}\x02MSG_REGION\x01{REGION}\x02TRACE_ON\x01true\x02".encode()
         )
@@ -197,6 +201,12 @@ class MessageEncoder:
         self._plain_singles: dict[bytes, int] = {}  # the same cache for single messages
         # Bounded cache, usually with one template per topic.
         self._templates: dict[tuple[str, int, int, int], StoredTemplate] = {}
+
+    def trusting(self) -> MessageEncoder:
+        """Return an encoder for senders that may give a message the identity of another."""
+        other = copy.copy(self)
+        other._removed, other._plain, other._plain_singles = _BROKER_MARKS, {}, {}
+        return other
 
     def encode(
         self,
@@ -487,13 +497,10 @@ class MessageEncoder:
         """
         if raw and raw[-1] != 2:
             raw += b"\x02"
-        if (
-            b"CLUSTER\x01" in raw
-            or b"MSG_REGION\x01" in raw
-            or b"TRACE_ON\x01" in raw
-            or b"POP_CK\x01" in raw
-        ):
-            raw = _without_broker_names(raw)
+        for mark in self._removed:
+            if mark in raw:
+                (named := decode_properties(raw)).pop(mark[:-1].decode(), None)
+                raw = reencode_properties(named)
         unique_key = get_property(raw, _UNIQUE_KEY)
         if unique_key is None:
             unique_key = self._new_unique_key().encode()
@@ -562,10 +569,3 @@ def _check_stored(messages: Sequence[EncodedMessage]) -> None:
             f"the {len(messages)} messages take {total_bytes} bytes when stored, "
             f"which exceeds the limit of {STORED_BYTES_MAX}"
         )
-
-
-def _without_broker_names(raw: bytes) -> bytes:
-    properties = decode_properties(raw)
-    for name in ("CLUSTER", "MSG_REGION", "TRACE_ON", "POP_CK"):
-        properties.pop(name, None)
-    return reencode_properties(properties)

@@ -62,6 +62,7 @@ class Send:
         unique_keys: Those of the new messages.
         queue_offset, physical_offsets: The offsets of the new messages.
         is_delayed: Whether the request has `EXT_DELAYED`.
+        is_trusted: Whether the sender may state digests (`DIGEST_ID_PREFIX`) and former IDs.
         due_ms: The due times of the new messages, if they are delayed.
     """
 
@@ -76,6 +77,7 @@ class Send:
         born_host: bytes,
         *,
         is_delayed: bool = False,
+        is_trusted: bool = False,
     ) -> None:
         """`header.batch` says whether `body` is a batch. The messages must not contain their ids.
 
@@ -93,6 +95,7 @@ class Send:
         self.body = body
         self.origin = origin
         self.is_delayed = is_delayed
+        self.is_trusted = is_trusted
         self.due_ms: Sequence[int] = ()
         self.ids = ids
         self.digests = digests_of(topic.name, ids)
@@ -100,10 +103,7 @@ class Send:
         self.unique_keys: Sequence[bytes] = ()
         self.queue_offset = 0
         self.physical_offsets: list[int] = []
-
-    def adopt_digests(self) -> None:
-        """Take the ids that name a digest as that digest; see `DIGEST_ID_PREFIX`."""
-        for number, dedup_id in enumerate(self.ids):
+        for number, dedup_id in enumerate(ids if is_trusted else ()):
             if match := _DIGEST_ID.fullmatch(dedup_id):
                 self.digests[number] = bytes.fromhex(match[1].decode())
 
@@ -400,6 +400,7 @@ class DeduplicatedSends:
             body,
             send.born_host,
             is_delayed=send.is_delayed,
+            is_trusted=send.is_trusted,
         )
 
     def _rows(self, run: _Run) -> list[IdRow]:

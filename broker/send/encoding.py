@@ -12,6 +12,7 @@ from broker.append.validation import EncodedRequest, MessageEncoder, split_batch
 from broker.delays.admission import Delays, as_scheduled
 from broker.replicated.messages_command import Messages
 from broker.replicated.uniform_messages import UniformMessages
+from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.model import TopicConfig
 from dledger.remoting.send_codec import SendHeader
 
@@ -87,6 +88,7 @@ class SendEncoder:
 
     def __init__(self, encoder: MessageEncoder, delays: Delays) -> None:
         self._encoder = encoder
+        self._trusting = encoder.trusting()
         self._delays = delays
         self.encode_batch = encoder.encode_batch
 
@@ -100,13 +102,26 @@ class SendEncoder:
         born_host: bytes,
         *,
         is_delayed: bool = False,
+        is_trusted: bool = False,
     ) -> EncodedSend:
         """Validate and encode a send. Raises like `MessageEncoder.encode` and `Delays.plan_batch`.
 
-        `is_delayed` says whether the request has `EXT_DELAYED`.
+        `is_delayed` says whether the request has `EXT_DELAYED`. A message keeps its former ID if
+        `is_trusted`, and as a retry, whose sender names its origin anyway.
         """
+        is_trusted = is_trusted or topic.name.startswith(GROUP_TOPIC_PREFIXES)
+        encoder = self._trusting if is_trusted else self._encoder
         if header.batch and is_delayed:
-            return self._encode_delayed_batch(topic, queue_id, origin, header, body, born_host)
+            flags, bodies, sent = zip(*split_batch(header, body), strict=True)
+            schedules = self._delays.plan_batch(sent, topic=topic.name, queue_id=queue_id)
+            target, queue_id = self._delays.topic_of(schedules[0]), schedules[0].queue_id
+            properties = [schedule.properties.encode() for schedule in schedules]
+            elements = zip(flags, bodies, properties, strict=True)
+            encoded = encoder.encode_each(
+                header, elements, topic=target.name, queue_id=queue_id, born_host=born_host
+            )
+            due_ms = [schedule.deliver_ms for schedule in schedules]
+            return EncodedSend(topic, origin, header, body, encoded, target, queue_id, due_ms)
         target, fields, schedule = topic, header, None
         if not header.batch:
             schedule = self._delays.plan(
@@ -115,7 +130,7 @@ class SendEncoder:
         if schedule is not None:
             target, queue_id = self._delays.topic_of(schedule), schedule.queue_id
             fields = replace(header, properties=schedule.properties)
-        encoded = self._encoder.encode(
+        encoded = encoder.encode(
             fields,
             body,
             topic=target.name,
@@ -123,28 +138,5 @@ class SendEncoder:
             born_host=born_host,
             is_batch=header.batch,
         )
-        due_ms = () if schedule is None else (schedule.deliver_ms,)
-        return EncodedSend(topic, origin, header, body, encoded, target, queue_id, due_ms)
-
-    def _encode_delayed_batch(
-        self,
-        topic: TopicConfig,
-        queue_id: int,
-        origin: Origin,
-        header: SendHeader,
-        body: bytes,
-        born_host: bytes,
-    ) -> EncodedSend:
-        flags, bodies, sent = zip(*split_batch(header, body), strict=True)
-        schedules = self._delays.plan_batch(sent, topic=topic.name, queue_id=queue_id)
-        target, queue_id = self._delays.topic_of(schedules[0]), schedules[0].queue_id
-        properties = [schedule.properties.encode() for schedule in schedules]
-        encoded = self._encoder.encode_each(
-            header,
-            zip(flags, bodies, properties, strict=True),
-            topic=target.name,
-            queue_id=queue_id,
-            born_host=born_host,
-        )
-        due_ms = [schedule.deliver_ms for schedule in schedules]
+        due_ms = [] if schedule is None else [schedule.deliver_ms]
         return EncodedSend(topic, origin, header, body, encoded, target, queue_id, due_ms)

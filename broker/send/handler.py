@@ -58,7 +58,6 @@ from dledger.codes import (
     RequestCode,
 )
 from dledger.codes import RequestCode as Code
-from dledger.dedup import DIGEST_ID_PREFIX
 from dledger.errors import (
     DLedgerError,
     FlowControlError,
@@ -442,9 +441,9 @@ class SendHandlers:
         else:
             queue_id = self._choose_queue(topic, header, body if header.batch else b"")
         origin, host = _origin(header), self.born_host(connection, command)
-        send = Send(topic, queue_id, origin, header, body, ids, host, is_delayed=header.delayed)
-        if DIGEST_ID_PREFIX.encode() in b"".join(ids) and self._context.may(command, ADMINISTER):
-            send.adopt_digests()
+        is_trusted = is_own_client and self._context.may(command, ADMINISTER)
+        options = {"is_delayed": header.delayed, "is_trusted": is_trusted}
+        send = Send(topic, queue_id, origin, header, body, ids, host, **options)
         writer = self.deduplicated
 
         def stored(found: Found, error: DLedgerError | None) -> None:

@@ -51,10 +51,7 @@ class ExportFiles:
     def all(self) -> list[ExportFile]:
         """Return the files with lost messages."""
         with store_errors(self._root):
-            return [
-                ExportFile(name, size, left, self._first_ms(name), self._is_complete(name))
-                for name, size, left in self._sizes()
-            ]
+            return [self._file(*each) for each in self._sizes()]
 
     def unsettled_bytes(self) -> int:
         """Return the size of the lines that were neither sent again nor discarded."""
@@ -107,12 +104,11 @@ class ExportFiles:
         path = directory / _SETTLED
         return _decoded(path.read_bytes(), dict[str, list[Span]], {}) if path.exists() else {}
 
-    def _first_ms(self, name: str) -> int:
+    def _file(self, name: str, size: int, left: list[Span]) -> ExportFile:
+        is_complete = not (self._root / name.partition("/")[0] / INCOMPLETE).exists()
         with (self._root / name).open("rb") as file:
-            return parse_line(file.readline()).store_timestamp_ms
-
-    def _is_complete(self, name: str) -> bool:
-        return not (self._root / name.partition("/")[0] / INCOMPLETE).exists()
+            first_ms = parse_line(file.readline()).store_timestamp_ms
+        return ExportFile(name, size, left, first_ms, is_complete)
 
 
 def _decoded[T](data: bytes, type_: type[T], if_damaged: T) -> T:

@@ -70,7 +70,5 @@ class RecoveryHandlers:
         if not line.store_timestamp_ms or not (stored := self._reader.view(line.physical_offset)):
             return False
         own = decode_stored(stored, decompress=False)
-        return (own.message_id, own.store_timestamp_ms) == (
-            line.message_id,
-            line.store_timestamp_ms,
-        )
+        is_same_time = own.store_timestamp_ms == line.store_timestamp_ms
+        return is_same_time and own.message_id == line.message_id

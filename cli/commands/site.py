@@ -233,30 +233,25 @@ def recover(
         async with AsyncAdmin(nameserver=addresses) as admin:
             recovery = await Recovery.of(admin, topic or ())
             rows = await recovery.tally(lambda it: print_line(json.dumps(it)) if messages else None)
-            found["topics"] = rows
+            found["topics"] = [vars(it) for it in rows]
             if not (json_output or messages):
-                _print_losses(rows, recovery.changes)
+                _print_losses(rows, [*recovery.changes])
             for replica in sorted(recovery.incomplete):
                 print_notice(f"warning: the export of {replica} lacks damaged log entries")
             for replica, reason in recovery.unchecked.items():
                 print_notice(f"warning: {replica} may have further lost messages: {reason}")
             if dry_run or messages:
                 return recovery
-            retries = sum(it["retries"] for it in rows)
-            count = sum(it["messages"] + it["transactions"] for it in rows) + retries * discard
-            if retries and not discard:
-                print_notice(
-                    f"warning: {retries:,} retries are not sent: see --messages, --discard"
-                )
+            count = sum(it.messages + it.transactions + it.retries * discard for it in rows)
+            if not discard and any(it.retries for it in rows):
+                print_notice("warning: retries are never sent: see --messages and --discard")
             question = f"Discard {count:,} messages?" if discard else f"Send {count:,} messages?"
             if count and not yes and not confirm(question, needs_answer=True):
                 raise typer.Abort
             if discard:
                 await recovery.discard()
             else:
-                await recovery.send(
-                    addresses, lambda n: print_notice(f"sent {n:,}"), is_forced=allow_unchecked
-                )
+                await recovery.send(addresses, print_notice, is_forced=allow_unchecked)
             found.update(sent=recovery.sent, duplicates=recovery.duplicates)
             found.update(discarded=count if discard else 0)
             if count and not json_output:
@@ -267,7 +262,7 @@ def recover(
     recovery = asyncio.run(run())
     failed = recovery.failures
     if json_output and not messages:
-        found.update(changes=recovery.changes, unchecked=recovery.unchecked, failed=failed)
+        found.update(changes=[*recovery.changes], unchecked=recovery.unchecked, failed=failed)
         print_json(found)
     for name, errors in failed.items():
         print_notice(f"{name}: {len(errors):,} sends failed; the first: {errors[0]}")
@@ -285,15 +280,12 @@ def _print_losses(tallies: Sequence[Tally], changes: Sequence[str]) -> None:
             print_line(f"  {text}")
     rows = []
     for it in tallies:
-        consumed = [f"{group}: {count:,}" for group, count in sorted(it["consumed"].items())]
-        consumed += [f"unknown: {it['unknown']:,}"] if it["unknown"] else []
-        rows.append(
-            [it["topic"], it["messages"], it["transactions"], it["retries"], ", ".join(consumed)]
-        )
+        consumed = [f"{group}: {count:,}" for group, count in sorted(it.consumed.items())]
+        consumed += [f"unknown: {it.unknown:,}"] if it.unknown else []
+        rows.append([it.topic, it.messages, it.transactions, it.retries, ", ".join(consumed)])
     if rows:
-        print_table(
-            ["topic", "messages", "open transactions", "retries", "already consumed by"], rows
-        )
+        columns = ["topic", "messages", "open transactions", "retries", "already consumed by"]
+        print_table(columns, rows)
     else:
         print_line("no lost message is waiting")
 

@@ -7,9 +7,10 @@ import json
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
 from itertools import batched, chain
-from typing import Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple
 
 from broker.replicated.transaction_table import GIVEN_UP_TOPIC
 from broker.sites.export_files import FAILED, PREPARED
@@ -86,25 +87,29 @@ class Lost(NamedTuple):
         return self.topic, self.fields.get("dedup_id"), self.fields.get("born_timestamp_ms")
 
 
-class Tally(TypedDict):
+type _Page = tuple[Span, list[Lost]]
+
+
+@dataclass
+class Tally:
     """The numbers of a topic's lost messages of each kind, and of those that each group consumed.
 
     `unknown` counts the messages whose export does not say who consumed them.
     """
 
     topic: str
-    messages: int
-    transactions: int
-    retries: int
-    consumed: Counter[str]
-    unknown: int
+    messages: int = 0
+    transactions: int = 0
+    retries: int = 0
+    consumed: Counter[str] = field(default_factory=Counter)
+    unknown: int = 0
 
 
 class Recovery:
     """One run of `dledger site recover`. Create it with `of`.
 
     Attributes:
-        changes: The descriptions of the lost administrative changes.
+        changes: The descriptions of the lost administrative changes, as an ordered set.
         unchecked: The reason for each replica or broker group whose exports are unknown.
         incomplete: The replicas whose unsettled exports lack damaged entries.
         failures: The errors of the messages that could not be sent, by topic.
@@ -120,7 +125,7 @@ class Recovery:
         self._open: set[tuple[str, str]] = set()  # transactions, by topic and message id
         self._stopped: set[str] = set()  # topics
         self._unsent: set[Hashable] = set()  # keys
-        self.changes: list[str] = []
+        self.changes: dict[str, None] = {}
         self.unchecked: dict[str, str] = {}
         self.incomplete: set[str] = set()
         self.failures: dict[str, list[str]] = {}
@@ -149,36 +154,29 @@ class Recovery:
                 if any(it.unsettled and not it.is_complete for it in exports.files):
                     self.incomplete.add(member.id)
                 for change in exports.changes:
-                    self.changes.append(change.text)
+                    self.changes[change.text] = None
                     if change.topic is not None:
                         self._lost_topics[change.topic.name][group] = change.topic
         if any(it.kind is Kind.TRANSACTION and it.file.unsettled for it in self._sources):
             halves = await self._admin.waiting().halves()
             self.unchecked |= halves.missing
-            self._open = {
-                (it.topic, it.unique_key) for n in halves.found.values() for it in n.halves
-            }
-        self.changes = list(dict.fromkeys(self.changes))
+            found = chain(*(it.halves for it in halves.found.values()))
+            self._open = {(it.topic, it.unique_key) for it in found}
         # Complete exports that begin together are prefixes of each other, so this keeps the order.
-        self._sources.sort(
-            key=lambda it: (not it.file.is_complete, it.file.first_ms, -it.file.size)
-        )
+        self._sources.sort(key=lambda s: (not s.file.is_complete, s.file.first_ms, -s.file.size))
 
     async def tally(self, visit: Callable[[dict[str, Any]], None]) -> list[Tally]:
         """Count the unsettled messages, and pass each one's line to `visit`."""
-        found: defaultdict[str, Tally] = defaultdict(
-            lambda: Tally(
-                topic="", messages=0, transactions=0, retries=0, consumed=Counter(), unknown=0
-            )
-        )
-        async for source, _, _, needed in self._pages(*Kind):
+        found = {name: Tally(name) for name in sorted(it.topic for it in self._sources)}
+        async for source, _, needed in self._pages(*Kind):
+            tally, kind = found[source.topic], source.kind
+            setattr(tally, kind.value, getattr(tally, kind.value) + len(needed))
             for lost in needed:
                 visit(lost.fields)
-                (tally := found[source.topic])[source.kind.value] += 1
-                if source.kind is Kind.MESSAGE:
-                    tally["consumed"].update(groups := lost.fields.get("consumed_by"))
-                    tally["unknown"] += groups is None
-        return [found[name] | {"topic": name} for name in sorted(found)]
+                if kind is Kind.MESSAGE:
+                    tally.consumed.update(groups := lost.fields.get("consumed_by"))
+                    tally.unknown += groups is None
+        return [it for it in found.values() if it.messages or it.transactions or it.retries]
 
     async def discard(self) -> None:
         """Settle the listed messages without sending them."""
@@ -187,17 +185,20 @@ class Recovery:
                 await self._admin.sites().settle_export(address, file.name, span, is_discarded=True)
 
     async def send(
-        self, nameservers: Sequence[str], report: Callable[[int], None], *, is_forced: bool = False
+        self, nameservers: Sequence[str], report: Callable[[str], None], *, is_forced: bool = False
     ) -> None:
         """Send and settle the messages that are still unsettled, except retries.
 
         Unless `is_forced`, send nothing if a replica is unchecked, since it may have settled them.
         """
+        listed = {(it.address, it.file.name) for it in self._sources}
         await self._survey()
+        if {(it.address, it.file.name) for it in self._sources if it.file.unsettled} - listed:
+            raise CommandError("further exports have appeared: run the command again")
         config = ProducerConfig(send_timeout_s=_TIMEOUT_S, message_bytes_max=FRAME_BYTES_MAX // 2)
         report_s = time.monotonic() + _PROGRESS_S
         async with AsyncProducer("dledger-cli", nameserver=nameservers, config=config) as producer:
-            async for source, page, lines, needed in self._pages(Kind.MESSAGE, Kind.TRANSACTION):
+            async for source, (page, lines), needed in self._pages(Kind.MESSAGE, Kind.TRANSACTION):
                 if needed and self.unchecked and not is_forced:
                     raise CommandError(
                         f"nothing was sent, because {', '.join(self.unchecked)} may have recorded "
@@ -209,7 +210,7 @@ class Recovery:
                     await self._admin.sites().settle_export(source.address, source.file.name, span)
                 if time.monotonic() >= report_s:
                     report_s = time.monotonic() + _PROGRESS_S
-                    report(self.sent + self.duplicates)
+                    report(f"sent {self.sent + self.duplicates:,}")
 
     async def _send(self, producer: AsyncProducer, source: Source, batch: list[Lost]) -> None:
         name, sends = source.topic, []
@@ -267,9 +268,7 @@ class Recovery:
                 await self._admin.topology().update(group, config, is_copy=True)
             await self._admin.create_topic(name, broker_names=[*configs])  # waits for its route
 
-    async def _pages(
-        self, *kinds: Kind
-    ) -> AsyncIterator[tuple[Source, Span, list[Lost], list[Lost]]]:
+    async def _pages(self, *kinds: Kind) -> AsyncIterator[tuple[Source, _Page, list[Lost]]]:
         """Yield the unsettled pages, each with all its lines and with the needed ones."""
         seen: set[Hashable] = set()
         for kind in kinds if any(it.file.unsettled for it in self._sources) else ():
@@ -285,18 +284,16 @@ class Recovery:
                     needed = [*new.values()]
                     if kind is Kind.TRANSACTION:
                         needed = [it for it in needed if not await self._has_transaction(it)]
-                    yield source, page, lines, needed
+                    yield source, (page, lines), needed
 
-    async def _read(
-        self, source: Source, spans: list[Span]
-    ) -> AsyncIterator[tuple[Span, list[Lost]]]:
+    async def _read(self, source: Source, spans: list[Span]) -> AsyncIterator[_Page]:
         sites, name = self._admin.sites(), source.file.name
-        for position, stop in spans:
-            start = position
-            while start < stop:
-                lines, end = await sites.read_export(source.address, name, start, stop)
-                yield (start, end), [Lost.of(source, line, span) for line, span in lines]
-                start = end if end > start else stop
+        for start, stop in spans:
+            end = start
+            while (position := end) < stop:
+                lines, end = await sites.read_export(source.address, name, position, stop)
+                yield (position, end), [Lost.of(source, *it) for it in lines]
+                end = end if end > position else stop
 
     async def _has_transaction(self, lost: Lost) -> bool:
         """Return whether it is open or committed. RocketMQ's clients can reuse a message id."""

@@ -150,7 +150,7 @@ class MessageParser:
 
 
 def _keep_identity(outgoing: Outgoing, content: dict[str, Any]) -> None:
-    """Give an exported message its former id, due time, time to live and queue."""
+    """Give an exported message its former ids, due time, time to live and queue."""
     former, message = _field(content, "properties", dict, {}), outgoing.message
     topic = _field(content, "topic", str, "")
     outgoing.is_obsolete = is_celery_signal(topic)
@@ -161,6 +161,9 @@ def _keep_identity(outgoing: Outgoing, content: dict[str, Any]) -> None:
         message.properties[Property.TIMER_DELIVER_MS], outgoing.delay = str(due_ms), None
     if topic != message.topic:
         return
+    former_id = former.get(Property.FORMER_ID) or _field(content, "offset_message_id", str, "")
+    if former_id:
+        message.properties[Property.FORMER_ID] = former_id
     if arrived_ms := max(due_ms, _field(content, "store_timestamp_ms", int, 0)):
         arrival = former.get(Property.ARRIVE_TIME, f"{topic}@{arrived_ms}")
         message.properties[Property.ARRIVE_TIME] = arrival

@@ -65,6 +65,8 @@ class Property:
     BUYER_ID = "BUYER_ID"
     # On a recovered message: `TOPIC@MS`, when it first entered that topic. Its TTL began then.
     ARRIVE_TIME = "ARRIVE_TIME"
+    # dledger extension: the offset message ID that a recovered message had when it was first lost.
+    FORMER_ID = "dlFormerId"
     # dledger extension: the user who opened a transaction. Set only on the half message.
     OPENER = "dlOpener"
     # dledger extension: when the requester stops waiting, by the broker's clock. Set on a reply.

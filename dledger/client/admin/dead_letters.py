@@ -60,6 +60,7 @@ _RETRY_PROPERTIES = {
     Property.DEAD_LETTER_ID,
     Property.RETRY_TOPIC,
     Property.ORIGIN_MESSAGE_ID,
+    Property.FORMER_ID,
     Property.RECONSUME_TIME,
     Property.RECONSUME_TIMES_MAX,
     _REASON,

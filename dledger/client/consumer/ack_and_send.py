@@ -107,11 +107,12 @@ class _Placed(NamedTuple):
 
 
 def input_id(message: ReceivedMessage) -> str:
-    """Return an id that a stored message shares with its retries, and with no other message."""
+    """Return an id that a stored message shares only with its retries and recovered copies."""
     message = before_hooks(message)
     named, topic = retry_properties(message, message.source_topic), message.topic
     is_retry = named.get(Property.RETRY_TOPIC) == topic
     origin = named.get(Property.ORIGIN_MESSAGE_ID) if is_retry else None
+    origin = named.get(Property.FORMER_ID, origin)
     if topic.startswith(DEAD_LETTER_PREFIX):  # under its first topic, it is the message that failed
         topic, origin = dead_letter_id(named)
     text = f"{topic} {origin or message.offset_message_id} {message.unique_key}"

@@ -60,6 +60,7 @@ _SETTABLE = frozenset(
         Property.TRACE_CONTEXT,
         Property.BUYER_ID,
         Property.ARRIVE_TIME,
+        Property.FORMER_ID,
     }
 )
 _FORBIDDEN = RESERVED_PROPERTIES - _SETTABLE

@@ -7,6 +7,7 @@ import random
 import pytest
 import sqlalchemy as sa
 
+from cli.errors import CommandError
 from cli.operations.site_recovery import Recovery
 from dledger import (
     Admin,
@@ -19,6 +20,7 @@ from dledger import (
     TransactionState,
 )
 from dledger.client.admin.sites import Sites
+from dledger.client.consumer.ack_and_send import input_id
 from dledger.inbox.sqlalchemy import Inbox
 from dledger.message.json_format import message_to_json
 from dledger.testing import LocalCluster
@@ -306,6 +308,24 @@ def test_what_another_operator_settles_during_the_prompt_is_not_sent(pair):
     assert asyncio.run(confirm_late()) == 0
 
 
+def test_an_export_that_appears_during_the_prompt_is_not_sent(pair):
+    cut_off_west(pair)
+    send(pair, [1])
+    lose_and_return(pair)
+    [path] = pair.exported_files("t")
+    hidden = path.rename(path.with_suffix(".hidden"))
+
+    async def confirm_late():
+        async with AsyncAdmin(nameserver=pair.nameserver) as admin:
+            recovery = await Recovery.of(admin, ())
+            hidden.rename(path)
+            await recovery.send([pair.nameserver], print)
+
+    with pytest.raises(CommandError, match="further exports"):
+        asyncio.run(confirm_late())
+    assert not read(pair)
+
+
 def test_the_exports_of_other_topics_are_not_read(pair, monkeypatch):
     pair.create_topic("other", queue_count=1)
     cut_off_west(pair)
@@ -325,6 +345,45 @@ def test_the_exports_of_other_topics_are_not_read(pair, monkeypatch):
     monkeypatch.setattr(Sites, "read_export", recording)
     asyncio.run(send_one_topic())
     assert (names, numbers(read(pair)), read(pair, "other")) == ({"t.jsonl"}, [1], [])
+
+
+@pytest.mark.parametrize("is_output_first", [True, False])
+def test_a_recovered_input_has_its_output_stored_once(pair, is_output_first):
+    def work(count):
+        with SimpleConsumer("g", subscriptions={"t": "*"}, nameserver=pair.nameserver) as consumer:
+            while count:
+                messages = consumer.receive(wait_s=10)
+                assert messages
+                count -= len(messages)
+                for it in messages:
+                    consumer.ack_and_send(it, [Message("out", it.body)])
+
+    pair.create_topic("out", queue_count=1)
+    cut_off_west(pair)
+    send(pair, [1, 2])
+    with Producer("p", nameserver=pair.nameserver) as producer:
+        producer.send(Message("t", b"3"), delay=1)
+    work(3)
+    lose_and_return(pair)
+    recover(pair, *([] if is_output_first else ["--topic", "t"]))
+    work(3)
+    recover(pair)
+    assert sorted(numbers(read(pair, "out"))) == [1, 2, 3]
+
+
+def test_a_retry_of_a_recovered_message_keeps_its_input_id(pair):
+    cut_off_west(pair)
+    send(pair, [1])
+    [former] = read(pair)
+    lose_and_return(pair)
+    recover(pair)
+    with PushConsumer(
+        "g", subscriptions={"t": "*"}, consume_from="earliest", nameserver=pair.nameserver
+    ) as consumer:
+        next(iter(consumer)).nack()
+    [retry] = wait_until(lambda: pair.advance(minutes=1) or read(pair, "%RETRY%g"))
+    retry.topic = "t"  # as consumers get it
+    assert input_id(retry) == input_id(former)
 
 
 def test_celerys_events_and_control_commands_are_never_sent(pair):
