@@ -148,6 +148,7 @@ class Side:
             topic_orders=TopicOrders(),
             statistics=self.statistics,
             counters=SimpleNamespace(deduplicated=0),
+            numbering=SimpleNamespace(base=0),
             authorizer=None,
             scheduler=Scheduler(clock, TeamDirectory()),
         )
