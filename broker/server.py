@@ -17,7 +17,12 @@ from broker.admin.settings import record_retention
 from broker.cluster.leader_address import SharedAddress
 from broker.cluster.leadership import prefer_leader, transfer_before_stop
 from broker.cluster.peer_status import PeerStatusClient
-from broker.cluster.raft_setup import make_raft, make_repair_only_node, raise_level
+from broker.cluster.raft_setup import (
+    make_raft,
+    make_repair_only_node,
+    raise_level,
+    restore_commands,
+)
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
 from broker.disk.disk_budget import DiskBudget
@@ -46,8 +51,7 @@ from broker.repair.startup import repair_closed_log
 from broker.repair.superseded import serve_repairs
 from broker.replicated.applied_effects import AppliedEffects
 from broker.replicated.command_levels import check_proposal
-from broker.replicated.commands import encode_digest, encode_entry
-from broker.replicated.forced_switch import RewindConsumers
+from broker.replicated.commands import encode_digest
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.teams import read_teams
 from broker.runtime.statistics import Counters
@@ -522,7 +526,7 @@ class Broker:
         installer = self._make_installer(stores)
         raft = self._make_raft(log, machine, installer)
         raft.check_command = partial(check_proposal, store)
-        raft.generation_command = lambda at_ms: encode_entry(RewindConsumers(at_ms))
+        raft.restore_commands = restore_commands
         context = make_context(
             config,
             clock,

@@ -16,8 +16,9 @@ import msgspec
 from broker.config import BrokerConfig, parse_address
 from broker.disk.join_marker import Joining, read_joining, record_start
 from broker.disk.snapshot_install import Installer
-from broker.replicated.commands import encode_raise_level
+from broker.replicated.commands import encode_entry, encode_raise_level
 from broker.replicated.feature_levels import NEWEST, Level, LevelTooLowError
+from broker.replicated.forced_switch import RewindConsumers
 from broker.replicated.state_machine import BrokerStateMachine
 from broker.replicated.topic_groups import is_seeding
 from dledger.clock import Clock
@@ -220,6 +221,14 @@ def _own_joining(config: BrokerConfig) -> Joining | None:
             f"{joining.replica_id}, not for {config.replica_id}"
         )
     return joining
+
+
+def restore_commands(level: int, at_ms: int) -> list[bytes]:
+    """Return the commands that begin a restored broker group's generation.
+
+    All its members were restored together, so the level need not wait for those that are down.
+    """
+    return [encode_raise_level(level), encode_entry(RewindConsumers(at_ms))]
 
 
 class _Elected(asyncio.Event):

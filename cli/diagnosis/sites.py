@@ -62,8 +62,8 @@ def site_findings(
         yield Finding(
             kind=Kind.DOUBTED_OFFSETS,
             level=Level.WARNING,
-            text=f"{', '.join(doubting)}: after a forced switch or a restore below feature "
-            "level 5, consumers that store their own offsets can skip messages",
+            text=f"{', '.join(doubting)}: after a forced switch below feature level 5, "
+            "consumers that store their own offsets can skip messages",
         )
     if groups and all(group.has_leader for group in groups):
         sites = {each.site for each in replicas} | set(nameserver_sites.values())

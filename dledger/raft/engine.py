@@ -584,9 +584,9 @@ class Engine(SyncObjAdapter):
             self._host.send(peer_id, request)
 
     def _become_leader(self) -> None:
-        command = self._host.first_command()
+        commands = self._host.first_commands()
         try:
-            self._log.reserve(NO_OP_BYTES + (NO_OP_BYTES + len(command) if command else 0))
+            self._log.reserve(NO_OP_BYTES + sum(NO_OP_BYTES + len(each) for each in commands))
             self._membership.save_if_dirty()
         except DiskFullError as error:
             # A leader that cannot write the no-op of its term could never commit anything.
@@ -602,7 +602,7 @@ class Engine(SyncObjAdapter):
         self._deferred = DeferredFollowers(self._config, self._voters_outside_quorum)
         self._announced_commit_index = self._apply_barrier_index = 0
         self._round = self.current_term * ROUNDS_PER_TERM
-        if command:
+        for command in commands:
             self.journal.add(command, self._log.last_index + 1, self.current_term)
         self._start_leader_term()
         self._log.request_sync()

@@ -444,8 +444,8 @@ class EngineHost(Protocol):
         """Apply committed entries and complete their proposals. Return False to retry later."""
         ...
 
-    def first_command(self) -> bytes:
-        """Return the command that precedes a new leader's no-op. It is usually empty."""
+    def first_commands(self) -> list[bytes]:
+        """Return the commands that precede a new leader's no-op. Usually there are none."""
         ...
 
     def state_changed(self) -> None:

@@ -343,8 +343,8 @@ class RaftNode(SnapshotHost):
         # Awaited before a requested leadership transfer, while proposals are still accepted.
         self.before_transfer: Callable[[], Awaitable[None]] | None = None
         self.check_command: Callable[[Buffer | StampedCommand], None] | None = None
-        # Returns the first command of a generation, given the time of the switch or restore.
-        self.generation_command: Callable[[int], bytes] = lambda _: b""
+        # Returns the first commands after a restore, given this replica's level and the time.
+        self.restore_commands: Callable[[int, int], list[bytes]] = lambda *_: []
         self._listeners: list[RaftListener] = []
         self._pending = Proposals(self._fatal)
         self._barriers = ReadBarriers()
@@ -799,12 +799,12 @@ class RaftNode(SnapshotHost):
             ",".join(changed.voters),
         )
 
-    def first_command(self) -> bytes:
-        """Return the command that a new leader must append first: that of a restore, or none."""
+    def first_commands(self) -> list[bytes]:
+        """Return the commands of a restore, if this is the first leader since."""
         origin = self.identity.origin
         if origin is None or not origin.restore_id or self._log.last_term > origin.restored_term:
-            return b""
-        return self.generation_command(max(origin.restored_ms, self._clock.wall_ms()))
+            return []
+        return self.restore_commands(self._level, max(origin.restored_ms, self._clock.wall_ms()))
 
     def supersede(self) -> None:
         """Begin a generation that only outranks the forced switches which this log has missed.

@@ -457,7 +457,7 @@ APPLICATION_FAULTS: dict[str, Regression] = {
     "restore-not-renumbered": application_fault(
         "the first leader after a restore does not begin a generation",
         "restore",
-        (RaftNode, "first_command", lambda _self: b""),
+        (RaftNode, "first_commands", lambda _self: []),
     ),
     "former-commit-accepted": application_fault(
         "the commit of a lost message's offset counts for the new message in its place",

@@ -201,3 +201,26 @@ def test_data_of_version_0_3_that_is_in_doubt_gets_a_base(tmp_path):
         assert read_from(cluster, base + 2) == [2]
         admin.set_committed("g", QUEUE, base + 3)  # no reset is pending
         assert admin.committed("g", QUEUE) == base + 3
+
+
+@pytest.mark.slow
+def test_a_backup_of_version_0_3_gets_a_base_while_a_replica_is_down(tmp_path):
+    released = Released(tmp_path / "old", "19a7b61f")
+    old = released.create(tmp_path / "d", free_port_base(), {})
+    try:
+        with Admin(nameserver=old.nameserver) as admin:
+            admin.create_topic("t", queue_count=1)
+        send(old, [0])
+        released.dledger("backup", tmp_path / "backup", "--data", tmp_path / "d")
+    finally:
+        old.stop()
+    with LocalCluster() as cluster:
+        for name in cluster.replicas():
+            cluster.stop(name)
+        for name in cluster.replicas():
+            shutil.rmtree((config := cluster._host(name).config).data_directory)
+            restore_replica(tmp_path / "backup" / "broker-a", config)
+        cluster.restart(*cluster.replicas()[:2])
+        cluster.wait_until_serving()
+        assert base_of(cluster) > 0
+        assert read_from(cluster, 0) == [0]
