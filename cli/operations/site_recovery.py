@@ -182,7 +182,9 @@ class Recovery:
         """Settle the listed messages without sending them."""
         for address, file in self._sources:
             for span in file.unsettled:
-                await self._admin.sites().settle_export(address, file.name, span, is_discarded=True)
+                await self._admin.sites().settle_export(
+                    address, file.name, *span, is_discarded=True
+                )
 
     async def send(
         self, nameservers: Sequence[str], report: Callable[[str], None], *, is_forced: bool = False
@@ -207,7 +209,7 @@ class Recovery:
                     )
                 await self._send(producer, source, needed)
                 for span in _gaps(page, [it.span for it in lines if it.key in self._unsent]):
-                    await self._admin.sites().settle_export(source.address, source.file.name, span)
+                    await self._admin.sites().settle_export(source.address, source.file.name, *span)
                 if time.monotonic() >= report_s:
                     report_s = time.monotonic() + _PROGRESS_S
                     report(f"sent {self.sent + self.duplicates:,}")

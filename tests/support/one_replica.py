@@ -170,6 +170,9 @@ class OurReplica:
         self.machine.apply(entries)
         return True
 
+    def first_commands(self) -> list[bytes]:
+        return []
+
     def state_changed(self) -> None:
         pass
 

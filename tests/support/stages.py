@@ -52,6 +52,13 @@ class Stage:
         more = {"consume_from": "earliest", "config": NEVER_COMMITS, **self.place, **more}
         return kind(self.name, subscriptions={self.name: "*"}, **more)
 
+    def base(self):
+        """Return the first offset of the input queue. It is 0 until a forced switch."""
+        with Admin(**self.place) as admin:
+            return next(
+                each.offset_min for each in admin.bounds(self.name) if each.queue == self.queue
+            )
+
     def committed(self):
         with Admin(**self.place) as admin:
             found = admin.consumer_progress(self.name, self.name)

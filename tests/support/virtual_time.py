@@ -29,7 +29,7 @@ from jepsen_tests.sim.network import Network
 JITTER_S = 0.0002
 SYNC_S = 0.001
 # The functions of these modules run in threads only so that they do not stall the event loop.
-_RUN_INLINE = ("broker.grpc.listener", "broker.backup.", "dledger.tls.self_signed")
+_RUN_INLINE = ("broker.grpc.listener", "broker.backup.", "broker.sites.", "dledger.tls.self_signed")
 
 
 def run_simulated[T](main: Coroutine[Any, Any, T], seed: int = 0, jitter_s: float = JITTER_S) -> T:

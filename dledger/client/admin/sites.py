@@ -240,10 +240,10 @@ class Sites:
         return [*zip(zlib.decompress(page.lines).splitlines(), page.spans, strict=True)], page.end
 
     async def settle_export(
-        self, address: str, name: str, span: Span, *, is_discarded: bool = False
+        self, address: str, name: str, start: int, stop: int, *, is_discarded: bool = False
     ) -> None:
-        """Record that these lines of an exported file were sent or discarded."""
-        request = ExportRange(name, *span, is_discarded)
+        """Record that the lines between two bytes of an exported file were sent or discarded."""
+        request = ExportRange(name, start, stop, is_discarded)
         await _call(self._session, address, RequestCode.SETTLE_EXPORT, request)
 
     async def trust_offsets(self) -> list[str]:

@@ -101,6 +101,7 @@ def required_arguments(method):
         "handler": print,
         "body": b"",
         "options": {},
+        "changes": {},
         "queues": {},
         "addresses": {},
         "active": [],
@@ -232,9 +233,11 @@ def test_values_of_related_types_are_accepted():
     assert MESSAGE.with_ttl(datetime.timedelta(seconds=1)) == MESSAGE.with_ttl(1)
 
 
-def test_an_unusable_local_transaction_stores_nothing():
+def test_an_unusable_local_transaction_stores_nothing(caplog):
     with pytest.raises(LocalProtocolError, match="the checker cannot be called"):
-        TransactionProducer("g", checker=None, nameserver="127.0.0.1:1")
+        TransactionProducer("g", checker="check", nameserver="127.0.0.1:1")
+    TransactionProducer("g", checker=None, nameserver="127.0.0.1:1").close()
+    assert "no transaction checker" in caplog.text
     with (
         TransactionProducer("g", checker=print, nameserver="127.0.0.1:1") as producer,
         pytest.raises(LocalProtocolError, match="the local transaction would never run"),

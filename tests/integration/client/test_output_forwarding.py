@@ -75,7 +75,7 @@ def leave_pending(stage, outputs):
         with pytest.raises(DLedgerError) as caught:
             consumer.ack_and_send(message, outputs)
     assert not caught.value.definite
-    wait_until(lambda: stage.committed() == 1)
+    wait_until(lambda: stage.committed() == stage.base() + 1)
 
 
 SETS = [[], ["near"], ["far"], ["near", "far"]]

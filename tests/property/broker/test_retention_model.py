@@ -122,12 +122,18 @@ class Run:
         assert answer.code == ResponseCode.SUCCESS or "[BACKLOG]" in answer.remark, answer.remark
         return answer.code == ResponseCode.SUCCESS
 
+    async def offset_of(self, topic, number):
+        """Return the offset of a message. Each restore raises all offsets."""
+        answer = await self.client.call(RequestCode.GET_MAX_OFFSET, {"topic": topic, "queueId": 0})
+        return int(answer.ext["offset"]) - len(self.model.sent[topic]) + number
+
     async def consume(self):
         model = self.model
         model.committed = self.random.randint(model.committed, len(model.sent["work"]))
-        await self.client.pull("work", model.committed, group="workers")
+        offset = await self.offset_of("work", model.committed)
+        await self.client.pull("work", offset, group="workers")
         fields = {"consumerGroup": "workers", "topic": "work", "queueId": 0}
-        fields["commitOffset"] = model.committed
+        fields["commitOffset"] = offset
         assert (await self.client.call(RequestCode.UPDATE_CONSUMER_OFFSET, fields)).code == 0
 
     async def pass_a_day(self):
@@ -156,10 +162,10 @@ class Run:
             found = list(map(int, bodies(self.leader, topic)))
             assert found == model.stored(topic, day), f"stored in {topic}"
         first = len(model.sent["fresh"]) - len(model.stored("fresh", day))
-        delivered = []
+        first, delivered = await self.offset_of("fresh", first), []
         while (answer := await self.client.pull("fresh", first)).code == ResponseCode.SUCCESS:
             delivered += [int(m.body) for m in decode_stored_batch(answer.body, broker_name="")]
-            first = delivered[-1] + 1
+            first = int(answer.ext["nextBeginOffset"])
         assert delivered == model.younger("fresh", day, TTL_DAYS), "delivered from fresh"
 
 

@@ -76,11 +76,8 @@ REFUSALS = {
     ],
     "pull/handler.py": [
         ("pull: NotLeaderError", REPEATED),
-        ("pull: NotLeaderError", REPEATED),  # forwarded; only the leader can check the offset
         ("_start: NotLeaderError", REPEATED),
         ("_start: check", Kind.COPIES),
-        ("_check_epoch: NotLeaderError", REPEATED),
-        ("_check_epoch: UnknownEpochError", REPEATED),  # until the route names the new leader
         ("_complete_reset: NotLeaderError", REPEATED),
         ("_filter: SubscriptionNotFoundError", Kind.NO_CONSUMER),
         ("_select: SubscriptionDiffersError", Kind.SUBSCRIPTIONS),
@@ -124,6 +121,7 @@ EXITS = {
     ("pop/selection.py", "_take_new"): [RESULT, Kind.SUBSCRIPTIONS, REPEATED, RESULT],
     ("pull/handler.py", "pull"): [],
     ("pull/handler.py", "_evaluate"): [
+        REPEATED,
         REPEATED,
         REPEATED,
         Kind.RESET,

@@ -108,7 +108,7 @@ def test_a_preview_from_before_a_forced_switch_skips_no_new_message():
         send(cluster, "t", [b"new"] * 3)
         text = visitor.open("/do/reset", {"to": "latest"})
         assert "changed since the preview" in text and "skips 4 unconsumed" in text
-        assert admin.committed("g", *admin.queues("t")) == 0
+        assert admin.committed("g", *admin.queues("t")) == admin.bounds("t")[0].offset_min
         assert "were reset in 1 queue" in visitor.open("/do/reset", {"to": "latest"})
 
 
