@@ -6,8 +6,8 @@ once `is_spent`. Steps run at once until they have used a *time slice*. Further 
 loop iterations, so Raft's messages and timers never wait behind a backlog of requests.
 
 The next turn goes to the team that has recently used the least time, and within a team to each
-connection in turn. A send needs several iterations, which long steps would each delay. After a long
-step, a team therefore *pauses*, but only while a much lighter team needs the loop: see `_pauses`.
+connection in turn. A send needs several iterations, which other steps would each delay. A busy
+team therefore *pauses*, but only while a much lighter team needs the loop: see `_pauses`.
 
 The simulation's clock stands still during a step. Each unit of work therefore counts as at least
 `UNIT_S`, which makes steps wait there too, in a reproducible order.
@@ -36,6 +36,8 @@ UNIT_S: Final = 0.00001
 LONG_STEP_S: Final = 0.003
 HALF_LIFE_S: Final = 0.5  # of the time that a team has used
 HEAVY_RATIO: Final = 4  # a team pauses for those that have used this many times less
+BUSY_S: Final = 0.15  # the used time of a team that has about a fifth of the loop
+YOUNG_S: Final = 0.01  # about twice the time of a send
 PAUSE_RATIO: Final = 4  # a long step and its pause together take at most this many times the step
 PAUSE_MAX_S: Final = 0.5
 PATIENCE_S: Final = 1.0  # a coroutine pauses only this long, or its client would time out
@@ -194,12 +196,19 @@ class Scheduler:
         return self._used < 1 and team not in self._waiting and not self._pauses(team)
 
     def _pauses(self, team: _Team) -> bool:
-        """Return whether a much lighter team has a request in progress, or due during the pause."""
-        own = self._activity[team]
-        if own.pause_end_s <= self._now() or team == _OVERDUE:
+        """Return whether a much lighter team needs the loop.
+
+        After a long step, that is a request in progress or due during the pause. A busy team's
+        short steps wait only for a request that has just begun.
+        """
+        own, now_s = self._activity[team], self._now()
+        is_long = own.pause_end_s > now_s
+        if not (is_long or own.used_s > BUSY_S) or team == _OVERDUE:
             return False
         return any(
             other.is_open() or other.is_due(own.long_step_s, own.pause_end_s)
+            if is_long
+            else now_s - other.request_s < YOUNG_S and other.is_open()
             for other in self._activity.values()
             if other.used_s * HEAVY_RATIO < own.used_s
         )

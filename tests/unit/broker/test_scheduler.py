@@ -106,7 +106,10 @@ async def test_a_connection_that_serves_two_teams_keeps_its_order():
         pytest.param(0.02, 0.01, 0, 1 / PAUSE_RATIO, id="frequent requests that end at once"),
         pytest.param(0.02, 0.25, 0.003, 1, id="rare requests"),
         pytest.param(0.02, 0.5, 9, 1 / PAUSE_RATIO, id="requests that stay in progress"),
-        pytest.param(0.001, 0.01, 9, 1, id="short steps"),
+        pytest.param(0.001, 0.01, 0, 1, id="short steps and requests that end at once"),
+        pytest.param(0.001, 0.25, 9, 1, id="short steps and long polls"),
+        pytest.param(0.001, 0.01, 0.003, 0.7, id="short steps and frequent requests"),
+        pytest.param(0.001, 0.01, 9, 0.2, id="short steps and requests without a gap"),
     ],
 )
 async def test_the_share_of_a_team_with_a_backlog(step_s, interval_s, open_s, share):
