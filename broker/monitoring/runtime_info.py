@@ -22,8 +22,7 @@ from broker.forwarding import Forwarder
 from broker.handler_registry import HandledBy, handles
 from broker.monitoring.client_limits import client_limit_findings
 from broker.monitoring.standby_lag import standby_lags
-from broker.replicated.entry_times import time_until
-from broker.replicated.forced_switch import are_offsets_doubted
+from broker.replicated.forced_switch import are_offsets_doubted, last_kept_ms
 from broker.replicated.messages_command import stored_at_ms
 from broker.replicated.state_machine import messages_of
 from broker.runtime.statistics import LATENCY_BUCKETS_S, LatencyHistogram, Meter
@@ -31,7 +30,7 @@ from broker.sites.export_files import ExportFiles
 from dledger.codes import PROTOCOL_VERSION
 from dledger.codes import RequestCode as Code
 from dledger.errors import CorruptRecordError
-from dledger.group_origin import GroupOrigin, LogPosition
+from dledger.group_origin import GroupOrigin
 from dledger.model import Role
 from dledger.raft.member_configuration import Member
 from dledger.remoting.bodies.lists import encode_kv_table
@@ -153,7 +152,6 @@ class InfoHandlers:
     def __init__(self, context: BrokerContext, forwarder: Forwarder) -> None:
         self._context = context
         self._forwarder = forwarder
-        self._kept_ms: dict[LogPosition, int | None] = {}  # by the end of the kept log
 
     @handles(Code.GET_BROKER_RUNTIME_INFO, at=HandledBy.HERE, requires=[on_cluster(GET)])
     def runtime_info(self, connection: Connection, command: Command) -> None:
@@ -163,13 +161,6 @@ class InfoHandlers:
         else:
             table = self._table()
         connection.reply(command, body=encode_kv_table(table))
-
-    def _kept_time_ms(self, origin: GroupOrigin) -> int | None:
-        """Return the time of the last entry that the latest forced switch kept, if it is known."""
-        for end in origin.kept_ends[:1]:
-            self._kept_ms[end] = self._kept_ms.get(end) or time_until(self._context.log, end.index)
-            return self._kept_ms[end]
-        return None
 
     def _table(self) -> dict[str, str]:
         context = self._context
@@ -216,8 +207,8 @@ class InfoHandlers:
             "raftLearners": ";".join(raft.configuration.learners),
             "raftStandbys": ";".join(raft.configuration.standbys),
             "raftLeavingVoters": ";".join(raft.configuration.leaving_voters),
-            "unsettledExportBytes": ExportFiles(context.config.data_directory).unsettled_bytes(),
-            "raftKeptMs": self._kept_time_ms(origin) or "",
+            "unsettledExportBytes": ExportFiles(context.config.data_directory).unsettled_text(),
+            "raftKeptMs": last_kept_ms(store.rows) if origin.kept_ends else 0,
             "raftSwitchedMs": origin.switched_ms,
             "raftLogUsable": origin.can_continue_from(raft.position),
             "offsetsDoubted": are_offsets_doubted(store.rows),

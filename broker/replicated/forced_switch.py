@@ -16,12 +16,13 @@ Rows in `offset_epochs`, each a u64 under the empty group name and topic id 0:
     queue id 1  -> the epoch of the latest switch below `Level.GROUP_FILTERS`
     queue id 2  -> 1 while offsets are doubted
     queue id 3  -> the group clock at the latest switch
+    queue id 5  -> the wall clock time of the last entry that it kept, from `Level.GROUP_FILTERS`
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -38,6 +39,7 @@ from store.state.write_batch import ConsumerOffset, WriteBatch
 RECENT_MS: Final = 3_600_000
 _IS_DOUBTED: Final[Key] = ("", 0, 2)
 _KEPT_MS: Final[Key] = ("", 0, 3)
+_LAST_KEPT_MS: Final[Key] = ("", 0, 5)
 _PAGE: Final = 1000
 
 
@@ -47,10 +49,12 @@ class RewindConsumers(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         switched_ms: The time of the switch. A superseding one has another time in the origin.
         earlier_ends: The topic ID, queue ID and lower kept end of queues. Only version 0.3 sets it.
+        last_kept_ms: The time of the last kept entry, 0 if unknown, or None if all were kept.
     """
 
     switched_ms: int
     earlier_ends: list[tuple[int, int, int]] = []
+    last_kept_ms: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
 
 class TrustOffsets(msgspec.Struct, frozen=True, array_like=True):
@@ -65,6 +69,8 @@ def apply(batch: WriteBatch, command: RewindConsumers, effects: AppliedEffects) 
     if batch.level < Level.GROUP_FILTERS:
         _rewind(batch, command, effects)
         return
+    if command.last_kept_ms is not None:
+        put_epoch_row(rows, _LAST_KEPT_MS, command.last_kept_ms)
     former = len(offset_bases.bases(rows)) - 1
     for queue, end in batch.queue_ends():
         offset_bases.put_kept_end(rows, former, queue, end)
@@ -148,6 +154,11 @@ def _pulled_offsets(batch: WriteBatch) -> Iterator[tuple[Key, str, int]]:
 def are_offsets_doubted(rows: RowReader | RowChanges) -> bool:
     """Return whether a consumer may still return with an offset from before a forced switch."""
     return read_epoch_row(rows, _IS_DOUBTED) > 0
+
+
+def last_kept_ms(rows: RowReader) -> int:
+    """Return the time of the last entry that the latest forced switch kept, or 0 if unknown."""
+    return read_epoch_row(rows, _LAST_KEPT_MS)
 
 
 def recent_generation(rows: RowReader | RowChanges) -> int | None:

@@ -53,12 +53,12 @@ class ExportFiles:
         with store_errors(self._root):
             return [self._file(*each) for each in self._sizes()]
 
-    def unsettled_bytes(self) -> int:
-        """Return the size of the lines that were neither sent again nor discarded."""
+    def unsettled_text(self) -> str:
+        """Return the size of the unsettled lines as a decimal number, or why it is unknown."""
         try:
-            return sum(stop - start for _, _, left in self._sizes() for start, stop in left)
-        except OSError:  # as while an export is being deleted
-            return 0
+            return str(sum(stop - start for _, _, left in self._sizes() for start, stop in left))
+        except OSError as error:
+            return f"unknown: {error}"
 
     def changes(self) -> list[LostChange]:
         """Return the lost administrative changes. Exports of version 0.3 have none."""
@@ -90,7 +90,7 @@ class ExportFiles:
         """Yield the name, size and unsettled lines of each file, except Celery's signals."""
         for directory in sorted(self._root.glob("exported-*/")):
             left = self._left(directory)
-            for path in sorted(directory.rglob("*.jsonl")):
+            for path in sorted(_files_in(directory)):
                 if not is_celery_signal(path.stem) and (size := path.stat().st_size):
                     file = path.relative_to(directory).as_posix()
                     yield f"{directory.name}/{file}", size, left.get(file, [(0, size)])
@@ -109,6 +109,15 @@ class ExportFiles:
         with (self._root / name).open("rb") as file:
             first_ms = parse_line(file.readline()).store_timestamp_ms
         return ExportFile(name, size, left, first_ms, is_complete)
+
+
+def _files_in(directory: Path) -> Iterator[Path]:
+    """Yield the files of lines. Unlike `Path.rglob`, this raises if a folder is unreadable."""
+    for path in directory.iterdir():
+        if path.name in (PREPARED, FAILED):
+            yield from _files_in(path)
+        elif path.suffix == ".jsonl":
+            yield path
 
 
 def _decoded[T](data: bytes, type_: type[T], if_damaged: T) -> T:

@@ -10,6 +10,7 @@ from broker.context import BrokerContext
 from broker.handler_registry import HandledBy, handles
 from broker.replicated.commands import encode_entry
 from broker.replicated.entry_times import time_until
+from broker.replicated.feature_levels import Level
 from broker.replicated.forced_switch import RewindConsumers, TrustOffsets, are_offsets_doubted
 from dledger.codes import RequestCode as Code
 from dledger.errors import ChangeRefusedError, NotFoundError
@@ -54,6 +55,7 @@ class SiteHandlers:
             last_time_ms=self._last_time_ms() if may_be_forced else None,
             deletes_early=may_be_forced and context.deletes_early(),
             is_damaged=context.counters.log_damaged > 0,
+            has_bases=context.store.level >= Level.GROUP_FILTERS,
         )
         connection.reply(command, body=encode_body(state))
 
@@ -91,7 +93,7 @@ class SiteHandlers:
         raft.force_switch(
             request.active,
             request.voters,
-            lambda at_ms: encode_entry(RewindConsumers(at_ms)),
+            lambda at_ms: encode_entry(RewindConsumers(at_ms, last_kept_ms=kept.time_ms or 0)),
         )
         context.audit(
             command, f"forced a switch: active={','.join(request.active)} last_index={kept.index}"

@@ -57,6 +57,10 @@ def site_findings(
             text = f"{group.name}: messages that a forced switch lost were neither sent again nor "
             text += f"discarded; they are in the exports of {', '.join(holders)}"
             yield Finding(kind=Kind.LOST_MESSAGES, level=Level.WARNING, text=text)
+    for each in replicas:
+        if not (size := (each.table or {}).get("unsettledExportBytes", "0")).isdecimal():
+            text = f"{each.name}: whether its exports hold lost messages is {size}"
+            yield Finding(kind=Kind.LOST_MESSAGES, level=Level.WARNING, text=text)
     yield from _switches(groups)
     if doubting := [group.name for group in groups if group.doubts_offsets]:
         yield Finding(

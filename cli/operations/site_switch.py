@@ -160,6 +160,11 @@ def describe_force(
     yield f"{name} will continue from the log of {survivors[0].replica_id}; voters: {voters}"
     if (last_ms := survivors[0].last_time_ms) is not None:
         yield f"{name} will lose everything after {moment_text(last_ms)}"
+    if not survivors[0].has_bases:
+        yield (
+            f"warning: {name} is below feature level 5, so new messages get the offsets of lost "
+            "ones. Stop all consumers first, and move back those that store their own offsets"
+        )
     if short := short_majority(survivors):
         yield (
             f"warning: the disks of {', '.join(short)} are short, so {name} would delete its "

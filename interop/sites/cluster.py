@@ -236,6 +236,11 @@ class Cluster:
             raise HarnessError(f"dledger {' '.join(arguments)}: {done.stdout}{done.stderr}")
         return done.stdout
 
+    def recover(self) -> dict[str, Any]:
+        """Run `dledger site recover`, and return its result."""
+        result: dict[str, Any] = json.loads(self.command("site", "recover", "--yes", "--json"))
+        return result
+
     def switch(self, site: str, *options: str) -> list[dict[str, Any]]:
         """Run `dledger site switch`, and return the result of each broker group."""
         fixed = ["--cluster", str(self.plan), "--timeout", f"{WAIT_S:g}", "--json"]

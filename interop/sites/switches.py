@@ -232,7 +232,7 @@ class Switches:
             )
 
     def _check_exports(self, missing: set[str], from_east: set[str], stored: set[str]) -> set[str]:
-        """Compare the exports with the missing messages, send them again and return their names."""
+        """Compare the exports with the missing messages, recover them and return their names."""
         report, directory = self._report, self._cluster.directory
         files = sorted(directory.glob(f"*-{EAST}-*/exported-*/*.jsonl"))
         own = [path for path in files if path.stem in TOPICS.values()]
@@ -249,9 +249,10 @@ class Switches:
         )
         if others := sorted({path.stem for path in files} - {*TOPICS.values()}):
             report.note(f"also exported: {', '.join(others)}")
-        report.step(f"sending the {len(own)} exported files again")
-        for path in own:
-            self._cluster.command("produce", path.stem, str(path), "--format", "json")
+        report.step("recovering the lost messages")
+        first, second = (self._cluster.recover() for _ in range(2))
+        report.check(first["sent"] >= len(missing), f"site recover has sent {first['sent']}")
+        report.check(second["sent"] == second["duplicates"] == 0, "a second run sends nothing")
         return exported
 
     def _report_resumption(self, since_ms: int) -> None:

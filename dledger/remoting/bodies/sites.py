@@ -28,6 +28,7 @@ class ReplicaState(Struct, frozen=True, kw_only=True):
         deletes_early: Whether it can take part in a forced switch, but its disk is so short that it
             would then delete messages before their retention ends.
         is_damaged: Whether records of its log await repair.
+        has_bases: Whether its feature level gives a new generation offsets of its own.
     """
 
     broker_name: str
@@ -41,6 +42,7 @@ class ReplicaState(Struct, frozen=True, kw_only=True):
     last_time_ms: int | None = None
     deletes_early: bool = False
     is_damaged: bool = False
+    has_bases: bool = False
 
 
 class SwitchSite(Struct, frozen=True):

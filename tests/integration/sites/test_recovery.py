@@ -175,6 +175,17 @@ def test_the_time_of_the_last_kept_entry_can_be_looked_up(pair):
     assert b"last entry kept: 2" in run_command("site", "list", nameserver=pair.nameserver).stdout
 
 
+def test_doctor_says_that_it_cannot_read_an_export(pair):
+    cut_off_west(pair)
+    send(pair, [0])
+    lose_and_return(pair)
+    recover(pair)
+    assert not is_reported(pair)
+    [directory] = pair._home.path.glob("*/exported-*")
+    (directory / "prepared").touch()  # listing it fails, also for root
+    assert is_reported(pair)
+
+
 def test_a_producers_deduplication_id_holds_in_both_directions(pair):
     def order(*ids):
         with Producer("p", nameserver=pair.nameserver) as producer:

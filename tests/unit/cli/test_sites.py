@@ -248,7 +248,10 @@ def test_force_warns_of_a_former_leader_and_of_a_minority(last_leader: str) -> N
         is_serving=False,
         leader_address=last_leader,
         leaderless_s=9.0,
+        has_bases=True,
     )
+    old = msgspec.structs.replace(standby, has_bases=False)
+    assert "below feature level 5" in [*describe_force("g", ["w1"], {"w1": old})][1]
     leader = msgspec.structs.replace(standby, replica_id="e1", is_serving=True)
     lines = list(describe_force("g", ["w1", "w2", "w3"], {"w1": standby, "e1": leader}))
     assert lines[0] == "g will continue from the log of w1; voters: w1"
