@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import resource
+import shutil
 import subprocess
 import sys
 from contextlib import suppress
@@ -38,15 +39,28 @@ class CheckoutCluster:
     def __enter__(self) -> Self:
         self._directory.mkdir()
         port_base = free_port_base(20)
-        self._run("up", "--detach", "--replicas", "3", "--port-base", str(port_base))
+        self._layout = "--replicas", "3", "--port-base", str(port_base)
         self.nameserver = f"127.0.0.1:{port_base}"
+        self._start()
+        return self
+
+    def restore(self) -> None:
+        """Replace the cluster with a restored backup of it, whose offsets have a base."""
+        self._run("backup", "backup")
+        self._run("down")
+        shutil.rmtree(self._directory / "dledger-data")
+        self._run("restore", "backup", "--data", "dledger-data", *self._layout)
+        self._start()
+
+    def _start(self) -> None:
+        self._run("up", "--detach", *self._layout)
+        self._pids = []
         # Every version puts the data directory on its servers' command lines.
         marker = f"{self._directory}/".encode()
         for path in Path("/proc").glob("[0-9]*/cmdline"):
             with suppress(OSError):
                 if marker in path.read_bytes():
                     self._pids.append(int(path.parent.name))
-        return self
 
     def __exit__(self, *_: object) -> None:
         self._run("down")

@@ -3,6 +3,7 @@
     python benchmarks/path_costs.py                          about three minutes
     python benchmarks/path_costs.py --rows lite,retry --rounds 5
     python benchmarks/path_costs.py --other CHECKOUT
+    python benchmarks/path_costs.py --restored               the cost of offsets with a base
 
 A message is 1 KiB, and is both sent and consumed through three replicas. The paths take turns, so
 that other load on the machine affects all alike. The batched path always runs. Results are medians
@@ -42,16 +43,19 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--turn-s", type=float, default=3.0, help="duration of one measurement")
     parser.add_argument("--other", type=Path, metavar="CHECKOUT", help="compare with a checkout")
+    parser.add_argument(
+        "--restored", action="store_true", help="restore this cluster first, but not the other"
+    )
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error(f"--rounds {options.rounds} is invalid: pass 1 or more")
-    checkouts = {"this": machine.ROOT}
+    checkouts = {"this": machine.ROOT} | ({"other": machine.ROOT} if options.restored else {})
     if options.other:
         if not (options.other / "dledger" / "__init__.py").is_file():
             parser.error(f"{options.other} is not a checkout of dledger")
         checkouts["other"] = options.other.resolve()
     machine.interrupt_on_sigterm()
-    rounds = _measure(checkouts, options.rows, options.rounds, options.turn_s)
+    rounds = _measure(checkouts, options.rows, options.rounds, options.turn_s, options.restored)
     for side, checkout in checkouts.items():
         print(f"\n{side}: {checkout}\n{table(rounds, side, options.rows)}")
 
@@ -66,13 +70,17 @@ def _chosen(text: str) -> list[str]:
     return [name for name in ROWS if name in names]
 
 
-def _measure(checkouts: dict[str, Path], rows: list[str], count: int, turn_s: float) -> list[Round]:
+def _measure(
+    checkouts: dict[str, Path], rows: list[str], count: int, turn_s: float, is_restored: bool
+) -> list[Round]:
     rounds: list[Round] = [{} for _ in range(count)]
     with tempfile.TemporaryDirectory(prefix="dledger-costs-") as folder, ExitStack() as stack:
         sides = [
             stack.enter_context(CheckoutCluster(name, checkout, Path(folder) / name))
             for name, checkout in checkouts.items()
         ]
+        if is_restored:
+            sides[0].restore()
         targets = {side: [side.nameserver, *map(str, side.replica_pids())] for side in sides}
         for found in rounds:
             for row in rows:
