@@ -5,12 +5,16 @@ That code works on real files, so logs are copied out of the simulated disks and
 
 from __future__ import annotations
 
+import contextlib
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
+from broker.backup import create
 from broker.backup.consistent_cut import take_cut, update_to_cut
-from broker.backup.create import amend_manifest, take_backup
+from broker.backup.create import amend_manifest, back_up_survivor, take_backup
 from broker.backup.files import BackupError
 from broker.backup.manifest import Manifest
 from broker.backup.restore import restore_replica
@@ -21,6 +25,7 @@ from jepsen_tests.sim.application.cluster import SimulatedCluster
 from jepsen_tests.sim.broker_membership import BrokerOperator
 from jepsen_tests.sim.file_faults import unwatched
 from jepsen_tests.sim.host import Host
+from jepsen_tests.sim.regression_controls import patched
 from jepsen_tests.sim.world import World
 
 
@@ -60,15 +65,16 @@ class Backup:
     def _copy(self, name: str, members: GroupConfiguration) -> Manifest:
         host = self._sources.get(name) or _source(self._cluster.worlds[name])
         self._sources[name], config = host, host.app.config()
-        log = config.data_directory / "log"
         self.has_trimmed_log |= self._cluster.censuses[name].has_trimmed_log
-        with unwatched():
-            _export(host, log)
-            try:
-                taken_ms = self._cluster.clock.wall_ms()
-                return take_backup(config, self._directory / name, members, taken_ms=taken_ms)
-            finally:
-                shutil.rmtree(log)
+        with _real_log(host):
+            taken_ms = self._cluster.clock.wall_ms()
+            return take_backup(config, self._directory / name, members, taken_ms=taken_ms)
+
+    def copy_survivor(self, name: str, host: Host) -> None:
+        """Copy the whole log of a stopped replica, as `backup --survivor` does."""
+        time = SimpleNamespace(time=lambda: host.clock.wall_ms() / 1000)
+        with _real_log(host), patched((create, "time", time))():
+            back_up_survivor(host.app.config(), self._directory / name)
 
     def restore(self, name: str, until_ms: int | None) -> int:
         """Replace the data of a stopped broker group. Return the index of its last log entry.
@@ -102,12 +108,19 @@ def _source(world: World) -> Host:
     raise BackupError("no replica is intact")
 
 
-def _export(host: Host, log: Path) -> None:
-    log.mkdir(parents=True)
-    files = host.disk.files
-    for path in files.paths():
-        if path.parent == log:
-            path.write_bytes(files.content(path))
+@contextlib.contextmanager
+def _real_log(host: Host) -> Iterator[None]:
+    """Provide a copy of a simulated log in the replica's real directory."""
+    files, log = host.disk.files, host.app.config().data_directory / "log"
+    with unwatched():
+        log.mkdir(parents=True)
+        try:
+            for path in files.paths():
+                if path.parent == log:
+                    path.write_bytes(files.content(path))
+            yield
+        finally:
+            shutil.rmtree(log)
 
 
 def _import(host: Host, log: Path) -> None:

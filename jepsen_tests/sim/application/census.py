@@ -173,6 +173,8 @@ class Census:
                 copies = self._journal.copies[copy.id]
                 copies[:] = [each for each in copies if each is not copy]
                 self._journal.lost_copies_s[copy.position.topic, copy.id] = self._journal.now()
+                if copy.position.topic in self._topics:
+                    self._journal.lost_identities[copy.id].add(copy.identity)
                 if not copies:
                     self._journal.lost_s[copy.id] = self._journal.now()
                 self._world.trace.note(self._broker_name, f"lost {copy.id} at {copy.position}")
@@ -200,6 +202,10 @@ class Census:
         self._copies, self._ends, self._removals = {}, {}, {}
         self._seen, self._generation, self._rewound_ms = [], 0, 0
         self._applied_index, self._deleting_index, self._restored_index = 0, 0, last_index
+
+    def continue_from(self, last_index: int) -> None:
+        """Expect a generation that continues from a survivor's log, which ends at an index."""
+        self._rewound_ms, self._restored_index = 0, min(last_index, self._deleting_index)
 
     def _update(self, store: Any, log: Any) -> None:
         for queue, (low, high) in list(store.queues.items()):
@@ -230,6 +236,9 @@ class Census:
             copies.append(copy)
         copy.body, copy.passed_s = body, {}
         copy.only_for = message.properties.get(Property.ONLY_FOR_GROUP, "")
+        former_id = message.properties.get(Property.FORMER_ID)
+        copy.identity = message.unique_key, former_id or message.offset_message_id
+        copy.is_recovered = bool(former_id)
         self._seen.append((queue, copy))
         self._ends[queue] = position.offset + 1
         removals = self._removals.get(queue, ())

@@ -36,7 +36,7 @@ from jepsen_tests.sim.application.scenario import (
     ReplaceReplica,
     Scenario,
 )
-from jepsen_tests.sim.application.sites import SiteBroker, Sites
+from jepsen_tests.sim.application.sites import INLINE_EXPORTS, SiteBroker, Sites
 from jepsen_tests.sim.broker_client import LEADER_POLL_S, NAMESERVER, NAMESERVER_PORT
 from jepsen_tests.sim.broker_server import BrokerServer, state_directory
 from jepsen_tests.sim.file_faults import watched
@@ -174,6 +174,7 @@ class SimulatedCluster:
                 watched(self.directory, self._changed),
                 small_limits(self.scenario.seed),
                 patched(
+                    INLINE_EXPORTS,
                     (ack_and_send, "UniqueKeyGenerator", self.unique_keys),
                     (new_rows, "_unique_keys", self.unique_keys),
                     # Its length depends on the paths and lines of the source.

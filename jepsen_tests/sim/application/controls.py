@@ -44,6 +44,7 @@ from broker.topics import topic_handlers
 from broker.topics.consumption import Consumption, implicit_groups
 from broker.topics.task_queues import TaskQueues
 from cli.diagnosis.reasons import Reasons
+from cli.streams import message_parser
 from dledger.client.admin import topic_retention
 from dledger.client.consumer import handler_runner
 from dledger.client.consumer.lease_outcomes import LeaseOutcomes
@@ -478,5 +479,10 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "an export omits the first lost entry",
         "forced-switch",
         (lost_messages, "first_lost_index", _first_lost_but_one),
+    ),
+    "recovered-with-new-ids": application_fault(
+        "a recovered message gets new ids, and begins its delay again",
+        "forced-switch",
+        (message_parser, "_keep_identity", lambda *_: None),
     ),
 }

@@ -442,6 +442,7 @@ def _restore(draft: Draft) -> None:
     at_s, stops = draft.random.uniform(1.0, SECONDS), draft.random.random() < 0.25
     draft.add(steps.Restore, at_s=at_s, loss_s=loss_s, until=until, stops_consumers=stops)
     own_offsets.draw(draft)
+    site_features.draw_lost_majority(draft)
 
 
 def _diagnoses(draft: Draft) -> None:

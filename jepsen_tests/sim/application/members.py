@@ -391,6 +391,7 @@ class Member:
             begin_s=self._journal.tick(),
             started_s=self._started_s,
             is_stocked=is_from_stock(message),
+            is_recovered=Property.FORMER_ID in message.properties,
         )
         self._journal.deliveries[delivery.group, delivery.id].append(delivery)
         self._deliveries.append(delivery)
@@ -450,6 +451,7 @@ class Member:
         output = Message("" if is_invalid else group.output, sent.bodies[-1])
         if random.random() < 0.5:  # another queue and id with each attempt
             output = output.with_shard_key(str(random.random())).with_dedup_id(f"{name} {attempt}")
+            sent.has_varying_ids = True
         try:
             async with asyncio.timeout(random.uniform(0.0, 0.01) if is_cancelled else None):
                 results = await consumer.ack_and_send(message, output)

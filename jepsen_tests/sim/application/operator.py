@@ -31,7 +31,9 @@ from jepsen_tests.sim.application.backups import Backup
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Action, Operation, Setting
 from jepsen_tests.sim.application.ledger.rewind import rewind
+from jepsen_tests.sim.application.lost_majority import lose_majority
 from jepsen_tests.sim.application.members import Member
+from jepsen_tests.sim.application.recovery import Recover
 from jepsen_tests.sim.application.scenario import BROKER_NAMES, Group, Step, Topic, describe
 from jepsen_tests.sim.application.senders import Senders
 from jepsen_tests.sim.application.switches import Switch
@@ -429,15 +431,31 @@ class Operator:
 
     @_run.register
     async def _switch_site(self, step: steps.SwitchSite) -> None:
-        if not self._scenario.cluster.standbys:
-            return
+        if self._scenario.cluster.standbys:
+            await self._finish_replacements()
+            await Switch(self._cluster, self.admin, step, self._repeat).run()
+
+    @_run.register
+    async def _recover(self, step: steps.RecoverMessages) -> None:
+        await self._finish_replacements()
+        await Recover(self._cluster, step, self._repeat, partial(self._help_retirement, step)).run()
+
+    @_run.register
+    async def _lose_majority(self, step: steps.LoseMajority) -> None:
+        if self._scenario.cluster.standbys or self._scenario.cluster.replicas == 1:
+            await self._restore(step)
+        else:
+            await self._finish_replacements()
+            await lose_majority(self._cluster, Backup(self._cluster, self.admin), step)
+
+    async def _finish_replacements(self) -> None:
+        """Wait until all replicas are members."""
         while any(world.outside for world in self._cluster.running.values()):
-            await self.finish()  # a switch needs all its replicas to be members
+            await self.finish()
             for name, world in self._cluster.running.items():
                 if self._cluster.sites[name].is_settled():
                     world.outside.clear()
             await asyncio.sleep(_RETRY_S)
-        await Switch(self._cluster, self.admin, step, self._repeat).run()
 
     @_run.register
     async def _restore(self, step: steps.Restore) -> None:

@@ -326,6 +326,16 @@ class Restore(OperatorStep):
 
 
 @dataclass(frozen=True, kw_only=True)
+class LoseMajority(Restore):
+    """Cut a replica off for `loss_s` seconds, lose its peers, and restore its broker group from it.
+
+    The restore begins `away_s` seconds after the loss. With standbys, it is an ordinary `Restore`.
+    """
+
+    away_s: float = 0.0
+
+
+@dataclass(frozen=True, kw_only=True)
 class SwitchSite(OperatorStep):
     """Move the votes of all broker groups to their standbys, in a planned switch.
 
@@ -365,6 +375,18 @@ class ForceSwitch(SwitchSite):
     away_s: float = 0.0
     link_s: float = 0.0
     is_overruled: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecoverMessages(OperatorStep):
+    """Run `site recover` to send the lost messages, or to discard them.
+
+    Attributes:
+        is_interrupted: Whether the command is killed several times before it can finish.
+    """
+
+    discards: bool = False
+    is_interrupted: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -440,6 +462,8 @@ def fault_of(step: Step) -> str:
     """Return the kind of fault that a step injects, or ""."""
     if isinstance(step, ForceSwitch | SupersedeSwitch):
         return "site-loss"
+    if isinstance(step, LoseMajority):
+        return "majority-loss"
     if isinstance(step, SwitchSite):
         return "crash-point" if step.crashes else ""
     return step.kind if isinstance(step, Fault) else ""

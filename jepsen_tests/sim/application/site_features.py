@@ -1,4 +1,4 @@
-"""The drawing of a second site, and of the switches between the sites."""
+"""The drawing of a second site, of the switches between the sites, and of a lost majority."""
 
 from __future__ import annotations
 
@@ -7,10 +7,21 @@ from typing import Any, Final, get_args
 
 from jepsen_tests.sim.application import own_offsets
 from jepsen_tests.sim.application.draft import Draft
-from jepsen_tests.sim.application.scenario import ForceSwitch, Outage, SupersedeSwitch, SwitchSite
+from jepsen_tests.sim.application.scenario import (
+    ForceSwitch,
+    LoseMajority,
+    Outage,
+    RecoverMessages,
+    Restore,
+    Send,
+    SupersedeSwitch,
+    SwitchSite,
+)
 
 _STRETCH: Final = 2  # an outage, a forced switch and a return take longer than other scenarios
 _FORCED_AFTER_S: Final = 3.0  # the time without a leader that a forced switch needs
+_DELAYS_S: Final = (6.0, 14.0)  # due before a recovery, or after it
+_SMALL_BYTES: Final = 10_000
 
 
 def draw_planned(draft: Draft) -> None:
@@ -53,6 +64,42 @@ def draw_forced(draft: Draft) -> None:
         if isinstance(step, ForceSwitch) and step.outage != "with-nameserver":  # that would tell it
             draft.steps[at] = replace(step, is_overruled=random.random() < 0.25)
     own_offsets.draw(draft)
+    _add_recoveries(draft)
+
+
+def draw_lost_majority(draft: Draft) -> None:
+    """At times, restore from a survivor instead, with sends before and after the loss."""
+    random = draft.random
+    if random.random() >= 0.3:
+        return
+    [at] = (at for at, step in enumerate(draft.steps) if isinstance(step, Restore))
+    number, at_s = draft.steps[at].number, random.uniform(1.0, draft.seconds / 2)
+    loss_s, away_s = random.choice((0.5, 2.5)), random.choice((0.0, 1.0))
+    draft.steps[at] = LoseMajority(at_s=round(at_s, 2), number=number, loss_s=loss_s, away_s=away_s)
+    draft.change_cluster(replicas=(3,))
+    _send_between(draft, at_s, at_s + loss_s, 6)
+    _send_between(draft, at_s + loss_s + away_s, at_s + loss_s + away_s + 3.0, 8)
+
+
+def _add_recoveries(draft: Draft) -> None:
+    """Usually recover after each forced switch, and let it lose sends of more kinds."""
+    random = draft.random
+    sends = [it for it in draft.steps if isinstance(it, Send) and it.size_bytes < _SMALL_BYTES]
+    topics = [each for each in draft.topics if each.name != "logs"]
+    for step in [it for it in draft.steps if isinstance(it, ForceSwitch)]:
+        if step.lag_s or step.outage == "with-nameserver":
+            at_s = step.at_s + step.lag_s * 0.6 + 0.1
+            draft.send(random.choice(topics), at_s=at_s, kind="dedup-id")
+            draft.send(random.choice(topics), at_s=at_s, delay_s=random.choice(_DELAYS_S))
+            for model in random.sample(sends, 3):
+                draft.steps.append(replace(model, at_s=round(at_s, 2), number=len(draft.steps) + 1))
+        if random.random() < 0.8:
+            draft.add(
+                RecoverMessages,
+                at_s=step.at_s + random.choice((0.1, 0.1, draft.seconds)),
+                discards=random.random() < 0.2,
+                is_interrupted=random.random() < 0.5,
+            )
 
 
 def _add_site(draft: Draft) -> None:

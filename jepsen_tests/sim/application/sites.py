@@ -6,18 +6,23 @@ The rule `route`: a nameserver never returns to a generation from which it has m
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 from broker.config import ReplicaConfig
 from broker.disk.join_marker import REJOIN_FILE
 from broker.disk.stores import Stores
+from broker.sites import recovery_handlers
 from dledger.errors import ReplicaSupersededError
 from dledger.group_origin import GroupOrigin
+from dledger.message import Property
 from dledger.raft.membership import stored_supersession
 from dledger.raft.node import RaftNode
 from jepsen_tests.sim.application.ledger.journal import Exported, Journal
@@ -32,6 +37,19 @@ from store.log.commit_log import CommitLog
 
 SITE_LOST: Final = "its site is lost"  # value of `Host.refused`
 _NAMES: Final = ("east", "west")
+
+
+async def _inline[T](work: Callable[..., T], *arguments: object) -> T:
+    await asyncio.sleep(0)
+    return work(*arguments)
+
+
+# A patch for the handlers of exports: the simulation has no threads.
+INLINE_EXPORTS: Final = (
+    recovery_handlers,
+    "asyncio",
+    SimpleNamespace(to_thread=_inline, Lock=asyncio.Lock),
+)
 
 
 def has_failed(host: Host) -> bool:
@@ -60,7 +78,7 @@ class Sites:
         self.addresses = {host.name: f"{host.address}:{PORT}" for host in hosts}
         self._routes: RouteTable | None = None
         self._heard: dict[str, int] = {}  # the latest generation that each replica has heard of
-        self._recorded: set[Path] = set()  # the files of exports
+        self._exports: dict[tuple[str, Path], list[Exported]] = {}  # by replica and file
         self._routed = 0  # the latest generation that has had the route
         world.sites = self  # type: ignore[attr-defined]
         if self.passive:
@@ -105,14 +123,29 @@ class Sites:
     def record_exports(self) -> None:
         """Add the messages that the replicas have exported to the journal."""
         for name in self.world.hosts:
-            paths = {*(state_directory(self.world) / name).glob("exported-*/**/*.jsonl")}
-            for path in sorted(paths - self._recorded):
-                self._recorded.add(path)
-                for fields in map(json.loads, path.read_text(encoding="utf-8").splitlines()):
-                    text = fields.get("body")
-                    body = text.encode() if text else base64.b64decode(fields["body_base64"])
-                    self.journal.exported.append(Exported(id_of(body), fields["topic"], body))
-                    self.world.trace.note(name, f"exported {id_of(body)}")
+            for path in sorted((state_directory(self.world) / name).glob("exported-*/**/*.jsonl")):
+                if (name, path) not in self._exports:
+                    lines = path.read_text(encoding="utf-8").splitlines()
+                    found = self._exports[name, path] = [*map(self._exported, lines)]
+                    self.journal.exported += found
+                    self.world.trace.note(name, f"exported {' '.join(it.id for it in found)}")
+
+    def _exported(self, line: str) -> Exported:
+        fields = json.loads(line)
+        text = fields.get("body")
+        body = text.encode() if text else base64.b64decode(fields["body_base64"])
+        is_replayed = Property.ONLY_FOR_GROUP in fields["properties"]
+        return Exported(id_of(body), fields["topic"], body, self.journal.now(), is_replayed)
+
+    def unsettled(self) -> list[Exported]:
+        """Return the exported messages that are left for a recovery on the remaining replicas."""
+        return [
+            each
+            for (name, path), found in self._exports.items()
+            if path.exists() and not has_failed(self.world.hosts[name])
+            for each in found
+            if each.settled_s == math.inf
+        ]
 
     def heard(self, host: Host, generation: int) -> None:
         """Record that a replica has been in contact with a generation."""

@@ -18,6 +18,7 @@ from jepsen_tests.sim.application.scenario import ForceSwitch, Outage, Supersede
 from jepsen_tests.sim.application.sites import SITE_LOST, Sites, has_failed
 from jepsen_tests.sim.host import Host
 from jepsen_tests.sim.nemesis import serves
+from jepsen_tests.sim.network import Network
 
 _COMMAND_TIMEOUT_S: Final = 20.0
 _POLL_S: Final = 0.05
@@ -163,10 +164,7 @@ class Switch:
     async def _wait_until_replicated(self) -> None:
         """Wait until the standbys have the operator's earlier commands, so that none is lost."""
         for sites in self._groups:
-            await _until(sites.is_settled)
-            index = max(host.app.node.commit_index for host in filter(serves, sites.active))
-            for host in sites.passive:
-                await _until(partial(_has_applied, host, index))
+            await wait_until_applied(sites, sites.passive)
 
     async def _cut_standbys_off(self, lag_s: float) -> None:
         """Cut them off one after the other, so that their logs differ."""
@@ -208,10 +206,22 @@ class Switch:
         network.heal()
 
     def _sever(self, hosts: Iterable[Host], machines: Iterable[str]) -> None:
-        network = self._cluster.network
-        for host, machine in itertools.product(hosts, machines):
-            network.severed |= {(host.name, machine), (machine, host.name)}
-            network.isolate(host.name, [machine])
+        sever(self._cluster.network, hosts, machines)
+
+
+def sever(network: Network, hosts: Iterable[Host], machines: Iterable[str]) -> None:
+    """Cut links, so that the end of another fault does not restore them."""
+    for host, machine in itertools.product(hosts, machines):
+        network.severed |= {(host.name, machine), (machine, host.name)}
+        network.isolate(host.name, [machine])
+
+
+async def wait_until_applied(sites: Sites, hosts: Iterable[Host]) -> None:
+    """Wait until some replicas have applied all that their broker group has committed."""
+    await _until(sites.is_settled)
+    index = max(host.app.node.commit_index for host in filter(serves, sites.active))
+    for host in hosts:
+        await _until(partial(_has_applied, host, index))
 
 
 async def _hold_elections(sites: Sites, hosts: Sequence[Host], count: int) -> None:

@@ -11,7 +11,7 @@ from cli.diagnosis.group_report import explain_group
 from cli.diagnosis.outcomes import outcome_of
 from dledger.client.admin.client import AsyncAdmin
 from dledger.errors import DLedgerError
-from dledger.findings import Level
+from dledger.findings import Kind, Level
 from dledger.model import MessageQueue
 from dledger.remoting.client import RemotingClient
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
@@ -88,10 +88,10 @@ async def run_doctor(cluster: SimulatedCluster) -> Diagnosis:
         status = await collect_status(remoting, [NAMESERVER_ADDRESS], {}, cluster.clock)
     finally:
         await remoting.close()
-    problems = [
-        (each.check, each.text) for each in status.findings() if each.level is Level.PROBLEM
-    ]
-    journal.diagnoses.append(Diagnosis(begin_s=begin_s, problems=problems))
+    findings = [*status.findings()]
+    problems = [(each.check, each.text) for each in findings if each.level is Level.PROBLEM]
+    is_lost = any(each.kind == Kind.LOST_MESSAGES for each in findings)
+    journal.diagnoses.append(Diagnosis(begin_s=begin_s, problems=problems, reports_loss=is_lost))
     return journal.diagnoses[-1]
 
 

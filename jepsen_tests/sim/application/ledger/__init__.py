@@ -9,7 +9,8 @@
     limits     when a limit must refuse a send, and when it must not
     rules      all other promises
     rewind     what a restore voids
-    switches   what a forced switch voids, and what its exports must hold
+    switches   what a forced switch or a lost majority voids, and what exports must hold
+    recovery   what `site recover` sends, and what `doctor` says about lost messages
     claims     what the diagnostic tools may say
 
 It imports nothing from the product, so that it cannot share a mistake with it.

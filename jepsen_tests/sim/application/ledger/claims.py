@@ -9,6 +9,7 @@ from typing import Final
 
 from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
+    LOSING,
     UNEXPLAINED,
     Action,
     Explanation,
@@ -108,7 +109,7 @@ def _may_be_throttled(journal: Journal, at_s: float) -> bool:
     """Return whether the team has a quota of deliveries that the operator has yet to raise."""
     raises = journal.find("raise-team-quota", during=(0.0, at_s))
     is_raised = any(each.done_s <= at_s - _SETTLED_S for each in raises)
-    is_undone = journal.find("restore", "force-switch", during=(0.0, at_s))
+    is_undone = journal.find(*LOSING, during=(0.0, at_s))
     return journal.scenario.cluster.team_quota == _DELIVERY_QUOTA and bool(
         is_undone or not is_raised
     )

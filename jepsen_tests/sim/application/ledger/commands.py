@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from typing import Final
 
-from jepsen_tests.sim.application.ledger.journal import ALWAYS, Action, Delivery, Journal
+from jepsen_tests.sim.application.ledger.journal import ALWAYS, LOSING, Action, Delivery, Journal
 from jepsen_tests.sim.application.scenario import LEASING
 
 _RETURNING: Final[list[Action]] = ["reset-earliest", "delete-group", "release", "restore"]
@@ -83,7 +83,7 @@ def cancels(journal: Journal) -> Iterator[str]:
         for each in journal.deliveries.get((cancel.group, cancel.key), ()):
             if each.position == cancel.letter and _read_s(journal, each) > cancel.done_s:
                 during = cancel.begin_s, each.begin_s
-                if not journal.find(*_RETURNING, "force-switch", group=each.group, during=during):
+                if not journal.find(*_RETURNING, *LOSING, group=each.group, during=during):
                     yield f"{each.group} got {each.id}, cancelled at {cancel.done_s:.2f} s"
 
 

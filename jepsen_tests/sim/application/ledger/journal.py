@@ -11,6 +11,7 @@ from typing import Final, Literal, NamedTuple
 from jepsen_tests.sim.application.scenario import DAY_S, Scenario, Step
 
 DEAD_LETTERS: Final = "%DLQ%"
+GROUP_TOPIC_PREFIXES: Final = ("%RETRY%", DEAD_LETTERS)
 TASKS_ONLY: Final = 0.5  # an unset `keep_until_consumed`: certain only for tasks
 ABANDONED: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 UNEXPLAINED: Final = "an error"  # a value of `Explanation.cause`
@@ -41,8 +42,11 @@ Action = Literal[
     "restore",
     "switch",
     "force-switch",
+    "lose-majority",
 ]
-LOSING: Final[list[Action]] = ["restore", "force-switch"]
+# These lose the end of a broker group's log, while the rest of the cluster keeps running.
+TRUNCATING: Final[list[Action]] = ["force-switch", "lose-majority"]
+LOSING: Final[list[Action]] = ["restore", *TRUNCATING]
 MOVING_OFFSETS: Final[list[Action]] = ["reset-earliest", "reset-latest", "delete-group", *LOSING]
 
 
@@ -79,13 +83,15 @@ class Sent:
     """A message that the application has tried to send.
 
     Attributes:
-        status: "refused" promises that it is never stored, as does a rollback.
+        status: "refused" promises that it is never stored, as does a rollback. "recovered" means
+            that it was acknowledged and lost, and that `site recover` has succeeded since.
         end_s: When the last attempt ended.
         bodies: The content of each attempt.
         sequence: Messages of one sequence must enter a queue in the order of `Journal.sent`.
         batch: Messages of one batch must be stored together.
         copies_max: How often the documented retries may store it.
         input_id: The message whose output it is.
+        has_varying_ids: Whether its attempts have different deduplication ids.
         error: The error of the last attempt.
     """
 
@@ -94,7 +100,7 @@ class Sent:
     kind: str
     begin_s: float
     end_s: float = math.inf
-    status: Literal["unknown", "acknowledged", "refused"] = "unknown"
+    status: Literal["unknown", "acknowledged", "recovered", "refused"] = "unknown"
     bodies: list[bytes] = field(default_factory=list)
     key: str = ""
     tag: str = ""
@@ -107,8 +113,14 @@ class Sent:
     batch: str = ""
     copies_max: int = 1
     input_id: str = ""
+    has_varying_ids: bool = False
     error: str = ""
     failures: list[Failure] = field(default_factory=list)
+
+    @property
+    def is_promised(self) -> bool:
+        """Whether it must be stored."""
+        return self.status in ("acknowledged", "recovered")
 
 
 @dataclass(kw_only=True)
@@ -139,6 +151,8 @@ class Copy:
         seen_s: It was stored at this time or shortly before.
         passed_s: When each consumer group's committed offset was first seen beyond it.
         only_for: The group of lite consumers to which it was replayed, if not to all.
+        identity: Its unique key, and its offset message id or the former one that it states.
+        is_recovered: Whether it states a former id.
     """
 
     id: str
@@ -149,6 +163,8 @@ class Copy:
     passed_s: dict[str, float] = field(default_factory=dict)
     removal: Removal | None = None
     only_for: str = ""
+    identity: tuple[str, str] = ("", "")
+    is_recovered: bool = False
 
 
 @dataclass(kw_only=True)
@@ -180,6 +196,7 @@ class Delivery:
     labels: Labels | None = None
     started_s: float = 0.0
     is_stocked: bool = False
+    is_recovered: bool = False
     requested_s: float = 0.0
     processed_s: float = math.inf
     acknowledged_s: float = math.inf
@@ -243,10 +260,11 @@ class Explanation:
 
 @dataclass(kw_only=True)
 class Diagnosis:
-    """The checks that `doctor` has failed, each with its finding."""
+    """The checks that `doctor` has failed, each with its finding, and if it warns of exports."""
 
     begin_s: float
     problems: list[tuple[str, str]]
+    reports_loss: bool = False
 
 
 @dataclass(kw_only=True)
@@ -260,12 +278,31 @@ class LagReport:
     end_s: float
 
 
-class Exported(NamedTuple):
-    """A message in the export of a replica that a forced switch has superseded."""
+@dataclass
+class Exported:
+    """A message in the export of a replica that a forced switch has superseded.
+
+    Attributes:
+        at_s: When the switch had ended.
+        is_replayed: Whether it is a dead letter that was replayed to one group of lite consumers.
+        may_be_sent: Whether a recovery has begun that should send it.
+        is_recovered: Whether such a recovery has succeeded.
+        settled_s: When it was recovered or discarded.
+    """
 
     id: str
     topic: str
     body: bytes
+    at_s: float = 0.0
+    is_replayed: bool = False
+    may_be_sent: bool = False
+    is_recovered: bool = False
+    settled_s: float = math.inf
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether it is a copy for one consumer group, which no recovery sends."""
+        return self.is_replayed or self.topic.startswith(GROUP_TOPIC_PREFIXES)
 
 
 class Seek(NamedTuple):
@@ -287,6 +324,8 @@ class Journal:
         short_disks: When each broker group was seen with disks that allow early deletion.
         named: The messages that clients have seen at each offset, which includes its base.
         exported: The messages of all exports.
+        unreplicated: The messages that the survivor of a lost majority may have lacked.
+        lost_identities: The identities of each message's lost copies.
         lost_s: When a forced switch last left a message without any copy.
         lost_copies_s: When a forced switch last lost a copy, by topic and message.
         voided: How many deliveries forced switches have voided, by consumer group and message.
@@ -311,6 +350,8 @@ class Journal:
         self.named: dict[Position, set[str]] = defaultdict(set)
         self.seeks: list[Seek] = []
         self.exported: list[Exported] = []
+        self.unreplicated: set[str] = set()
+        self.lost_identities: dict[str, set[tuple[str, str]]] = defaultdict(set)
         self.lost_s: dict[str, float] = {}
         self.lost_copies_s: dict[tuple[str, str], float] = {}
         self.voided: Counter[tuple[str, str]] = Counter()

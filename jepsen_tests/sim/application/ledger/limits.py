@@ -113,6 +113,7 @@ def id_refusals(journal: Journal) -> Iterator[str]:
     for _, refused in journal.failures("limits.dedup_ids_max"):
         if claim := _IDS.search(refused.error):
             count = sum(_ids_max(journal, each, refused) for each in journal.sent.values())
+            count += len({(it.id, it.at_s) for it in journal.exported if it.may_be_sent})
             if count <= _least_refused(int(claim[1]), refused):
                 yield f"at most {count} ids counted at {refused.end_s:.2f} s, but: {refused.error}"
 

@@ -12,6 +12,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     ALWAYS,
     DEAD_LETTERS,
     MOVING_OFFSETS,
+    TRUNCATING,
     Copy,
     Delivery,
     Journal,
@@ -30,7 +31,7 @@ from jepsen_tests.sim.application.scenario import (
 )
 
 _DUE_ERROR_S: Final = 0.05
-_REORDERING: Final = [action for action in MOVING_OFFSETS if action != "force-switch"]
+_REORDERING: Final = [action for action in MOVING_OFFSETS if action not in TRUNCATING]
 
 
 def _in_sequences(journal: Journal) -> Iterator[tuple[Sent, Copy]]:

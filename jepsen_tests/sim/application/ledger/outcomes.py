@@ -17,6 +17,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
     LOSING,
     TASKS_ONLY,
+    TRUNCATING,
     Action,
     Copy,
     Journal,
@@ -29,7 +30,7 @@ ROUNDING_S: Final = 0.005
 SEEN_WITHIN_S: Final = 0.5  # how late the census sees a copy while a leader serves
 TRANSACTION_CHECKS_S: Final = 30.0  # 15 checks, 2 s apart
 _DELIVERING_ANEW: Final[list[Action]] = [
-    *("replay-group", "replay-topic", "reset-earliest", "retire", "restore", "force-switch")
+    *("replay-group", "replay-topic", "reset-earliest", "retire", *LOSING)
 ]
 _RELEASING: Final[list[Action]] = ["release", "delete-group", "delete-topic"]
 
@@ -56,7 +57,7 @@ def debts(journal: Journal) -> Iterator[tuple[Group, Sent]]:
     for group in journal.scenario.groups:
         topics = group.topics
         for sent in journal.sent.values():
-            if sent.topic in topics and (sent.status == "acknowledged" or journal.originals(sent)):
+            if sent.topic in topics and (sent.is_promised or journal.originals(sent)):
                 yield group, sent
 
 
@@ -70,7 +71,7 @@ def owed(journal: Journal) -> Iterator[tuple[Group, Sent]]:
 def missing(journal: Journal) -> Iterator[Sent]:
     """Yield the acknowledged messages that have yet to enter their topics."""
     for sent in journal.sent.values():
-        if sent.status == "acknowledged" and not journal.originals(sent):
+        if sent.is_promised and not journal.originals(sent):
             is_deleted = journal.find("delete-topic", topic=sent.topic, during=_since(sent))
             if not is_deleted and not _is_abandoned(journal, sent):
                 yield sent
@@ -321,7 +322,7 @@ def _is_waited_for(journal: Journal, group: Group, sent: Sent, removal: Removal)
     if group.kind != "pull" and not journal.scenario.faults:  # its subscription has arrived
         uses += [at_s for at_s in journal.starts[group.name, topic] if at_s + 1.0 <= removal.at_s]
     # A forced switch may have lost the record that the group reads this topic.
-    uses = [at_s for at_s in uses if not journal.find("force-switch", during=(at_s, at_s))]
+    uses = [at_s for at_s in uses if not journal.find(*TRUNCATING, during=(at_s, at_s))]
     if sent.is_task and group.name == topic and removal.cause != "retired":
         uses.append(0.0)  # a task queue waits for the group of its own name
     if not uses:

@@ -15,12 +15,14 @@ from jepsen_tests.sim.application.ledger import (
     limits,
     offsets,
     order,
+    recovery,
     switches,
 )
 from jepsen_tests.sim.application.ledger.journal import (
     DEAD_LETTERS,
     MOVING_OFFSETS,
     ROLLED_BACK,
+    TRUNCATING,
     Copy,
     Journal,
     Removal,
@@ -90,9 +92,10 @@ def same_id(journal: Journal) -> Iterator[str]:
     """A message that is stored once has the same id in all deliveries, including its retries."""
     for (name, message_id), deliveries in journal.deliveries.items():
         ids = {each.unique_key for each in deliveries}
-        is_once = len(journal.originals(journal.sent[message_id])) == 1
-        is_once = is_once and all(each.id != message_id for each in journal.exported)
-        if len(ids) > 1 and is_once and not journal.find("restore", during=(0.0, math.inf)):
+        sent = journal.sent[message_id]
+        # After a loss, a second call can store it. Only the retries of one call share an id.
+        is_repeated = sent.kind not in ("single", "batch") and switches.may_be_undone(journal, sent)
+        if len(ids) > 1 and len(journal.originals(sent)) == 1 and not is_repeated:
             yield f"{name} got {message_id} with the ids {sorted(ids)}"
 
 
@@ -116,9 +119,9 @@ def delivered(journal: Journal) -> Iterator[str]:
 def once(journal: Journal) -> Iterator[str]:
     """Retries, deduplication ids, the outbox and ack-and-send store a message once."""
     for sent in journal.sent.values():
-        copies = journal.originals(sent)
-        if len(copies) > _copies_max(journal, sent, copies):
-            yield f"{sent.id} is stored at {', '.join(str(copy.position) for copy in copies)}"
+        for copies in recovery.counted_together(journal, sent):
+            if len(copies) > _copies_max(journal, sent, copies):
+                yield f"{sent.id} is stored at {', '.join(str(copy.position) for copy in copies)}"
 
 
 def _copies_max(journal: Journal, sent: Sent, copies: list[Copy]) -> float:
@@ -154,7 +157,7 @@ def _split_switches(journal: Journal, sent: Sent, copies: list[Copy]) -> int:
     inputs = journal.originals(journal.sent[sent.input_id]) if sent.input_id else []
     if all(it.position.broker_name == copies[0].position.broker_name for it in inputs):
         return 0
-    return len(journal.find("force-switch", during=(sent.begin_s, copies[-1].seen_s)))
+    return len(journal.find(*TRUNCATING, during=(sent.begin_s, copies[-1].seen_s)))
 
 
 def _may_have_moved(journal: Journal, sent: Sent, first: Sent) -> bool:
@@ -304,6 +307,10 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "retention": retention,
     "stored": stored,
     "exported": switches.exports,
+    "recovered": recovery.only_chosen,
+    "recovered-id": recovery.identities,
+    "recovered-order": recovery.order,
+    "recovered-late": recovery.due_times,
     "once": once,
     "not-early": not_early,
     "not-late": not_late,
@@ -343,6 +350,7 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "why": claims.lags,
     "why-cause": claims.causes,
     "doctor": claims.diagnoses,
+    "doctor-loss": recovery.warnings,
 }
 
 
