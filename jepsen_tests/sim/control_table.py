@@ -5,6 +5,7 @@
 Each control runs on seeds 0, 1, 2, ... with the regular fault mix until a seed reports a violation.
 That seed must be valid without the planted fault. The exit code is 1 if a control is not detected
 within `RUNS_MAX` runs. Skipped seeds do not count, because each new feature makes more of them.
+A control that needs a feature with a `first_seed` begins there.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+from jepsen_tests.sim.application.features import first_seed
 from jepsen_tests.sim.controls import CONTROLS
 from jepsen_tests.sim.explorer import Job, run_seed
 
@@ -45,8 +47,8 @@ class Finding:
 def find(name: str) -> Finding:
     """Run successive seeds until the planted fault is detected."""
     cpu_s, runs = 0.0, 0
-    layer = CONTROLS[name].layer
-    for seed in range(_SEEDS_MAX):
+    layer, first = CONTROLS[name].layer, first_seed(CONTROLS[name].needs)
+    for seed in range(first, first + _SEEDS_MAX):
         result = run_seed(Job(layer=layer, control=name), seed)
         cpu_s += result.real_s
         if not result.is_valid:

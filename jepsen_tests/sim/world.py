@@ -59,7 +59,8 @@ class LivenessError(Exception):
 class World:
     """The simulated components of one Raft group.
 
-    A second group is created `beside` the first. They share the network, the trace and the history.
+    A further group is created `beside` the previous one. They share the network, the trace and the
+    history.
     """
 
     def __init__(
@@ -87,7 +88,8 @@ class World:
             )
         )
         self.start_s = loop.time()
-        letter, subnet = ("s", 3) if beside else ("r", 0)
+        self.number: int = beside.number + 1 if beside else 0
+        letter, subnet = chr(ord("r") + self.number), self.number + 2 if beside else 0
         names = [f"{letter}{number}" for number in range(plan.replicas + standbys)]
         self.oracle = Oracle(loop, self.start_s, names[: plan.replicas])
         self.history: list[Record] = beside.history if beside else []

@@ -98,7 +98,7 @@ class SimulatedCluster:
     """All machines of a run.
 
     Attributes:
-        worlds: Both broker groups by name, also while one is out of service.
+        worlds: All broker groups by name, also while one is out of service.
         running: The broker groups in service.
         sites: The sites of each broker group.
     """
@@ -112,7 +112,7 @@ class SimulatedCluster:
         self.running: dict[str, World] = {}
         self.censuses: dict[str, Census] = {}
         self.sites: dict[str, Sites] = {}
-        for name in BROKER_NAMES:
+        for name in scenario.broker_names:
             self.worlds[name] = self._make_world(name, settings)
         first = self.worlds[BROKER_NAMES[0]]
         self.network, self.trace = first.network, first.trace
@@ -133,6 +133,8 @@ class SimulatedCluster:
 
     def _make_world(self, name: str, settings: Settings) -> World:
         scenario, cluster = self.scenario, self.scenario.cluster
+        if name not in BROKER_NAMES[:2]:
+            cluster = replace(cluster, replicas=1, standbys=min(1, cluster.standbys))
         plan = Plan(
             seed=scenario.seed,
             replicas=cluster.replicas,
@@ -151,7 +153,7 @@ class SimulatedCluster:
             partial(ApplicationServer, scenario, name),
             engine_class=settings.engine_class,
             write_trace=settings.write_trace,
-            beside=next(iter(self.worlds.values()), None),
+            beside=next(reversed(self.worlds.values()), None),
             standbys=cluster.standbys,
         )
         self.sites[name] = Sites(world, name, self.journal)

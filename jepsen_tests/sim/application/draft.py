@@ -8,7 +8,9 @@ from random import Random
 from typing import Any, Final
 
 from jepsen_tests.sim.application.scenario import (
+    BROKER_NAMES,
     KEYS,
+    AddBrokerGroup,
     Cluster,
     ConsumerKind,
     Group,
@@ -32,10 +34,17 @@ class Draft:
     groups: list[Group] = field(default_factory=list)
     steps: list[Step] = field(default_factory=list)
 
+    @property
+    def broker_names(self) -> tuple[str, ...]:
+        """The broker groups that run from the start, or are added."""
+        added = (step.broker_name for step in self.steps if isinstance(step, AddBrokerGroup))
+        return *BROKER_NAMES[: self.cluster.broker_groups], *added
+
     def add(self, step_class: type[Step], *, at_s: float | None = None, **values: Any) -> Step:
         """Add a step, by default at a random time."""
         at_s = self.random.uniform(0.0, SECONDS) if at_s is None else min(at_s, self.seconds)
-        step = step_class(at_s=round(at_s, 2), number=len(self.steps) + 1, **values)
+        number = max((step.number for step in self.steps), default=0) + 1
+        step = step_class(at_s=round(at_s, 2), number=number, **values)
         self.steps.append(step)
         return step
 

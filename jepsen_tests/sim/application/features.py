@@ -2,7 +2,8 @@
 
 Each seed switches most features off, so that the rest interact strongly ("Swarm Testing", ISSTA
 2012). The chosen features change a draft in the order of `FEATURES`. Each has its own random
-numbers, so a new feature changes only the seeds that choose it.
+numbers, so a new feature changes only the seeds that choose it. Seeds below its `first_seed` never
+do, which keeps the seeds that tests and controls have recorded.
 """
 
 from __future__ import annotations
@@ -13,7 +14,15 @@ from hashlib import blake2b
 from random import Random
 from typing import Final, get_args
 
-from jepsen_tests.sim.application import evidence, fatal_messages, jobs, own_offsets, site_features
+from jepsen_tests.sim.application import (
+    broker_groups,
+    evidence,
+    fatal_messages,
+    jobs,
+    outages,
+    own_offsets,
+    site_features,
+)
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.draft import PRIORITIES, SECONDS, Draft
 from jepsen_tests.sim.application.evidence import Evidence
@@ -32,6 +41,7 @@ from jepsen_tests.sim.application.scenario import (
     TopicKind,
 )
 
+LARGE_CLUSTERS: Final = 1_000_000  # a `first_seed`
 _FEATURE_COUNTS: Final = (4, 6, 8, 10, 12, 16)
 _TOPIC_NAMES: Final = {"priority": "jobs", "lite": "chats"}
 _POLICY_VALUES: Final[dict[str, tuple[float, ...]]] = {
@@ -415,20 +425,15 @@ def _retired_broker_group(draft: Draft) -> None:
     if not any(isinstance(step, steps.AddBrokerGroup) for step in draft.steps):
         draft.change_cluster(broker_groups=(2,))
     has_parent = any(topic.kind == "lite" for topic in draft.topics)  # it cannot be moved
-    name = draft.random.choice(BROKER_NAMES[has_parent:])
+    name = draft.random.choice(BROKER_NAMES[has_parent:2])
     at_s = draft.random.uniform(SECONDS * 0.7, SECONDS)
     is_contested = draft.random.random() < 0.5
     draft.add(steps.RetireBrokerGroup, at_s=at_s, broker_name=name, is_contested=is_contested)
 
 
-def _broker_name(draft: Draft) -> str:
-    is_added = any(isinstance(step, steps.AddBrokerGroup) for step in draft.steps)
-    return draft.random.choice(BROKER_NAMES[: draft.cluster.broker_groups + is_added])
-
-
 def _replaced_replica(draft: Draft) -> None:
     draft.change_cluster(replicas=(3,))
-    draft.add(steps.ReplaceReplica, broker_name=_broker_name(draft))
+    draft.add(steps.ReplaceReplica, broker_name=draft.random.choice(draft.broker_names))
 
 
 def _days_pass(draft: Draft) -> None:
@@ -456,7 +461,7 @@ def _faults(name: str) -> Draw:
         draft.change_cluster(replicas=(3,), snapshot_s=(1.5, 300.0), latency_s=(0.001, 0.01))
         kinds = random.sample(FAULTS[name], random.choice((1, 2)))
         for _ in range(random.choice((1, 2, 4))):
-            kind, broker_name = random.choice(kinds), _broker_name(draft)
+            kind, broker_name = random.choice(kinds), random.choice(draft.broker_names)
             fault = draft.add(steps.Fault, kind=kind, broker_name=broker_name)
             at_s = fault.at_s + random.uniform(0.3, 4.0)
             draft.add(steps.Fault, at_s=at_s, kind="heal", broker_name=broker_name)
@@ -474,12 +479,14 @@ class Feature:
     Attributes:
         evidence: Finds the topics on which it has acted. None for a part of every scenario.
         weight: How often it is chosen, compared with other features.
+        first_seed: The lowest seed that can choose it.
     """
 
     name: str
     draw: Draw
     evidence: Evidence | None = None
     weight: float = 1.0
+    first_seed: int = 0
 
 
 def _consumer_feature(kind: ConsumerKind) -> Feature:
@@ -596,7 +603,7 @@ FEATURES: Final = (
     Feature(
         "two-broker-groups",
         lambda draft: draft.change_cluster(broker_groups=(2,)),
-        evidence.copies(lambda j, _: all(map(j.has_stored, BROKER_NAMES))),
+        evidence.copies(lambda j, _: j.count_storing() > 1),
         2.0,
     ),
     Feature("single", _sends("single", 6)),
@@ -640,6 +647,20 @@ FEATURES: Final = (
     Feature("protection", _protection, evidence.done(steps.DeleteByMistake)),
     Feature("forced-switch", site_features.draw_forced, evidence.operated("force-switch"), 0.7),
     Feature("planned-switch", site_features.draw_planned, evidence.operated("switch"), 0.5),
+    Feature(
+        "many-broker-groups",
+        broker_groups.draw,
+        evidence.copies(lambda journal, _: len(journal.scenario.broker_names) > 2),
+        5.0,
+        LARGE_CLUSTERS,
+    ),
+    Feature(
+        "group-outage",
+        outages.draw,
+        evidence.done(steps.GroupOutage, outages.KINDS),
+        3.0,
+        LARGE_CLUSTERS,
+    ),
 )
 # The product refuses these on one topic. The names are in the order of `FEATURES`.
 REFUSED_PAIRS: Final = frozenset(
@@ -661,7 +682,7 @@ REFUSED_PAIRS: Final = frozenset(
 
 def chosen_features(seed: int) -> set[str]:
     """Return the names of the features that a seed switches on."""
-    optional = [feature for feature in FEATURES if feature.evidence is not None]
+    optional = [each for each in FEATURES if each.evidence is not None and each.first_seed <= seed]
     # A weighted sample without replacement (Efraimidis and Spirakis, 2006).
     optional.sort(key=lambda each: -(_fraction(f"{seed}/{each.name}") ** (1 / each.weight)))
     count = Random(f"features/{seed}").choice(_FEATURE_COUNTS)
@@ -671,6 +692,11 @@ def chosen_features(seed: int) -> set[str]:
 def _fraction(text: str) -> float:
     """Return a number from 0 to 1 that a text determines. Seeding a generator takes longer."""
     return int.from_bytes(blake2b(text.encode(), digest_size=6).digest()) / (1 << 48)
+
+
+def first_seed(names: Set[str]) -> int:
+    """Return the lowest seed that can choose all of some features."""
+    return max((each.first_seed for each in FEATURES if each.name in names), default=0)
 
 
 def is_focused(seed: int, needs: Set[str]) -> bool:

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from broker.admin import peer_groups
 from broker.backup.point_in_time import OutOfReachError
-from cli.errors import CommandError
-from cli.operations.extend import join
+from cli.errors import CommandError, UsageError
+from cli.operations.extend import extend_topics, join
 from cli.operations.retire import Retirement
 from dledger.client.admin.client import AsyncAdmin
 from dledger.client.admin.dead_letters import DeadLetter, ReplayTarget
@@ -34,7 +34,7 @@ from jepsen_tests.sim.application.ledger.rewind import rewind
 from jepsen_tests.sim.application.lost_majority import lose_majority
 from jepsen_tests.sim.application.members import Member
 from jepsen_tests.sim.application.recovery import Recover
-from jepsen_tests.sim.application.scenario import BROKER_NAMES, Group, Step, Topic, describe
+from jepsen_tests.sim.application.scenario import Group, Step, Topic, describe
 from jepsen_tests.sim.application.senders import Senders
 from jepsen_tests.sim.application.switches import Switch
 from jepsen_tests.sim.broker_membership import BrokerOperator
@@ -128,12 +128,14 @@ class Operator:
 
     async def _create_topic(self, topic: Topic) -> None:
         admin, is_lite = self.admin, topic.kind == "lite"
+        running = list(self._cluster.running)
+        names = [name for name in topic.broker_names if name in running]
         await self._repeat(
             lambda: admin.create_topic(
                 topic.name,
                 queue_count=topic.queue_count,
                 lite=is_lite,
-                broker_names=BROKER_NAMES[:1] if is_lite else None,
+                broker_names=names or (running[:1] if is_lite else None),
             )
         )
         if topic.kind == "priority":
@@ -167,6 +169,16 @@ class Operator:
             "delete-topic", lambda: self.admin.delete_topic(topic.name), topic=topic.name
         )
         await self._create_topic(topic)
+
+    @_run.register
+    async def _extend_topic(self, step: steps.ExtendTopic) -> None:
+        async def extend() -> None:
+            async with self._command() as admin:
+                with contextlib.suppress(UsageError):  # there is no such topic
+                    await extend_topics(admin, step.broker_name, [step.topic], self._report)
+
+        if step.broker_name in self._cluster.running:
+            await self._repeat(extend)
 
     @_run.register
     async def _delete_by_mistake(self, step: steps.DeleteByMistake) -> None:
@@ -348,8 +360,8 @@ class Operator:
         )
 
     @_run.register
-    async def _add_broker_group(self, _step: steps.AddBrokerGroup) -> None:
-        name = BROKER_NAMES[1]
+    async def _add_broker_group(self, step: steps.AddBrokerGroup) -> None:
+        name = step.broker_name
         if name in self._cluster.running:
             return
         self._cluster.start_broker_group(name)
@@ -363,7 +375,7 @@ class Operator:
     @_run.register
     async def _retire_broker_group(self, step: steps.RetireBrokerGroup) -> None:
         cluster, name = self._cluster, step.broker_name
-        if len(cluster.running) < 2:
+        if name not in cluster.running or len(cluster.running) < 2:
             return
 
         is_cancelled = False
@@ -389,7 +401,7 @@ class Operator:
                 await admin.forget(name)
 
         if step.is_contested:
-            await self._operate("retire", self._move_timers_both_ways, broker_name=name)
+            await self._operate("retire", partial(self._move_both_ways, name), broker_name=name)
         await self._operate("retire", retire, broker_name=name)
         if is_cancelled:
             return
@@ -398,13 +410,16 @@ class Operator:
         cluster.stop_broker_group(name)
         await self._repeat(forget)
 
-    async def _move_timers_both_ways(self) -> None:
+    async def _move_both_ways(self, name: str) -> None:
+        """Move delayed messages between a broker group and another one."""
+
         async def move(source: str, target: str) -> None:
             with contextlib.suppress(DLedgerError):
                 for _ in range(_OPPOSITE_MOVES):
                     await self.admin.migration().move(source, MoveMessages(target=target))
 
-        await asyncio.gather(*itertools.starmap(move, itertools.permutations(BROKER_NAMES)))
+        pair = sorted((name, min(self._cluster.running.keys() - {name})))
+        await asyncio.gather(*itertools.starmap(move, itertools.permutations(pair)))
 
     async def _help_retirement(self, step: Step, error: CommandError) -> None:
         """Remove what may have stopped a retirement."""

@@ -7,6 +7,7 @@ import itertools
 import traceback
 from random import Random
 
+from jepsen_tests.sim.application import outages
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.cluster import SimulatedCluster
 from jepsen_tests.sim.application.ledger import rules, switches
@@ -133,8 +134,11 @@ class Run:
                 self._operator.process.spawn(member.stop(is_killed=step.is_killed))
                 self._journal.done.append(step)
             elif isinstance(step, steps.Fault) and step.broker_name in self._cluster.running:
-                randoms[step.broker_name].seed(f"fault/{scenario.seed}/{step.number}")
-                nemeses[step.broker_name].apply(step.kind)
+                if isinstance(step, steps.GroupOutage):
+                    outages.inject(self._cluster, step)
+                else:
+                    randoms[step.broker_name].seed(f"fault/{scenario.seed}/{step.number}")
+                    nemeses[step.broker_name].apply(step.kind)
                 self._journal.done.append(step)
         await asyncio.sleep(begin_s + scenario.seconds - loop.time())
         return operating

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from typing import Any, Final, Literal
 
-BROKER_NAMES: Final = ("broker-a", "broker-b")
+BROKER_NAMES: Final = ("broker-a", "broker-b", "broker-c", "broker-d", "broker-e")
 HOUR_S: Final = 3600.0
 DAY_S: Final = 24 * HOUR_S
 OLD_FILTER: Final = "red"
@@ -34,7 +34,8 @@ class Cluster:
 
     Attributes:
         broker_groups: The number of broker groups that run from the start.
-        replicas, standbys: The number of replicas in the first site, and in the second.
+        replicas, standbys: The number of replicas in the first site, and in the second. The
+            third and later broker groups have at most one in each.
         ids_max, timers_max: The limits on deduplication ids and on pending delayed messages.
         team_quota: The one of `TEAM_LIMITS` that the application has, if any.
         latency_s: The latency of packets and of disk syncs.
@@ -69,6 +70,8 @@ class Topic:
     Attributes:
         has_tasks: It is a work queue, with a consumer group of its own name.
         policy: Arguments of `Admin.retention().set`.
+        broker_names: The broker groups in which it is created. By default, that is the first one
+            for a parent of lite topics, and all for any other topic.
     """
 
     name: str
@@ -76,6 +79,7 @@ class Topic:
     queue_count: int = 1
     has_tasks: bool = False
     policy: Mapping[str, float] = field(default_factory=dict)
+    broker_names: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -190,6 +194,13 @@ class Fault(Step):
 
 
 @dataclass(frozen=True, kw_only=True)
+class GroupOutage(Fault):
+    """Inject one of `outages.KINDS` into all replicas of a broker group."""
+
+    seconds: float
+
+
+@dataclass(frozen=True, kw_only=True)
 class OperatorStep(Step):
     """A step that waits for the operator's previous step, and is repeated until it succeeds."""
 
@@ -290,7 +301,17 @@ class ReleaseGroup(OperatorStep):
 
 @dataclass(frozen=True, kw_only=True)
 class AddBrokerGroup(OperatorStep):
-    """Start the second broker group, and extend the topics to it."""
+    """Start a broker group, and extend the topics to it."""
+
+    broker_name: str = BROKER_NAMES[1]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExtendTopic(OperatorStep):
+    """Extend a topic to a running broker group, if the topic exists."""
+
+    topic: str
+    broker_name: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -432,6 +453,13 @@ class Scenario:
         if self.topic(topic).has_tasks:
             return any(group.name == topic for group in groups)
         return bool(groups)
+
+    @property
+    def broker_names(self) -> tuple[str, ...]:
+        """The broker groups that have machines: at least two, of which one may never run."""
+        added = (step.broker_name for step in self.steps if isinstance(step, AddBrokerGroup))
+        counts = (BROKER_NAMES.index(name) + 1 for name in added)
+        return BROKER_NAMES[: max(2, self.cluster.broker_groups, *counts)]
 
     @property
     def faults(self) -> set[str]:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import MISSING, replace
 from typing import Any, Final
 
-from jepsen_tests.sim.application.scenario import Fault, Scenario, Step, non_defaults
+from jepsen_tests.sim.application.scenario import Fault, GroupOutage, Scenario, Step, non_defaults
 from jepsen_tests.sim.scenario import Result
 
 RUNS_MAX: Final = 300
@@ -74,9 +74,11 @@ def _without_steps(scenario: Scenario) -> Iterator[Scenario]:
 
 def _with_defaults(scenario: Scenario) -> Iterator[Scenario]:
     """Yield the scenario with the default for one field of one part or step."""
-    has_faults = any(isinstance(step, Fault) for step in scenario.steps)
+    needs_peers = any(
+        isinstance(step, Fault) and not isinstance(step, GroupOutage) for step in scenario.steps
+    )
     for cluster in _simpler(scenario.cluster):
-        if cluster.replicas > 1 or not has_faults:
+        if cluster.replicas > 1 or not needs_peers:
             yield replace(scenario, cluster=cluster)
     for field in ("topics", "groups", "steps"):
         parts = getattr(scenario, field)

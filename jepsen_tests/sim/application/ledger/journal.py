@@ -379,9 +379,9 @@ class Journal:
         for sent in self.sent.values():
             yield from ((sent, each) for each in sent.failures if text in each.error)
 
-    def has_stored(self, broker_name: str) -> bool:
-        """Return whether a broker group has ever stored a message."""
-        return any(c.position[0] == broker_name for each in self.copies.values() for c in each)
+    def count_storing(self) -> int:
+        """Return how many broker groups have ever stored a message."""
+        return len({copy.position.broker_name for each in self.copies.values() for copy in each})
 
     def find(
         self, *actions: Action, topic: str = "", group: str = "", during: tuple[float, float]

@@ -10,7 +10,7 @@ from typing import Final
 
 from jepsen_tests.sim.application.ledger.journal import ALWAYS, Action, Copy, Failure, Journal, Sent
 from jepsen_tests.sim.application.ledger.outcomes import age_max, is_untouched
-from jepsen_tests.sim.application.scenario import BROKER_NAMES, TEAM_LIMITS, AddBrokerGroup
+from jepsen_tests.sim.application.scenario import TEAM_LIMITS, AddBrokerGroup
 
 SIZE_REFUSAL: Final = "exceeds message.bytes.max"
 _BACKLOG: Final = re.compile(r"its backlog of (\d+) plus")
@@ -151,7 +151,7 @@ def _may_count(journal: Journal, sent: Sent, stored_s: float, at_s: float) -> bo
 
 def _tightest(journal: Journal, own_limit: int, quota: str) -> int:
     """Return the lower of the cluster's limit and the team's, for all broker groups; 0 if none."""
-    count = sum(map(journal.has_stored, BROKER_NAMES))
+    count = journal.count_storing()
     # One request can take a broker group beyond a quota, so a sum says nothing about the other.
     cluster = journal.scenario.cluster
     is_added = any(isinstance(step, AddBrokerGroup) for step in journal.scenario.steps)

@@ -22,6 +22,7 @@ from jepsen_tests.sim.application.ledger.outcomes import may_have_expired, outpu
 from jepsen_tests.sim.application.scenario import (
     DRAIN_TIMEOUT_S,
     AddBrokerGroup,
+    ExtendTopic,
     Fault,
     RecreateTopic,
     Restore,
@@ -44,7 +45,7 @@ def _in_sequences(journal: Journal) -> Iterator[tuple[Sent, Copy]]:
 
 def one_queue(journal: Journal) -> Iterator[str]:
     """The messages of one sequence enter one queue, unless the list of queues changes."""
-    changes: tuple[type[Step], ...] = AddBrokerGroup, RetireBrokerGroup, RecreateTopic
+    changes: tuple[type[Step], ...] = AddBrokerGroup, RetireBrokerGroup, ExtendTopic, RecreateTopic
     if journal.scenario.cluster.broker_groups > 1:
         changes += Fault, Restore  # a route lacks a broker group that is not registered
         if journal.scenario.faults:

@@ -11,7 +11,12 @@ import sys
 
 import pytest
 
-from jepsen_tests.sim.application.features import chosen_features, draw_scenario, is_focused
+from jepsen_tests.sim.application.features import (
+    chosen_features,
+    draw_scenario,
+    first_seed,
+    is_focused,
+)
 from jepsen_tests.sim.application.pairs import all_pairs
 from jepsen_tests.sim.application.scenario import ForceSwitch, SupersedeSwitch
 from jepsen_tests.sim.explorer import Job, run_seed
@@ -38,6 +43,16 @@ def test_seeds_with_switches_between_sites(feature):
         assert not result.violations, Job(layer="application").replay_command(result.seed)
         assert result.faults[feature] > 0
     assert any("crash-switching" in result.faults for result in results)
+
+
+@pytest.mark.parametrize("pair", first_is_quick(["many-broker-groups group-outage"]))
+def test_seeds_of_large_clusters(pair):
+    needs = {*pair.split()}
+    seeds = (seed for seed in itertools.count(first_seed(needs)) if is_focused(seed, needs))
+    for seed in itertools.islice(seeds, 2):
+        result = run_seed(Job(layer="application"), seed)
+        assert not result.violations, Job(layer="application").replay_command(seed)
+        assert needs in map(set, result.pairs)
 
 
 def test_seeds_with_a_forced_switch_from_a_serving_leader():

@@ -5,6 +5,7 @@ from collections import Counter
 from jepsen_tests.sim.application import features
 from jepsen_tests.sim.application.features import (
     FEATURES,
+    LARGE_CLUSTERS,
     REFUSED_PAIRS,
     Feature,
     chosen_features,
@@ -21,7 +22,7 @@ OPTIONAL = {feature.name for feature in FEATURES if feature.evidence is not None
 
 
 def test_each_seed_switches_most_features_off_and_all_features_occur():
-    chosen = [chosen_features(seed) for seed in range(300)]
+    chosen = [chosen_features(seed) for seed in range(LARGE_CLUSTERS, LARGE_CLUSTERS + 600)]
     assert max(map(len, chosen)) < len(OPTIONAL) / 2
     counts = Counter(name for names in chosen for name in names)
     assert counts.keys() == OPTIONAL
@@ -35,6 +36,14 @@ def test_a_new_feature_changes_only_the_seeds_that_choose_it(monkeypatch):
     others = [seed for seed in range(100) if "new" not in chosen_features(seed)]
     assert len(others) > 70
     assert all(draw_scenario(seed) == before[seed] for seed in others)
+
+
+def test_a_new_feature_changes_no_seed_below_its_first(monkeypatch):
+    before = [draw_scenario(seed) for seed in range(100)]
+    new = Feature("new", lambda draft: draft.topics.clear(), lambda _journal: (), 1000.0, 100)
+    monkeypatch.setattr(features, "FEATURES", (new, *FEATURES))
+    assert [draw_scenario(seed) for seed in range(100)] == before
+    assert "new" in chosen_features(100)
 
 
 def test_controls_and_refused_pairs_name_features_that_exist():
