@@ -9,14 +9,15 @@ from typing import Final
 
 import msgspec
 
-from broker.replicated import dedup_table
+from broker.dedup.log_rows import rows_of
 from broker.replicated.attached_commands import DecodedAttachedCommand, decode_attached
 from broker.replicated.attached_offsets import ATTACHED_OFFSET
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import decode_entry
+from broker.replicated.dedup_table import IdRow, split_digests
 from broker.replicated.pop_commands import ATTACHED_FINAL_ACK, Ack
 from broker.replicated.pop_table import offsets_of, unpack_bits
-from broker.replicated.state_machine import Buffer
+from broker.replicated.state_machine import Buffer, Entry
 from broker.system_topics import is_tool_group
 from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.dedup import DIGEST_ID_PREFIX
@@ -56,9 +57,11 @@ class LostHistory:
         self._committed: dict[Queue, dict[str, int]] = {}
         self._acked: defaultdict[Queue, dict[str, set[int]]] = defaultdict(dict)
 
-    def record(self, body: Buffer) -> None:
+    def record(self, entry: Entry) -> None:
         """Record the next entry."""
-        match body[0]:
+        for row, _ in rows_of(entry, self._store.rows):  # compaction may have left only a copy
+            self._record_ids(row)
+        match (body := entry.body)[0]:
             case CommandType.MESSAGES_WITH_COMMANDS:
                 self._record_attached(decode_attached(body)[0])
             case CommandType.COMPLETE_INPUT:
@@ -85,15 +88,14 @@ class LostHistory:
                 self._commit(*msgspec.msgpack.decode(attached.payload, type=ConsumerOffset))
             elif attached.kind == ATTACHED_FINAL_ACK:
                 self._ack(msgspec.msgpack.decode(attached.payload, type=Ack))
-            elif attached.kind == dedup_table.ATTACHED_IDS:
-                row = dedup_table.attached_row(attached)
-                starts = accumulate(row.sizes, initial=row.physical_offset)
-                digests = dedup_table.split_digests(row.digests)
-                for start, size, digest in zip(starts, row.sizes, digests, strict=False):
-                    # A mark of ack-and-send has no message. An id can recur after its window.
-                    if size and digest not in self._digests:
-                        self._digests.add(digest)
-                        self.dedup_ids[start] = DIGEST_ID_PREFIX + digest.hex()
+
+    def _record_ids(self, row: IdRow) -> None:
+        starts = accumulate(row.sizes, initial=row.physical_offset)
+        for start, size, digest in zip(starts, row.sizes, split_digests(row.digests), strict=False):
+            # Marks and imported ids have no message in this log. An id can recur after its window.
+            if size and not row.broker_name and digest not in self._digests:
+                self._digests.add(digest)
+                self.dedup_ids[start] = DIGEST_ID_PREFIX + digest.hex()
 
     def _offsets(self, queue: Queue) -> dict[str, int]:
         if queue not in self._committed:

@@ -181,7 +181,7 @@ class LostMessages:
         """
         for entries in self._entries(self.first_index):
             for entry in entries:
-                self._history.record(entry.body)
+                self._history.record(entry)
                 if entry.body[0] == CommandType.DELIVER_TIMERS:
                     self._record_deliveries(entry.body)
             yield []

@@ -17,6 +17,7 @@ from broker.disk.join_marker import (
 )
 from broker.replicated.command_types import CommandType
 from broker.replicated.commands import encode_entry
+from broker.replicated.dedup_table import IdRow, MoveIds
 from broker.replicated.messages_command import HEAD, RUN
 from broker.replicated.move_command import MoveBuilder, MovedMessage
 from broker.replicated.pending_outputs import (
@@ -30,6 +31,7 @@ from broker.replicated.timer_commands import deliver_prefix
 from broker.sites.export import export
 from broker.sites.lost_messages import LostMessage, LostMessages, first_lost_index
 from cli.streams.message_parser import MessageParser
+from dledger.dedup import DIGEST_ID_PREFIX
 from dledger.errors import Corruption, CorruptRecordError, DiskFullError
 from dledger.group_origin import ForcedSwitch, GroupOrigin, LogPosition
 from dledger.message import ReceivedMessage, encode_stored
@@ -156,6 +158,16 @@ def test_a_moved_message_is_exported_if_it_may_have_overwritten_a_kept_entry(ter
     forced = ForcedSwitch(1, LogPosition(2, 12, 10), 300, (), unsure_bytes=200)
     lost = LostMessages(log, NO_STATE, [forced], CONFIG)
     assert [each.message.body for batch in lost.batches() for each in batch] == bodies
+
+
+def test_a_moved_message_keeps_its_deduplication_id_but_gets_no_imported_one():
+    own = IdRow(1, 0, 1000, b"a" * 16, physical_offset=100, sizes=(99,))
+    imported = IdRow(1, 0, 1000, b"b" * 16, physical_offset=300, sizes=(99,), broker_name="other")
+    ids = encode_entry(MoveIds(0, [own, imported], 11, 50))
+    log = Log([(2, moved(100, 300)), (2, ids)], first_index=50, offset_min=500)
+    lost = LostMessages(log, NO_STATE, [switch(2, 10, 10, physical_offset=100)], CONFIG)
+    found = [each.dedup_id for batch in lost.batches() for each in batch]
+    assert found == [DIGEST_ID_PREFIX + own.digests.hex(), ""]
 
 
 def test_moved_messages_are_exported_in_the_order_of_their_queue():
