@@ -20,6 +20,7 @@ from broker.messages.retention_policy import policy_of
 from dledger.codes import GROUP_TOPIC_PREFIXES
 from dledger.message import (
     Property,
+    ReceivedMessage,
     decode_stored,
     get_property,
     stored_earlier_age_ms,
@@ -52,19 +53,20 @@ def is_checked(topic: TopicConfig) -> bool:
 
 def ttl_ms_of(stored: bytes | memoryview, default_ttl_ms: int | None) -> int | None:
     """Return the TTL that a message had left when it was stored, or None if it has none."""
-    own = get_property(stored_properties(stored), TTL_NAME)
-    ttl_ms = (own and parse_ttl_ms(own)) or default_ttl_ms
-    return None if ttl_ms is None else max(0, ttl_ms - _earlier_age_ms(stored))
+    own = get_property(properties := stored_properties(stored), TTL_NAME)
+    if (ttl_ms := (own and parse_ttl_ms(own)) or default_ttl_ms) is None:
+        return None
+    if get_property(properties, _ARRIVE_TIME):
+        return max(0, ttl_ms - earlier_age_ms(decode_stored(stored, decompress=False)))
+    return max(0, ttl_ms - stored_earlier_age_ms(stored))
 
 
-def _earlier_age_ms(stored: bytes | memoryview) -> int:
+def earlier_age_ms(message: ReceivedMessage) -> int:
     """Return the age of a moved or recovered message when it was stored."""
-    age_ms = stored_earlier_age_ms(stored)
-    if arrival := get_property(stored_properties(stored), _ARRIVE_TIME):
-        message, (topic, _, text) = decode_stored(stored, decompress=False), arrival.partition(b"@")
-        if topic == message.topic.encode() and (arrived_ms := parse_ttl_ms(text)):
-            return max(age_ms, message.store_timestamp_ms - arrived_ms)
-    return age_ms
+    topic, _, text = message.properties.get(Property.ARRIVE_TIME, "").partition("@")
+    arrived_ms = topic == message.topic and parse_ttl_ms(text.encode(errors="replace"))
+    waited_ms = message.store_timestamp_ms - arrived_ms if arrived_ms else 0
+    return max(0, waited_ms, -message.prepared_transaction_offset)
 
 
 class ExpiryFilter:

@@ -10,10 +10,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from broker.messages.expiry import earlier_age_ms
 from cli.diagnosis.causes import At, Cause, Reason, State, because, unknown
 from dledger.codes import GROUP_TOPIC_PREFIXES, TTL_PROPERTY
 from dledger.errors import DLedgerError
 from dledger.message import trim
+from dledger.message.send_rules import parse_ttl_ms
 from dledger.offset_history import EventKind, OffsetEvent, passages
 
 if TYPE_CHECKING:
@@ -22,7 +24,6 @@ if TYPE_CHECKING:
 ACKNOWLEDGED: Final = because(
     Cause.ACKNOWLEDGED, State.DONE, "acknowledged by a consumer of the group"
 )
-_TTL_DIGITS_MAX: Final = 18
 
 
 def explain_passed(message: ReceivedMessage, history: Sequence[OffsetEvent], now_ms: int) -> Reason:
@@ -71,11 +72,9 @@ def explain_finished(
 
 def expiry_ms(message: ReceivedMessage, ttl_ms: int, now_ms: int) -> int:
     """Return when a message's time to live has ended, or 0. `ttl_ms` is its topic's, or 0."""
-    own = message.properties.get(TTL_PROPERTY, "")
-    if own.isascii() and own.isdigit() and len(own) <= _TTL_DIGITS_MAX:
-        ttl_ms = int(own) or ttl_ms
-    earlier_age_ms = max(0, -message.prepared_transaction_offset)
-    expired_ms = message.store_timestamp_ms - earlier_age_ms + ttl_ms
+    own = message.properties.get(TTL_PROPERTY, "").encode(errors="replace")
+    ttl_ms = parse_ttl_ms(own) or ttl_ms
+    expired_ms = message.store_timestamp_ms - earlier_age_ms(message) + ttl_ms
     return expired_ms if ttl_ms and expired_ms <= now_ms and not is_copy(message) else 0
 
 

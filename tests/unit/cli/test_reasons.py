@@ -289,6 +289,13 @@ def test_user_text_is_not_interpreted_as_a_format_field():
     assert isinstance(values[1], At)
 
 
+@pytest.mark.parametrize(("topic", "cause"), [("t", Cause.UNKNOWN), ("other", Cause.ACKNOWLEDGED)])
+def test_a_recovered_message_may_have_expired_since_its_first_arrival(topic, cause):
+    properties = {"ARRIVE_TIME": f"{topic}@{LONG_AGO}"}
+    recovered = ReceivedMessage(topic="t", body=b"", store_timestamp_ms=NOW, properties=properties)
+    assert explain_passed(recovered, [replace(CONSUMED, ttl_ms=60_000)], NOW).cause is cause
+
+
 @pytest.mark.parametrize(("stored_ms", "is_qualified"), [(5, True), (15, False)])
 def test_a_filtered_message_may_have_been_consumed_with_an_earlier_filter(stored_ms, is_qualified):
     history = [CONSUMED, OffsetEvent(EventKind.CONSUMED, 10, detail="A")]
