@@ -48,7 +48,6 @@ KEPT = {
     ),
     "runtime/numbering.py:Numbering": (NOTIFIED, "_bases base"),
     "sites/lost_history.py:LostHistory": ("one export", None),
-    "monitoring/runtime_info.py:InfoHandlers": ("times in the committed log", None),
     "dedup/index.py:StateRowIndex": ("IdTable resets it", "_buckets _newest is_complete"),
     "dedup/table.py:IdTable": (SELF_INVALIDATING, "_cost _recent"),
     "monitoring/delivery_holds.py:DeliveryHolds": ("one request", None),
