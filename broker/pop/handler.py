@@ -19,6 +19,7 @@ import logging
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
+from random import Random
 from typing import Any, Final
 
 from broker.access.permissions import SUB, on_group, on_topic
@@ -56,6 +57,7 @@ from broker.pop.selection import (
     Test,
 )
 from broker.pop.stocks import PopSteps, Stocks
+from broker.pop.wake_ups import WakeUps
 from broker.pull.admission import (
     charge_quota,
     check_group,
@@ -184,8 +186,9 @@ class PopHandlers(Service):
         self._expired = ExpiredMessages(context, catalog)
         self._history = HistoryRecorder(context)
         self.polls: LongPolls[PopRequest] = LongPolls(
-            context, serve=self._run, respond_empty=self._respond_empty, redirect=redirect
+            context, serve=self._run_woken, respond_empty=self._respond_empty, redirect=redirect
         )
+        self._wake_ups = WakeUps(self.polls, self._run, Random(context.config.broker_name))
         steps = PopSteps(
             self._start, self._scan, self._propose, self._deliver, self.visibility_changed
         )
@@ -220,6 +223,7 @@ class PopHandlers(Service):
             self._acknowledge(connection, header.consumer_group, header.topic, carried)
         check_lease(header.invisible_ms, header.message_count_max)
         request = self._admit(connection, command, header)
+        self._wake_ups.close(request)
         request.count_max = min(header.message_count_max, COUNT_MAX)
         request.invisible_ms = header.invisible_ms
         is_whole = reads_whole(header.consumer_group, header.topic)
@@ -265,6 +269,7 @@ class PopHandlers(Service):
         """Respond when a pop would find a message, or when the request times out."""
         request = self._admit(connection, command, command.header(NotificationHeader))
         request.is_notification = True
+        request.signature = request.signature, Code.NOTIFICATION  # it may wait where a pop does not
         self._run(request)
 
     @handles(Code.PEEK_MESSAGE, at=HandledBy.LEADER, requires=[on_group(SUB), on_topic(SUB)])
@@ -355,6 +360,21 @@ class PopHandlers(Service):
 
     # --- selection and delivery -----------------------------------------------------------------
 
+    def _run_woken(self, request: PopRequest) -> None:
+        """Serve a pop. Of the notifications like this one, answer one for each message."""
+        if not request.is_notification or self.stocks.hides_messages(request):
+            self._run(request)
+            return
+        request.count_max = min(self._wake_ups.demand(request), COUNT_MAX)
+        scan, answer = self._scan(request), partial(self._respond_to_notification, has_message=True)
+        count = max(1, scan.count + scan.rest) if scan.finds_work else 0
+        for each in (chosen := self._wake_ups.choose(request, count)):
+            self.polls.end(each, answer)
+        if request in chosen:  # it has left the table already
+            answer(request)
+        else:
+            self._wait(request, scan)
+
     def _run(self, request: PopRequest) -> None:
         if self.stocks.hides_messages(request):
             if request.is_notification:
@@ -369,7 +389,7 @@ class PopHandlers(Service):
             request.ends = {at: store.queue_bounds(topic.topic_id, at)[1] for at in queue_ids}
             self._context.tasks.spawn(self._start_at_subscription(request), "start-pop")
         elif request.is_notification:
-            if scan.count or scan.is_unfinished or scan.frees_backlog:
+            if scan.finds_work:
                 self._respond_to_notification(request, has_message=True)
             else:
                 self._wait(request, scan)

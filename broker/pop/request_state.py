@@ -108,6 +108,11 @@ class QueueScan:
         self.frees_backlog = False
         self._held: list[tuple[int, Choice]] = []  # skips that are not worth an entry of their own
 
+    @property
+    def finds_work(self) -> bool:
+        """Whether a pop would get messages, or would make progress toward them."""
+        return bool(self.count or self.is_unfinished or self.frees_backlog)
+
     def add(self, queue_id: int, choice: Choice, skipped_min: int, *, is_limited: bool) -> None:
         """Add the choice from one queue. `is_limited` is whether the topic has a backlog limit.
 

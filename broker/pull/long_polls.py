@@ -118,10 +118,10 @@ class LongPolls[Request: WaitingRequest](Service):
             if request.command is command:
                 self.table.remove(request)
 
-    def end(self, request: Request) -> None:
-        """Respond to a waiting request without messages, before its deadline."""
+    def end(self, request: Request, respond: Callable[[Request], None] | None = None) -> None:
+        """Respond to a waiting request before its deadline, by default without messages."""
         if self.table.remove(request):
-            self.attempt(self._respond_empty, request)
+            self.attempt(respond or self._respond_empty, request)
 
     def resume(self, request: Request, serve: Callable[[Request], None] | None = None) -> None:
         """Serve a request that has waited outside the table, unless nobody would get the response.
