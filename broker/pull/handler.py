@@ -413,14 +413,16 @@ class PullHandlers(Service):
             low, high = store.queue_bounds(*pull.queue_key[1:])
             committed = store.consumer_offset(pull.group, pull.topic.name, pull.queue_id)
             may_push = pull.deadline_ms > 0 and not pull.has_own_start
-            repeats = may_push or policy_of(pull.topic).dead_letter_expired
+            expiry = self._expired.filter_for(pull.group, pull.topic)
+            has_letters = expiry is not None and expiry.dead_letters
+            repeats = may_push or has_letters
             if offset is None:
                 offset = min(max(committed or 0, low), high)
             elif repeats and committed is not None and not is_tool_group(pull.group):
                 # Only a member that commits has a part in the group's progress since the switch.
                 own = numbering.without_base(pull.requested) if pull.commits else offset
                 offset = min(own, committed, high)
-            elif may_push and pull.commits:  # its first commit is lost
+            elif has_letters or (may_push and pull.commits):  # its first commit is lost
                 queue = GroupQueue(pull.group, pull.topic.name, pull.queue_id)
                 offset = min(offset, lost_start(self._context, queue))
         pull.offset = pull.scanned_to = offset

@@ -170,7 +170,8 @@ def test_a_pull_consumer_whose_group_began_in_the_lost_time_skips_no_new_message
             assert numbers(consumer.pull(QUEUE, timeout_s=0)) == [1]
 
 
-def test_lost_dead_letters_of_expired_messages_are_stored_again():
+@pytest.mark.parametrize("has_committed", [True, False])
+def test_lost_dead_letters_of_expired_messages_are_stored_again(has_committed):
     with (
         LocalCluster(replicas=1, sites=["east", "west"]) as cluster,
         Admin(nameserver=cluster.nameserver) as admin,
@@ -178,7 +179,8 @@ def test_lost_dead_letters_of_expired_messages_are_stored_again():
     ):
         admin.create_topic("t", queue_count=1, ttl_s=60, dead_letter_expired=True)
         send(cluster, range(3))
-        consumer.commit(QUEUE, 0)
+        if has_committed:
+            consumer.commit(QUEUE, 0)
         cluster.advance(minutes=2)
         cut_off_west(cluster)
         assert consumer.pull(QUEUE, timeout_s=0) == []
