@@ -498,11 +498,12 @@ class Operator:
                     raise
                 self._report(f"restoring the whole backup instead: {error}")
                 ends, instant = {name: backup.restore(name, None) for name in names}, whole
-            self._begin("restore").end_s = journal.now()
+            operation = self._begin("restore", end_s=journal.now())
             rewind(journal, *instant, self._senders.outbox_ids, self._running_groups())
             self._paused = dict.fromkeys(self._paused, True)
             self._senders.restart()
             await cluster.start_restored(ends)
+            operation.done_s = journal.now()
 
     def _running_groups(self) -> set[str]:
         return {name for name, each in self._members.items() if any(it.is_running for it in each)}

@@ -10,7 +10,7 @@ from jepsen_tests.sim.application.ledger.journal import ALWAYS, LOSING, Action, 
 from jepsen_tests.sim.application.scenario import LEASING
 
 _RETURNING: Final[list[Action]] = ["reset-earliest", "delete-group", "release", "restore"]
-_OUTAGE_S: Final = 5.0  # from a restore until the replicas have reported what they saw
+_REPORTED_S: Final = 1.0  # from an election until the replicas have reported what they saw
 _UNSTARTED_S: Final = 1.5  # a worker starts or releases a leased message within this time
 
 
@@ -115,8 +115,9 @@ def releases(journal: Journal) -> Iterator[str]:
     """A topic stops waiting for a consumer group that is deleted or released."""
     if journal.scenario.faults:
         return  # a delayed request of a stopped member can enter the group again
+    restores = journal.find("restore", during=ALWAYS)
     for each in journal.operations:
-        if journal.find("restore", during=(each.begin_s - _OUTAGE_S, each.begin_s)):
+        if any(0 <= each.begin_s - restore.done_s < _REPORTED_S for restore in restores):
             continue  # so can its subscription that has waited for the first leader
         for topic in each.waiting:
             if topic != each.group or each.action == "release":  # else it may be a task queue

@@ -328,6 +328,8 @@ class Journal:
         lost_identities: The identities of each message's lost copies.
         lost_s: When a forced switch last left a message without any copy.
         lost_copies_s: When a forced switch last lost a copy, by topic and message.
+        undone: The messages that a restore has made unfinished again for consumers that kept their
+            position or their prefetched messages, by consumer group and message.
         voided: How many deliveries forced switches have voided, by consumer group and message.
         trimmed_s: When a replica exported from a log in which retention had deleted lost entries.
         done: The steps that have taken effect, besides sends.
@@ -354,6 +356,7 @@ class Journal:
         self.lost_identities: dict[str, set[tuple[str, str]]] = defaultdict(set)
         self.lost_s: dict[str, float] = {}
         self.lost_copies_s: dict[tuple[str, str], float] = {}
+        self.undone: set[tuple[str, str]] = set()
         self.voided: Counter[tuple[str, str]] = Counter()
         self.trimmed_s: list[float] = []
         self.done: list[Step] = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from jepsen_tests.sim.application.ledger.journal import Journal
+from jepsen_tests.sim.application.ledger.journal import LOSING, Journal, Seek, Sent
 from jepsen_tests.sim.application.ledger.outcomes import SEEN_WITHIN_S, may_have_expired
 
 
@@ -21,8 +21,19 @@ def seeks(journal: Journal) -> Iterator[str]:
         sent = journal.sent[seek.wanted]
         if seek.found == sent.id or may_have_expired(journal, sent, seek.at_s):
             continue
+        if _is_repeating(journal, seek, sent):
+            continue
         for copy in journal.originals(sent):
             is_stored = copy.removal is None or copy.removal.at_s > seek.at_s
             is_same = copy.seen_s <= seek.read_s + SEEN_WITHIN_S  # not stored again after a loss
             if copy.position == seek.position and is_stored and is_same:
                 yield f"a seek to {sent.id} at {seek.position} found {seek.found}"
+
+
+def _is_repeating(journal: Journal, seek: Seek, sent: Sent) -> bool:
+    """In a topic that dead-letters expired messages, a former offset leads to the group's own."""
+    is_set = any(journal.values(sent.topic, "dead_letter_expired", seek.at_s, seek.at_s))
+    if not is_set or not journal.find(*LOSING, during=(seek.read_s, seek.at_s)):
+        return False
+    found = (copy.position for copy in journal.copies[seek.found])
+    return any(it[:3] == seek.position[:3] and it < seek.position for it in found)

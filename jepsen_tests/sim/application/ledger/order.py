@@ -11,6 +11,7 @@ from typing import Final
 from jepsen_tests.sim.application.ledger.journal import (
     ALWAYS,
     DEAD_LETTERS,
+    LOSING,
     MOVING_OFFSETS,
     TRUNCATING,
     Copy,
@@ -19,6 +20,7 @@ from jepsen_tests.sim.application.ledger.journal import (
     Sent,
 )
 from jepsen_tests.sim.application.ledger.outcomes import may_have_expired, output_id
+from jepsen_tests.sim.application.ledger.switches import is_void
 from jepsen_tests.sim.application.scenario import (
     DRAIN_TIMEOUT_S,
     AddBrokerGroup,
@@ -32,7 +34,7 @@ from jepsen_tests.sim.application.scenario import (
 )
 
 _DUE_ERROR_S: Final = 0.05
-_REORDERING: Final = [action for action in MOVING_OFFSETS if action not in TRUNCATING]
+_REORDERING: Final = [action for action in MOVING_OFFSETS if action not in LOSING]
 
 
 def _in_sequences(journal: Journal) -> Iterator[tuple[Sent, Copy]]:
@@ -75,8 +77,7 @@ def delivery_order(journal: Journal) -> Iterator[str]:
     for (name, message_id), deliveries in journal.deliveries.items():
         kind, sent = journal.scenario.group(name).kind, journal.sent[message_id]
         for each in deliveries if kind in ("ordered", "lite") else ():
-            # A prefetched message may have lost its position to another in a switch or restore.
-            if any(each.position == copy.position for copy in journal.originals(sent)):
+            if each.position.topic == sent.topic and not is_void(journal, each):
                 sequences[name, each.position[:3], kind == "lite" and sent.key].append(each)
     for deliveries in sequences.values():
         deliveries.sort(key=lambda each: (each.position, each.begin_s))
@@ -101,13 +102,24 @@ def _may_be_finished(journal: Journal, first: Delivery, at_s: float) -> bool:
     return bool(
         (output is not None and output.begin_s <= at_s)
         or journal.copies_in(DEAD_LETTERS + name, sent.id)
-        or at_s < journal.lost_copies_s.get((DEAD_LETTERS + name, sent.id), 0.0)
+        or _may_have_lost_end(journal, first, at_s)
         or journal.find(*_REORDERING, group=name, during=(sent.begin_s, max(at_s, first.begin_s)))
         or journal.purges(name, sent, at_s)
         or journal.cancels(name, sent, at_s)
         or min(removals, default=math.inf) <= at_s
         or may_have_expired(journal, sent, at_s)
     )
+
+
+def _may_have_lost_end(journal: Journal, first: Delivery, at_s: float) -> bool:
+    """Return whether a message may have ended in a generation that has served a later delivery."""
+    name, retry_max = first.group, journal.scenario.group(first.group).retry_max
+    if (name, first.id) in journal.undone:
+        return True
+    count = sum(each.begin_s <= at_s for each in journal.deliveries[name, first.id])
+    # The census cannot see the dead letters of a generation that it has already left.
+    is_given_up = 0 <= retry_max < count and journal.find(*TRUNCATING, during=(at_s, at_s))
+    return bool(is_given_up) or at_s < journal.lost_copies_s.get((DEAD_LETTERS + name, first.id), 0)
 
 
 def one_at_a_time(journal: Journal) -> Iterator[str]:

@@ -286,9 +286,11 @@ def _outcome_of_copy(journal: Journal, group: Group, sent: Sent, copy: Copy) -> 
 
 def _may_have_reappeared(journal: Journal, group: Group, sent: Sent) -> bool:
     """Return whether a pull consumer may have passed a message whose deletion was then lost."""
-    return group.kind == "pull" and any(
+    if group.kind != "pull":
+        return False
+    return (group.name, sent.id) in journal.undone or any(
         may_be_past_retention(journal, sent, min(each.end_s, journal.now()))
-        for each in journal.find(*LOSING, during=_since(sent))
+        for each in journal.find(*TRUNCATING, during=_since(sent))
     )
 
 
@@ -301,9 +303,6 @@ def _expires(journal: Journal, group: Group, sent: Sent, passed_s: float) -> boo
     is_leased = group.kind == "simple" and journal.deliveries[group.name, sent.id]
     if is_leased and not journal.find(*_DELIVERING_ANEW, group=group.name, during=_since(sent)):
         return False  # the time to live limits only the wait for the first delivery
-    letter = sent.id, DEAD_LETTERS + group.name
-    if group.kind == "pull" and any((it.id, it.topic) == letter for it in journal.exported):
-        return True  # without a stored offset, a forced switch takes it back only to the kept end
     return not all(journal.values(sent.topic, "dead_letter_expired", sent.begin_s, passed_s))
 
 

@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from jepsen_tests.sim.application.ledger.journal import Delivery, Journal, Removal, Sent
+from jepsen_tests.sim.application.ledger.journal import (
+    DEAD_LETTERS,
+    Copy,
+    Delivery,
+    Journal,
+    Removal,
+    Sent,
+)
 from jepsen_tests.sim.application.ledger.outcomes import SEEN_WITHIN_S
 
 
@@ -29,10 +36,15 @@ def rewind(
     """
     for key, deliveries in journal.deliveries.items():
         valid = [each for each in deliveries if _is_valid(journal, each, latest_s, running)]
-        journal.voided[key] += (len(deliveries) - len(valid)) * (key[0] in running)
+        if key[0] in running and len(valid) < len(deliveries):
+            journal.voided[key] += len(deliveries) - len(valid)
+            journal.undone.add(key)
         deliveries[:] = valid
     lost = Removal(at_s=journal.now(), cause="restore")
-    for copies in journal.copies.values():
+    groups = [it.name for it in journal.scenario.groups if it.name in running or it.keeps_offsets]
+    for message_id, copies in journal.copies.items():
+        if any(_is_ended_after(copy, earliest_s) for copy in copies):
+            journal.undone.update((name, message_id) for name in groups)
         copies[:] = [copy for copy in copies if copy.seen_s <= earliest_s]
         for copy in copies:
             if copy.removal is None:
@@ -47,6 +59,12 @@ def rewind(
             sent.status, sent.error = "refused", "it was sent after the restored time"
         elif sent.status == "acknowledged" and not _is_safe(journal, sent, earliest_s, outbox):
             sent.status = "unknown"
+
+
+def _is_ended_after(copy: Copy, at_s: float) -> bool:
+    """Return whether a message was deleted, or became a dead letter, after some time."""
+    is_letter = copy.position.topic.startswith(DEAD_LETTERS) and copy.seen_s > at_s
+    return is_letter or (copy.removal is not None and copy.removal.at_s > at_s)
 
 
 def _is_valid(

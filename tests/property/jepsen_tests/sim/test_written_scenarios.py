@@ -51,6 +51,35 @@ def test_the_drain_waits_for_the_timers_of_a_leader_whose_clock_was_days_ahead(d
     )
 
 
+@pytest.mark.parametrize("discards", [False, True])
+def test_an_interrupted_recovery_settles_every_kind_of_lost_message(discards):
+    kinds = ["single", "batch", "transaction", "dedup-id", "outbox"]
+    assert not violations(
+        START,
+        (0.5, steps.ForceSwitch, {"lag_s": 2.0}),
+        *((1.5, steps.Send, {"topic": "t", "kind": kind, "count": 2}) for kind in kinds),
+        (1.5, steps.Send, {"topic": "t", "delay_s": 14.0}),
+        (2.0, steps.RecoverMessages, {"discards": discards, "is_interrupted": True}),
+        cluster={"standbys": 1},
+        kind="push",
+        fails=0.3,
+    )
+
+
+def test_a_consumer_keeps_its_offsets_through_the_restore_of_a_survivor():
+    assert not violations(
+        START,
+        (0.5, steps.Send, {"topic": "t", "count": 4}),
+        (1.0, steps.LoseMajority, {"loss_s": 3.0}),
+        (3.0, steps.Send, {"topic": "t", "count": 4}),
+        (7.0, steps.Send, {"topic": "t", "count": 8}),
+        cluster={"replicas": 3},
+        kind="pull",
+        keeps_offsets=True,
+        commit_delay_s=6.0,
+    )
+
+
 def test_the_operator_raises_a_quota_that_dead_letters_have_used_up():
     assert not violations(
         (0.0, steps.Send, {"topic": "t", "size_bytes": 21_000}),

@@ -1,6 +1,7 @@
 """The ledger accepts what the guarantees allow, and each of its rules can fail."""
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -23,8 +24,8 @@ from jepsen_tests.sim.application.ledger.journal import (
 )
 from jepsen_tests.sim.application.ledger.rewind import rewind
 from jepsen_tests.sim.application.ledger.rules import violations
-from jepsen_tests.sim.application.ledger.switches import void_lost
-from jepsen_tests.sim.application.scenario import Cluster, Group, Scenario, Topic
+from jepsen_tests.sim.application.ledger.switches import stored_ids, void_lost
+from jepsen_tests.sim.application.scenario import Cluster, ForceSwitch, Group, Scenario, Topic
 
 BACKLOG_ERROR = "its backlog of 2 plus 1 would exceed backlog.messages.max = 2"
 
@@ -755,19 +756,12 @@ def test_a_delivery_of_a_lost_message_does_not_count_for_its_new_copy(delivered_
     assert after_a_forced_switch(story) == broken
 
 
-@pytest.mark.parametrize(
-    ("kind", "exported", "broken"),
-    [
-        ("pull", [Exported("m", "%DLQ%g", b"x")], []),
-        ("pull", [], ["delivered"]),
-        ("push", [Exported("m", "%DLQ%g", b"x")], ["delivered"]),
-    ],
-)
-def test_only_an_export_may_have_a_pull_consumers_expired_message(kind, exported, broken):
+@pytest.mark.parametrize("kind", ["pull", "push"])
+def test_the_lost_dead_letter_of_an_expired_message_must_be_stored_again(kind):
     story = Story(kind, policy={"ttl_s": 1.0, "dead_letter_expired": True})
     story.send("m", offset=0).passed_s["g"] = 6.0
-    story.journal.exported += exported
-    assert after_a_forced_switch(story) == broken
+    story.journal.exported.append(Exported("m", "%DLQ%g", b"x"))
+    assert after_a_forced_switch(story) == ["delivered"]
 
 
 @pytest.mark.parametrize(
@@ -789,3 +783,121 @@ def test_a_lost_dead_letter_finishes_its_message_only_until_the_switch(second_s,
     story.deliver(story.send("second", offset=1), second_s)
     story.deliver(first, 4.0)
     assert after_a_forced_switch(story) == broken
+
+
+def test_a_survivor_may_lack_only_what_was_acknowledged_after_it_was_cut_off():
+    story = Story()
+    story.send("early")
+    replicated = stored_ids(story.journal)
+    story.send("late", 3.0)
+    story.journal.unreplicated = story.journal.sent.keys() - replicated
+    void_lost(story.journal)
+    assert [it.status for it in story.journal.sent.values()] == ["acknowledged", "unknown"]
+
+
+@pytest.mark.parametrize(("deleted_s", "broken"), [(6.0, []), (None, ["delivered"])])
+def test_a_pull_consumer_may_pass_only_what_was_deleted_before_a_restore(deleted_s, broken):
+    story = Story("pull", policy={"retention_s": 2.0})
+    copy = story.send("m", offset=0)
+    copy.removal = deleted_s and deleted(deleted_s)
+    story.operate("restore", 8.0)
+    rewind(story.journal, 5.0, 5.0, outbox=(), running=["g"])
+    copy.removal = deleted(20.0, offsets={"g": 1})
+    assert story.broken == broken
+
+
+@pytest.mark.parametrize(("first_s", "broken"), [(6.0, []), (None, ["delivery-order"])])
+def test_a_restore_excuses_the_order_only_after_a_delivery_that_it_has_undone(first_s, broken):
+    story = Story("ordered")
+    first, second = story.send("first", offset=0), story.send("second", offset=1)
+    if first_s:
+        story.deliver(first, first_s)
+    story.operate("restore", 8.0)
+    rewind(story.journal, 5.0, 5.0, outbox=(), running=["g"])
+    first.removal = second.removal = None
+    story.deliver(second, 8.5)
+    story.deliver(first, 9.0)
+    assert story.broken == broken
+
+
+class Recovered(Story):
+    """A forced switch has ended at 5 s, and a recovery at 7 s."""
+
+    def __init__(self):
+        super().__init__()
+        steps = (ForceSwitch(at_s=1.0, number=0),)
+        self.journal.scenario = replace(self.journal.scenario, steps=steps)
+
+    def lose(self, name, *, is_sent=True, **details):
+        self.send(name, **details)
+        self.journal.lost_identities[name].add((name, "first"))
+        self.journal.exported.append(
+            Exported(name, "t", b"x", 5.0, may_be_sent=is_sent, is_recovered=is_sent, settled_s=7.0)
+        )
+
+    def recover(self, name, offset, at_s=6.0, *, former_id="first"):
+        copy = self.store(name, offset, at_s)
+        copy.identity, copy.is_recovered = (name, former_id or "new"), bool(former_id)
+        self.deliver(copy, at_s, is_recovered=copy.is_recovered)
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_sent", "former_ids", "broken"),
+    [
+        ("single", True, ["first"], []),
+        ("single", True, [], ["stored", "delivered"]),
+        ("single", True, [None], ["recovered-id"]),
+        ("single", True, ["other"], ["recovered-id"]),
+        ("single", True, ["first", "first"], ["once"]),
+        ("single", True, [None, "first"], []),
+        ("dedup-id", True, [None], []),
+        ("dedup-id", True, [None, "first"], ["once"]),
+        ("single", False, [], []),
+        ("single", False, ["first"], ["recovered"]),
+    ],
+)
+def test_a_recovery_stores_a_lost_message_once_and_with_its_ids(kind, is_sent, former_ids, broken):
+    story = Recovered()
+    story.lose("m", kind=kind, is_sent=is_sent)
+    for offset, former_id in enumerate(former_ids):
+        story.recover("m", offset, former_id=former_id)
+    assert after_a_forced_switch(story) == broken
+
+
+def test_a_delivery_of_the_lost_message_does_not_count_for_the_recovered_one():
+    story = Recovered()
+    story.lose("m")
+    story.recover("m", 0)
+    story.journal.deliveries["g", "m"][0].is_recovered = False
+    assert after_a_forced_switch(story) == ["delivered"]
+
+
+@pytest.mark.parametrize(("offsets", "broken"), [((1, 2), []), ((2, 1), ["recovered-order"])])
+def test_recovered_messages_follow_the_newer_ones_in_their_order(offsets, broken):
+    story = Recovered()
+    for name, offset in zip("ab", offsets, strict=True):
+        story.lose(name, sequence="s")
+        story.recover(name, offset)
+    story.deliver(story.send("newer", 4.0, offset=0, sequence="s"), 4.0)
+    assert after_a_forced_switch(story) == broken
+
+
+@pytest.mark.parametrize(
+    ("at_s", "broken"), [(8.0, ["not-early"]), (11.0, []), (17.0, ["recovered-late"])]
+)
+def test_a_recovered_message_keeps_its_due_time(at_s, broken):
+    story = Recovered()
+    story.lose("m", delay_s=10.0)
+    story.recover("m", 0, at_s)
+    assert after_a_forced_switch(story) == broken
+
+
+@pytest.mark.parametrize("reports_loss", [True, False])
+@pytest.mark.parametrize("at_s", [0.5, 6.0, 8.0])
+def test_doctor_reports_lost_messages_until_they_are_settled(at_s, reports_loss):
+    story = Recovered()
+    story.lose("m", is_sent=False)
+    story.journal.diagnoses.append(Diagnosis(begin_s=at_s, problems=[], reports_loss=reports_loss))
+    assert after_a_forced_switch(story) == (
+        [] if reports_loss == (at_s == 6.0) else ["doctor-loss"]
+    )
