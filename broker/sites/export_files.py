@@ -60,11 +60,11 @@ class ExportFiles:
         except OSError as error:
             return f"unknown: {error}"
 
-    def changes(self) -> list[LostChange]:
-        """Return the lost administrative changes. Exports of version 0.3 have none."""
+    def changes(self) -> dict[str, list[LostChange]]:
+        """Return each export's lost administrative changes. Those of version 0.3 have none."""
         with store_errors(self._root):
-            files = [path.read_bytes() for path in sorted(self._root.glob(f"exported-*/{CHANGES}"))]
-        return [change for data in files for change in _decoded(data, list[LostChange], [])]
+            paths = sorted(self._root.glob(f"exported-*/{CHANGES}"))
+            return {it.parent.name: _decoded(it.read_bytes(), list[LostChange], []) for it in paths}
 
     def read(self, name: str, start: int, stop: int) -> list[bytes]:
         """Return the first lines of a range of bytes, about 1 MiB of them."""

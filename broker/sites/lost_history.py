@@ -34,7 +34,6 @@ _CHANGES: Final[dict[int, str]] = {
     CommandType.DELETE_GROUP: "deleted consumer group {0.name}",
     CommandType.RELEASE_TOPIC: "released topic {0.topic} from consumer group {0.group}",
     CommandType.SET_REQUEST_MODE: "set the mode of consumer group {0.group} in topic {0.topic}",
-    CommandType.CHANGE_BINDINGS: "changed the bindings of task queue {0.queue}",
     CommandType.DISCARD_JOBS: "discarded jobs of consumer group {0.group}",
     CommandType.SET_RETIRED: "retired this broker group, or put it back into service",
 }
@@ -124,6 +123,13 @@ def _changes(body: Buffer) -> Iterator[LostChange]:
             yield LostChange(f"created or changed consumer group {put.config.name}")
         case CommandType.RESET_OFFSETS if (reset := decode_entry(body)).offsets:
             yield LostChange(f"reset consumer group {reset.group} in topic {reset.topic}")
+        case CommandType.CHANGE_BINDINGS:
+            change = decode_entry(body)
+            text = f"bindings of task queue {change.queue} to {change.topic}"
+            if change.add:
+                yield LostChange(f"added {text}", exchange=change.topic)
+            if change.remove:
+                yield LostChange(f"removed {text}")
         case CommandType.PUT_FILTERS:
             put = decode_entry(body)
             if any(text != "*" for _, text in put.filters):  # every subscription stores a filter

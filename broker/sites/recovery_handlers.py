@@ -55,14 +55,17 @@ class RecoveryHandlers:
     async def settle(self, connection: Connection, command: Command) -> None:
         """Record that some lines of a file were sent again or discarded.
 
+        An empty range only checks the permission.
+
         Durability: synced on this replica before the response.
         """
         request = decode_body(command.body, ExportRange)
-        async with self._settling:
-            await asyncio.to_thread(self._files.settle, request.name, request.start, request.stop)
-        verb = "discarded" if request.is_discarded else "recovered"
-        lines = f"{request.name} start={request.start} end={request.stop}"
-        self._context.audit(command, f"{verb} lost messages: {lines}")
+        if (start := request.start) < (stop := request.stop):
+            async with self._settling:
+                await asyncio.to_thread(self._files.settle, request.name, start, stop)
+            verb = "discarded" if request.is_discarded else "recovered"
+            lines = f"{request.name} start={start} end={stop}"
+            self._context.audit(command, f"{verb} lost messages: {lines}")
         connection.reply(command)
 
     def _has(self, line: Line) -> bool:

@@ -371,9 +371,7 @@ async def _send(
     queue: MessageQueue | int | None = job.queue
     if outgoing.queue is not None and job.queue is job.priority is None:
         with suppress(DLedgerError):  # the send creates the topic, or reports the error
-            queue = (
-                outgoing.queue if outgoing.queue in await producer.queues(job.form.topic) else None
-            )
+            queue = outgoing.queue_among(await producer.queues(job.form.topic))
     counts.empty += not line
     if outgoing.dedup_id is None and job.dedup_id is not None:
         outgoing.dedup_id = job.dedup_id if number == 1 else f"{job.dedup_id}#{number}"

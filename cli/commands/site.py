@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -235,11 +235,11 @@ def recover(
             rows = await recovery.tally(lambda it: print_line(json.dumps(it)) if messages else None)
             found["topics"] = [vars(it) for it in rows]
             if not (json_output or messages):
-                _print_losses(rows, [*recovery.changes])
+                _print_losses(rows, recovery.changes)
             for replica in sorted(recovery.incomplete):
                 print_notice(f"warning: the export of {replica} lacks damaged log entries")
             for replica, reason in recovery.unchecked.items():
-                print_notice(f"warning: {replica} may have further lost messages: {reason}")
+                print_notice(f"warning: {replica} cannot be checked: {reason}")
             if dry_run or messages:
                 return recovery
             count = sum(it.messages + it.transactions + it.retries * discard for it in rows)
@@ -262,7 +262,8 @@ def recover(
     recovery = asyncio.run(run())
     failed = recovery.failures
     if json_output and not messages:
-        found.update(changes=[*recovery.changes], unchecked=recovery.unchecked, failed=failed)
+        changes = {moment: [*texts] for moment, texts in recovery.changes.items()}
+        found.update(changes=changes, unchecked=recovery.unchecked, failed=failed)
         print_json(found)
     for name, errors in failed.items():
         print_notice(f"{name}: {len(errors):,} sends failed; the first: {errors[0]}")
@@ -273,10 +274,10 @@ def recover(
         )
 
 
-def _print_losses(tallies: Sequence[Tally], changes: Sequence[str]) -> None:
-    if changes:
-        print_line("Lost administrative changes; repeat those that you still need:")
-        for text in changes:
+def _print_losses(tallies: Sequence[Tally], changes: Mapping[str, Iterable[str]]) -> None:
+    for moment, texts in sorted(changes.items()):
+        print_line(f"Changes that the switch of {moment} lost; repeat those that you still need:")
+        for text in texts:
             print_line(f"  {text}")
     rows = []
     for it in tallies:

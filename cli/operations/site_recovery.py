@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Sequence
@@ -23,6 +24,7 @@ from dledger.client.results import SendResult
 from dledger.codes import FRAME_BYTES_MAX, ResponseCode
 from dledger.errors import (
     DLedgerError,
+    InvalidParameterError,
     MessageRejectedError,
     RouteNotFoundError,
     TopicNotFoundError,
@@ -30,10 +32,11 @@ from dledger.errors import (
 from dledger.message import Property
 from dledger.message.json_format import message_to_json
 from dledger.model import MessageQueue, TopicConfig
-from dledger.remoting.bodies.exports import ExportFile, Span
+from dledger.remoting.bodies.exports import ExportFile, LostChange, Span
 
 _TIMEOUT_S: Final = 60.0
 _PROGRESS_S: Final = 5.0
+_STAMP: Final = re.compile(r"exported-(\d{4})(\d\d)(\d\d)-(\d\d)(\d\d).*")
 
 
 class Kind(Enum):
@@ -76,8 +79,10 @@ class Lost(NamedTuple):
         try:
             fields = json.loads(line)
             real_topic = fields["properties"].get(Property.REAL_TOPIC, source.topic)
-            is_abandoned = fields["topic"] == GIVEN_UP_TOPIC
-            return cls(real_topic if is_abandoned else fields["topic"], fields, span)
+            if fields["topic"] == GIVEN_UP_TOPIC:
+                fields["topic"] = real_topic
+                fields["properties"][Property.TRANSACTION_PREPARED] = "true"
+            return cls(fields["topic"], fields, span)
         except ValueError, LookupError, TypeError, AttributeError:
             return cls(source.topic, {"damaged_line": line.decode(errors="replace")}, span)
 
@@ -109,7 +114,7 @@ class Recovery:
     """One run of `dledger site recover`. Create it with `of`.
 
     Attributes:
-        changes: The descriptions of the lost administrative changes, as an ordered set.
+        changes: The descriptions of the lost administrative changes, by the time of their switch.
         unchecked: The reason for each replica or broker group whose exports are unknown.
         incomplete: The replicas whose unsettled exports lack damaged entries.
         failures: The errors of the messages that could not be sent, by topic.
@@ -121,11 +126,12 @@ class Recovery:
         self._topics = {*topics}
         self._sources: list[Source] = []
         self._lost_topics: defaultdict[str, dict[str, TopicConfig]] = defaultdict(dict)
+        self._rebound: set[tuple[str, str]] = set()  # exchanges with lost bindings, by export
         self._queues: dict[str, list[MessageQueue]] = {}
         self._open: set[tuple[str, str]] = set()  # transactions, by topic and message id
         self._stopped: set[str] = set()  # topics
         self._unsent: set[Hashable] = set()  # keys
-        self.changes: dict[str, None] = {}
+        self.changes: dict[str, dict[str, None]] = {}
         self.unchecked: dict[str, str] = {}
         self.incomplete: set[str] = set()
         self.failures: dict[str, list[str]] = {}
@@ -140,7 +146,11 @@ class Recovery:
         return recovery
 
     async def _survey(self) -> None:
-        self._sources, self.unchecked = [], {}
+        halves = await self._admin.waiting().halves()  # it also names the groups that are down
+        self._sources, self.unchecked = [], {**halves.missing}
+        self._open = {
+            (it.topic, it.unique_key) for own in halves.found.values() for it in own.halves
+        }
         for group in sorted((await self._admin.cluster()).brokers):
             members = (await self._admin.replicas(group)).members
             asked = (self._admin.sites().exports(each.address) for each in members)
@@ -153,17 +163,21 @@ class Recovery:
                 self._sources += [it for it in sources if it.topic in (self._topics or {it.topic})]
                 if any(it.unsettled and not it.is_complete for it in exports.files):
                     self.incomplete.add(member.id)
-                for change in exports.changes:
-                    self.changes[change.text] = None
-                    if change.topic is not None:
-                        self._lost_topics[change.topic.name][group] = change.topic
+                for directory, changes in exports.changes.items():
+                    for change in changes:
+                        self._record(group, directory, change)
         if any(it.kind is Kind.TRANSACTION and it.file.unsettled for it in self._sources):
-            halves = await self._admin.waiting().halves()
-            self.unchecked |= halves.missing
-            found = chain(*(it.halves for it in halves.found.values()))
-            self._open = {(it.topic, it.unique_key) for it in found}
+            too_many = (name for name, own in halves.found.items() if not own.is_whole)
+            self.unchecked |= dict.fromkeys(too_many, "it has too many open transactions to list")
         # Complete exports that begin together are prefixes of each other, so this keeps the order.
         self._sources.sort(key=lambda s: (not s.file.is_complete, s.file.first_ms, -s.file.size))
+
+    def _record(self, group: str, directory: str, change: LostChange) -> None:
+        moment = _STAMP.sub(r"\1-\2-\3 \4:\5 UTC", directory)
+        self.changes.setdefault(moment, {})[change.text] = None
+        self._rebound.add((directory, change.exchange))
+        if change.topic is not None:
+            self._lost_topics[change.topic.name][group] = change.topic
 
     async def tally(self, visit: Callable[[dict[str, Any]], None]) -> list[Tally]:
         """Count the unsettled messages, and pass each one's line to `visit`."""
@@ -197,6 +211,8 @@ class Recovery:
         await self._survey()
         if {(it.address, it.file.name) for it in self._sources if it.file.unsettled} - listed:
             raise CommandError("further exports have appeared: run the command again")
+        for address, file in self._sources[:1]:  # without that right, messages lose their identity
+            await self._admin.sites().settle_export(address, file.name, 0, 0)
         config = ProducerConfig(send_timeout_s=_TIMEOUT_S, message_bytes_max=FRAME_BYTES_MAX // 2)
         report_s = time.monotonic() + _PROGRESS_S
         async with AsyncProducer("dledger-cli", nameserver=nameservers, config=config) as producer:
@@ -204,7 +220,7 @@ class Recovery:
                 if needed and self.unchecked and not is_forced:
                     raise CommandError(
                         f"nothing was sent, because {', '.join(self.unchecked)} may have recorded "
-                        "an earlier recovery: start them, or pass --allow-unchecked",
+                        "an earlier recovery: remove the cause, or pass --allow-unchecked",
                         ExitCode.UNKNOWN,
                     )
                 await self._send(producer, source, needed)
@@ -220,6 +236,7 @@ class Recovery:
         for lost in batch:
             if name not in self._stopped:
                 try:
+                    self._check_bindings(source)
                     sends.append((lost, await self._begin(producer, source.kind, lost)))
                 except DLedgerError as error:
                     self._fail(name, lost, error)
@@ -232,6 +249,15 @@ class Recovery:
                 self._unsent.remove(lost.key)
                 self.duplicates += is_duplicate
                 self.sent += not is_duplicate
+
+    def _check_bindings(self, source: Source) -> None:
+        """Refuse to send to an exchange that may drop the tasks, unless the operator names it."""
+        export = source.file.name.partition("/")[0]
+        if (export, source.topic) in self._rebound and not self._topics:
+            raise InvalidParameterError(
+                "bindings to this exchange were lost too: start the workers of their queues, and "
+                f"then pass --topic {source.topic}"
+            )
 
     def _fail(self, name: str, lost: Lost, error: DLedgerError) -> None:
         """Record an error. Only an invalid message is passed: other errors would leave a gap."""
@@ -250,7 +276,7 @@ class Recovery:
             self._queues[lost.topic] = await producer.queues(lost.topic)
         await producer.wait_room()
         outgoing = MessageParser(topic=lost.topic).read_object(lost.fields)
-        queue = outgoing.queue if outgoing.queue in self._queues[lost.topic] else None
+        queue = outgoing.queue_among(self._queues[lost.topic])
         if kind is Kind.TRANSACTION:
             group = lost.fields["properties"].get(Property.PRODUCER_GROUP, producer.group)
             extra = {Property.TRANSACTION_PREPARED: "true", Property.PRODUCER_GROUP: group}

@@ -69,7 +69,7 @@ class Outgoing:
     """A message with its send options.
 
     Attributes:
-        queue: The former queue of an exported message, to be used if it still takes sends.
+        queue: The former queue of an exported message.
         is_obsolete: Whether it is an exported event or control command of Celery.
     """
 
@@ -79,6 +79,12 @@ class Outgoing:
     dedup_id: str | None = None
     queue: MessageQueue | None = None
     is_obsolete: bool = False
+
+    def queue_among(self, queues: Sequence[MessageQueue]) -> MessageQueue | None:
+        """Return `queue`, or one substitute for all its messages, which keeps their order."""
+        if self.queue is None or self.queue in queues:
+            return self.queue
+        return queues[self.queue.queue_id % len(queues)] if queues else None
 
 
 @dataclass(kw_only=True)
@@ -133,7 +139,7 @@ class MessageParser:
             self.topic,
             _body(content),
             tags=_field(content, "tags", str, "") or self.tag,
-            keys=list(dict.fromkeys([*keys, *self.keys])),
+            keys=[*keys, *(key for key in dict.fromkeys(self.keys) if key not in keys)],
             properties={**self.properties, **properties},
             flag=_field(content, "flag", int, 0),
         )
@@ -164,7 +170,8 @@ def _keep_identity(outgoing: Outgoing, content: dict[str, Any]) -> None:
     former_id = former.get(Property.FORMER_ID) or _field(content, "offset_message_id", str, "")
     if former_id:
         message.properties[Property.FORMER_ID] = former_id
-    if arrived_ms := max(due_ms, _field(content, "store_timestamp_ms", int, 0)):
+    is_half = Property.TRANSACTION_PREPARED in former  # its time to live has not begun
+    if not is_half and (arrived_ms := max(due_ms, _field(content, "store_timestamp_ms", int, 0))):
         arrival = former.get(Property.ARRIVE_TIME, f"{topic}@{arrived_ms}")
         message.properties[Property.ARRIVE_TIME] = arrival
     if not outgoing.shard_key and _SELECTING.isdisjoint(message.properties):

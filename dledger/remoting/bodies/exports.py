@@ -29,17 +29,23 @@ class ExportFile(Struct, frozen=True):
 
 
 class LostChange(Struct, frozen=True):
-    """An administrative change that was lost, with the topic if it created or changed one."""
+    """An administrative change that was lost.
+
+    Attributes:
+        topic: The topic that it created or changed.
+        exchange: The topic of the exchange to which it added bindings.
+    """
 
     text: str
     topic: TopicConfig | None = None
+    exchange: str = ""
 
 
 class Exports(Struct, frozen=True):
-    """Response of GET_EXPORTS: what one replica has exported."""
+    """Response of GET_EXPORTS: what one replica has exported. `changes` are by directory."""
 
     files: list[ExportFile]
-    changes: list[LostChange]
+    changes: dict[str, list[LostChange]]
 
 
 class ExportRange(Struct, frozen=True):

@@ -220,7 +220,9 @@ def test_lost_changes_are_listed_and_a_lost_topic_gets_its_settings_back(pair):
         done = recover(pair, code=3)
         [after] = admin.topic("new").values()
         assert [it.body for it in admin.lite_messages("chats", "ann")] == [b"2"]
-    assert {"created or changed topic new", "deleted topic old"} <= {*done["changes"]}
+    [(moment, changes)] = done["changes"].items()
+    assert moment.endswith(" UTC")
+    assert {"created or changed topic new", "deleted topic old"} <= {*changes}
     assert after.write_queue_count == 2 and before.attributes.items() <= after.attributes.items()
     assert (done["sent"], [*done["failed"]]) == (2, ["t"])
     assert is_reported(pair)
