@@ -10,6 +10,7 @@ in a queue in which it would delete a job, and a pop is refused if its messages 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from broker.replicated import pop_table, topic_groups
@@ -41,7 +42,7 @@ def first_job(state: State, queue: Queue, stop: int, since_ms: int) -> int:
     if topic is None or not pop_table.has_runs(rows, topic.topic_id):
         return stop
     low, _ = state.queue_bounds(*queue)
-    for group in topic_groups.groups_of(rows, topic.name):
+    for group in _awaited_groups(state, topic):
         key = pop_table.queue_key(group, *queue)
         row = pop_table.queue_row(rows, key)
         # An offset reset voids the leases.
@@ -59,6 +60,15 @@ def effective_minimums(state: State, command: TrimQueues) -> list[tuple[int, int
         for topic_id, queue_id, minimum in command.minimums
         if first_job(state, (topic_id, queue_id), minimum, command.jobs_since_ms) == minimum
     ]
+
+
+def _awaited_groups(state: State, topic: TopicConfig) -> Iterable[str]:
+    """Without a complete table, a topic waits for the groups that have offsets in it."""
+    if topic_groups.has_group_table(state):
+        return topic_groups.groups_of(state.rows, topic.name)
+    if isinstance(state, WriteBatch):
+        return state.groups_in(topic.topic_id)
+    return state.groups_in(topic.name)
 
 
 def _committed(state: State, group: str, topic: TopicConfig, queue_id: int) -> int:

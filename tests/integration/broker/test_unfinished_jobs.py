@@ -75,6 +75,15 @@ async def test_a_job_keeps_neither_older_messages_nor_other_topics_nor_the_log(r
         assert group.lost("clicks") == [5]
 
 
+async def test_a_job_is_spared_without_the_table_of_consumer_groups(running, older_release):
+    async with running(level=older_release) as group:
+        await group.send("ticks", 5)
+        await start_fourth_job(group, "ticks")
+        await group.skip(4 * DAY)
+        await group.run_retention()
+        assert group.lost("ticks") == [3]
+
+
 @pytest.mark.parametrize("end", ["abandoned", "released", "moved"])
 async def test_a_job_that_nobody_will_finish_is_deleted(running, end):
     async with running() as group:
