@@ -2,6 +2,9 @@
 
     features   draws a `scenario`: topics, consumer groups and timed steps
     run        executes it: `senders`, `relays`, `members` and `operator` use the public API
+    celery_*   draw and run a Celery application, with exchanges and bindings
+    outages    silences whole broker groups
+    upgrades   replaces the `releases` of the replicas one by one
     progress   requires that backlogs drain, sends succeed and disks empty after the last step
     census     reports what the brokers store and delete
     sites      checks the fence between generations, while `switches` loses and changes sites

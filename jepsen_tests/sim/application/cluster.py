@@ -14,6 +14,7 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any, Final
 
+from broker import server as broker_server
 from broker import task_health
 from broker.config import DEDUP_IDS_MAX, BrokerConfig, TimersSection
 from broker.migration import export
@@ -27,8 +28,10 @@ from dledger.errors import DLedgerError
 from dledger.message import UniqueKeyGenerator
 from dledger.model import MessageQueue
 from dledger.outbox import dispatcher, new_rows, rounds, sql_store
+from dledger.raft.node import RaftNode
 from jepsen_tests.sim.application.census import Census
 from jepsen_tests.sim.application.ledger.journal import Journal, Position
+from jepsen_tests.sim.application.releases import Releases
 from jepsen_tests.sim.application.scenario import (
     BROKER_NAMES,
     HOUR_S,
@@ -100,7 +103,7 @@ class SimulatedCluster:
     Attributes:
         worlds: All broker groups by name, also while one is out of service.
         running: The broker groups in service.
-        sites: The sites of each broker group.
+        sites, releases: Those of each broker group.
     """
 
     def __init__(self, loop: VirtualLoop, scenario: Scenario, settings: Settings) -> None:
@@ -112,6 +115,7 @@ class SimulatedCluster:
         self.running: dict[str, World] = {}
         self.censuses: dict[str, Census] = {}
         self.sites: dict[str, Sites] = {}
+        self.releases: dict[str, Releases] = {}
         for name in scenario.broker_names:
             self.worlds[name] = self._make_world(name, settings)
         first = self.worlds[BROKER_NAMES[0]]
@@ -132,9 +136,7 @@ class SimulatedCluster:
         self._observers: dict[str, asyncio.Future[None]] = {}
 
     def _make_world(self, name: str, settings: Settings) -> World:
-        scenario, cluster = self.scenario, self.scenario.cluster
-        if name not in BROKER_NAMES[:2]:
-            cluster = replace(cluster, replicas=1, standbys=min(1, cluster.standbys))
+        scenario, cluster = self.scenario, self.scenario.cluster.of(name)
         plan = Plan(
             seed=scenario.seed,
             replicas=cluster.replicas,
@@ -157,6 +159,7 @@ class SimulatedCluster:
             standbys=cluster.standbys,
         )
         self.sites[name] = Sites(world, name, self.journal)
+        self.releases[name] = Releases(world, cluster.old_level)
         census = self.censuses[name] = Census(world, name, self.journal)
         world.dropped = census  # type: ignore[attr-defined]
         world.watchers.append(census.observe)
@@ -179,6 +182,7 @@ class SimulatedCluster:
                     INLINE_EXPORTS,
                     (ack_and_send, "UniqueKeyGenerator", self.unique_keys),
                     (new_rows, "_unique_keys", self.unique_keys),
+                    (broker_server, "make_raft", self._make_raft),
                     # Its length depends on the paths and lines of the source.
                     (handler_validation, "printable_traceback", lambda text: text[:9]),
                     *((each, "time", time) for each in (dispatcher, new_rows, rounds, sql_store)),
@@ -195,6 +199,9 @@ class SimulatedCluster:
                     self.stop()
         finally:
             shutil.rmtree(self.directory, ignore_errors=True)
+
+    def _make_raft(self, config: BrokerConfig, *parts: Any, **options: Any) -> RaftNode:
+        return self.releases[config.broker_name].make_raft(config, *parts, **options)
 
     def _changed(self, operation: str, path: Path) -> None:
         name = path.relative_to(self.directory).parts[0]

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 
+from broker import server
 from broker.ack_and_send.forwarder import OutputForwarder
 from broker.ack_and_send.writer import OutputWriter
 from broker.admin import peer_reports
@@ -21,6 +23,7 @@ from broker.append.task_arrivals import TaskArrivals
 from broker.append.write_gate import WriteGate
 from broker.delays.admission import Delays
 from broker.disk.space_reclaimer import Eviction, SpaceReclaimer
+from broker.exchanges.handler import BindingHandlers
 from broker.jobs.changes import JobChangeHandlers
 from broker.lite import sweeper
 from broker.messages.delays import Schedule
@@ -36,6 +39,7 @@ from broker.replicated import (
     pop_stocks,
     pop_table,
 )
+from broker.runtime import group_filters
 from broker.runtime.numbering import Numbering
 from broker.runtime.timer_bodies import TimerBodies
 from broker.send import unacknowledged
@@ -192,6 +196,24 @@ def _position_unless_former(self: Numbering, topic_id: int, queue_id: int, offse
 
 def _first_lost_but_one(log: Any, switches: Any) -> int:
     return int(_first_lost_index(log, switches)) + 1
+
+
+# --- Bindings and upgrades ----------------------------------------------------------------------
+
+_change_bindings: Any = BindingHandlers._apply
+
+
+async def _unbind_in_first_group(
+    self: BindingHandlers, command: Any, source: Any, queue: str, change: Any, **options: Any
+) -> None:
+    if self._context.config.broker_name != "broker-a":
+        change = msgspec.structs.replace(change, remove=[])
+    await _change_bindings(self, command, source, queue, change, **options)
+
+
+def _level_of_majority(self: RaftNode) -> int:
+    levels = sorted(self.levels.values())
+    return levels[(len(levels) - 1) // 2] if levels else 0
 
 
 # --- Others -------------------------------------------------------------------------------------
@@ -433,6 +455,22 @@ APPLICATION_FAULTS: dict[str, Regression] = {
         "a retry that has started still counts for its error",
         "leased-handler failed-handler",
         (pop_table, "_count_retry", _count_without_error),
+    ),
+    "unbound-in-one-broker-group": application_fault(
+        "only one broker group removes a binding",
+        "exchanges many-broker-groups",
+        (BindingHandlers, "_apply", _unbind_in_first_group),
+    ),
+    "level-raised-by-majority": application_fault(
+        "the feature level rises before the last replica is upgraded",
+        "upgrade-from-3",
+        (RaftNode, "group_level", property(_level_of_majority)),
+    ),
+    "new-command-at-old-level": application_fault(
+        "a leader replicates filters before the feature level allows that",
+        "upgrade-from-4",
+        (group_filters, "Level", SimpleNamespace(GROUP_FILTERS=0)),
+        (server, "check_proposal", lambda *_: None),
     ),
     "term-outranks-generation": application_fault(
         "a replica with a higher term ignores a forced switch",

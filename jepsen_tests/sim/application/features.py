@@ -16,12 +16,14 @@ from typing import Final, get_args
 
 from jepsen_tests.sim.application import (
     broker_groups,
+    celery_features,
     evidence,
     fatal_messages,
     jobs,
     outages,
     own_offsets,
     site_features,
+    upgrades,
 )
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.draft import PRIORITIES, SECONDS, Draft
@@ -480,6 +482,7 @@ class Feature:
         evidence: Finds the topics on which it has acted. None for a part of every scenario.
         weight: How often it is chosen, compared with other features.
         first_seed: The lowest seed that can choose it.
+        excludes: The features that a seed with this one drops.
     """
 
     name: str
@@ -487,6 +490,7 @@ class Feature:
     evidence: Evidence | None = None
     weight: float = 1.0
     first_seed: int = 0
+    excludes: tuple[str, ...] = ()
 
 
 def _consumer_feature(kind: ConsumerKind) -> Feature:
@@ -504,6 +508,14 @@ def _has_policy(name: str) -> Evidence:
 
 def _send_feature(kind: SendKind) -> Feature:
     return Feature(kind, _sends(kind), evidence.stored(lambda sent: sent.kind == kind))
+
+
+def _upgrade_feature(level: int) -> Feature:
+    name, found = (
+        f"upgrade-from-{level}",
+        evidence.copies(lambda journal, _: journal.scenario.cluster.old_level == level),
+    )
+    return Feature(name, upgrades.draw(level), found, 2.0, LARGE_CLUSTERS, upgrades.EXCLUDED[level])
 
 
 FEATURES: Final = (
@@ -661,6 +673,8 @@ FEATURES: Final = (
         3.0,
         LARGE_CLUSTERS,
     ),
+    Feature("exchanges", celery_features.draw, evidence.done(steps.Publish), 4.0, LARGE_CLUSTERS),
+    *map(_upgrade_feature, upgrades.EXCLUDED),
 )
 # The product refuses these on one topic. The names are in the order of `FEATURES`.
 REFUSED_PAIRS: Final = frozenset(
@@ -686,7 +700,8 @@ def chosen_features(seed: int) -> set[str]:
     # A weighted sample without replacement (Efraimidis and Spirakis, 2006).
     optional.sort(key=lambda each: -(_fraction(f"{seed}/{each.name}") ** (1 / each.weight)))
     count = Random(f"features/{seed}").choice(_FEATURE_COUNTS)
-    return {feature.name for feature in optional[:count]}
+    excluded = {name for feature in optional[:count] for name in feature.excludes}
+    return {feature.name for feature in optional[:count]} - excluded
 
 
 def _fraction(text: str) -> float:
@@ -703,6 +718,7 @@ def is_focused(seed: int, needs: Set[str]) -> bool:
     """Return whether a seed has some features, and no others that need several replicas."""
     chosen = chosen_features(seed)
     replicated = {*FAULTS, "replace-replica", "forced-switch", "planned-switch"}
+    replicated |= {"upgrade-from-3", "upgrade-from-4"}
     return needs <= chosen and (chosen - needs).isdisjoint(replicated)
 
 

@@ -28,6 +28,8 @@ from dledger.remoting.bodies.migration import MoveMessages
 from jepsen_tests.sim.application import jobs, teams, tools
 from jepsen_tests.sim.application import scenario as steps
 from jepsen_tests.sim.application.backups import Backup
+from jepsen_tests.sim.application.celery_application import CeleryApplication
+from jepsen_tests.sim.application.celery_process import exchange_topic
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Action, Operation, Setting
 from jepsen_tests.sim.application.ledger.rewind import rewind
@@ -55,13 +57,18 @@ class Operator:
     """The operator of a run. Its coroutines run in `process`."""
 
     def __init__(
-        self, cluster: SimulatedCluster, senders: Senders, members: Mapping[str, Sequence[Member]]
+        self,
+        cluster: SimulatedCluster,
+        senders: Senders,
+        members: Mapping[str, Sequence[Member]],
+        celery: CeleryApplication,
     ) -> None:
         self._cluster = cluster
         self._scenario = cluster.scenario
         self._journal = cluster.journal
         self._senders = senders
         self._members = members
+        self._celery = celery
         self._rebuilders: list[BrokerOperator] = []
         self._paused: dict[str, bool] = {}  # whether each group may still be paused
         self.process = cluster.process("operator")
@@ -171,11 +178,13 @@ class Operator:
         await self._create_topic(topic)
 
     @_run.register
-    async def _extend_topic(self, step: steps.ExtendTopic) -> None:
+    async def _extend_topic(self, step: steps.ExtendTopic | steps.ExtendExchange) -> None:
+        topic = step.topic if isinstance(step, steps.ExtendTopic) else exchange_topic(step.exchange)
+
         async def extend() -> None:
             async with self._command() as admin:
                 with contextlib.suppress(UsageError):  # there is no such topic
-                    await extend_topics(admin, step.broker_name, [step.topic], self._report)
+                    await extend_topics(admin, step.broker_name, [topic], self._report)
 
         if step.broker_name in self._cluster.running:
             await self._repeat(extend)
@@ -431,6 +440,7 @@ class Operator:
         if "start the consumers" in str(error):  # a release has stopped them
             for member in itertools.chain.from_iterable(self._members.values()):
                 member.start()
+            self._celery.start_workers()
 
     @_run.register
     async def _replace_replica(self, step: steps.ReplaceReplica) -> None:

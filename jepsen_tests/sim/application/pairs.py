@@ -13,9 +13,11 @@ Pair = tuple[str, str]
 
 
 def all_pairs() -> list[Pair]:
-    """Return the pairs of features that the product allows on one topic."""
+    """Return the pairs of features that a seed can have, and the product allows on one topic."""
     names = [feature.name for feature in FEATURES if feature.evidence is not None]
-    return [pair for pair in itertools.combinations(names, 2) if pair not in REFUSED_PAIRS]
+    excluded = [{feature.name, name} for feature in FEATURES for name in feature.excludes]
+    pairs = itertools.combinations(names, 2)
+    return [pair for pair in pairs if pair not in REFUSED_PAIRS and {*pair} not in excluded]
 
 
 def exercised_pairs(journal: Journal) -> frozenset[Pair]:

@@ -12,8 +12,9 @@ from typing import Final
 
 from dledger.errors import DLedgerError
 from jepsen_tests.sim.application import teams, tools
+from jepsen_tests.sim.application.celery_application import CeleryApplication
 from jepsen_tests.sim.application.cluster import SimulatedCluster
-from jepsen_tests.sim.application.ledger import outcomes, rules
+from jepsen_tests.sim.application.ledger import outcomes, routing, rules
 from jepsen_tests.sim.application.ledger.journal import ROLLED_BACK, Sent
 from jepsen_tests.sim.application.operator import Operator
 from jepsen_tests.sim.application.scenario import (
@@ -21,6 +22,7 @@ from jepsen_tests.sim.application.scenario import (
     SEGMENT_BYTES,
     DeleteDeadLetters,
     Diagnose,
+    Publish,
     RaiseIdLimit,
     RaiseTeamQuota,
     Send,
@@ -51,11 +53,18 @@ class ProgressError(Exception):
 class Progress:
     """The phases after a scenario's last step. Each raises `ProgressError` if it takes too long."""
 
-    def __init__(self, cluster: SimulatedCluster, senders: Senders, operator: Operator) -> None:
+    def __init__(
+        self,
+        cluster: SimulatedCluster,
+        senders: Senders,
+        celery: CeleryApplication,
+        operator: Operator,
+    ) -> None:
         self._cluster = cluster
         self._scenario = cluster.scenario
         self._journal = cluster.journal
         self._senders = senders
+        self._celery = celery
         self._operator = operator
         self._numbers = itertools.count(_FIRST_NUMBER)
 
@@ -142,6 +151,7 @@ class Progress:
         """Yield the id of each message for each delivery or send that is still due."""
         journal = self._journal
         yield from self._senders.waiting_rows
+        yield from (task.id for _, task in routing.owed(journal))
         owed = (sent for _, sent in outcomes.owed(journal))
         for sent in itertools.chain(owed, outcomes.missing(journal)):
             if not skips_delays or self._delay_left_s(sent) <= 0:
@@ -211,6 +221,27 @@ class Progress:
 
         await self._require("sends-accepted", refusal, BOUND_S)
         await self._wait_for_deliveries()
+
+    async def prove_routing(self) -> None:
+        """Require that Celery's exchanges accept tasks, which show the bindings that are left."""
+        published = (step for step in self._scenario.steps if isinstance(step, Publish))
+        wanted = sorted({(step.exchange, step.routing_key) for step in published})
+
+        async def refusal() -> str:
+            count_before = len(self._journal.tasks)
+            for exchange, key in wanted:
+                number = next(self._numbers)
+                self._celery.begin(
+                    Publish(at_s=0.0, number=number, exchange=exchange, routing_key=key)
+                )
+            await self._celery.wait_idle()
+            tasks = list(self._journal.tasks.values())[count_before:]
+            return next((task.error for task in tasks if task.error), "")
+
+        if wanted:
+            await self._require("sends-accepted", refusal, BOUND_S)
+            await asyncio.sleep(_SLOW_POLL_S)  # for a task that should not arrive
+            await self._wait_for_deliveries()
 
     async def prove_size_limit(self) -> None:
         """Require that the logs are within their size limit, apart from what must stay."""

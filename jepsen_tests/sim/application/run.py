@@ -7,8 +7,9 @@ import itertools
 import traceback
 from random import Random
 
-from jepsen_tests.sim.application import outages
+from jepsen_tests.sim.application import outages, upgrades
 from jepsen_tests.sim.application import scenario as steps
+from jepsen_tests.sim.application.celery_application import CeleryApplication
 from jepsen_tests.sim.application.cluster import SimulatedCluster
 from jepsen_tests.sim.application.ledger import rules, switches
 from jepsen_tests.sim.application.ledger.journal import ALWAYS, LOSING
@@ -46,7 +47,8 @@ class Run:
             group.name: [Member(cluster, group, number) for number in range(len(group.members))]
             for group in scenario.groups
         }
-        self._operator = Operator(cluster, self._senders, self._members)
+        self._celery = CeleryApplication(cluster)
+        self._operator = Operator(cluster, self._senders, self._members, self._celery)
         self._pairs: frozenset[Pair] = frozenset()
 
     async def run(self, result: Result) -> None:
@@ -76,24 +78,33 @@ class Run:
         await operator.wait(operator.process.spawn(cluster.start(names)))
         await operator.wait(operator.process.spawn(operator.set_up()))
         self._senders.start()
+        upgrading = operator.process.spawn(upgrades.run(cluster))
         operating = await self._run_steps()
         cluster.heal()
         for member in self._all_members():
             member.start()
+        self._celery.start_workers()
+        await operator.wait(upgrading)
         await operator.wait(operating)
         await operator.wait(operator.process.spawn(operator.finish()))
         await operator.wait(operator.process.spawn(operator.resume()))
         for member in self._all_members():
             member.start()  # a release may have stopped it
         await self._senders.wait_idle()
+        await self._celery.wait_idle()
         if self._journal.find(*LOSING, during=ALWAYS):
             await operator.wait(operator.process.spawn(cluster.take_census()))
             switches.void_lost(self._journal)
         self._journal.drain_s = self._journal.now()
-        progress = Progress(cluster, self._senders, operator)
+        progress = Progress(cluster, self._senders, self._celery, operator)
         await progress.drain()
         self._pairs = exercised_pairs(self._journal)
-        proofs = progress.prove_tools, progress.prove_sends, progress.prove_size_limit
+        proofs = (
+            progress.prove_tools,
+            progress.prove_sends,
+            progress.prove_routing,
+            progress.prove_size_limit,
+        )
         for prove in (*proofs, progress.prove_cleanup, progress.prove_team):
             if self._is_violated():
                 return
@@ -127,6 +138,8 @@ class Run:
             await asyncio.sleep(begin_s + step.at_s - loop.time())
             if isinstance(step, steps.Send):
                 self._senders.send(step)
+            elif isinstance(step, steps.Publish | steps.QueueStep):
+                self._celery.begin(step)
             elif isinstance(step, steps.StartMember):
                 self._members[step.group][step.member].start()
             elif isinstance(step, steps.StopMember):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import MISSING, dataclass, field, fields
+from dataclasses import MISSING, dataclass, field, fields, replace
 from typing import Any, Final, Literal
 
 BROKER_NAMES: Final = ("broker-a", "broker-b", "broker-c", "broker-d", "broker-e")
@@ -19,6 +19,13 @@ ConsumerKind = Literal["push", "ordered", "broadcasting", "pull", "simple", "lit
 LEASING: Final[tuple[ConsumerKind, ...]] = ("simple", "lite")
 Outage = Literal["killed", "powered-off", "isolated", "with-clients", "with-nameserver"]
 SendKind = Literal["single", "batch", "transaction", "dedup-id", "outbox"]
+# Celery's exchanges, with their types. A task for "celery" goes to the queue of that name.
+EXCHANGES: Final[dict[str, Literal["direct", "topic", "fanout"]]] = {
+    "celery": "direct",
+    "work": "direct",
+    "news": "topic",
+    "all": "fanout",
+}
 TEAM_LIMITS: Final = {
     "stored_bytes": 20_000,
     "delayed_messages": 2,
@@ -41,6 +48,7 @@ class Cluster:
         latency_s: The latency of packets and of disk syncs.
         relays: The number of relays of the outbox.
         has_eager_stocks: Leaders lease messages ahead even if few are consumed.
+        old_level: If set, the replicas begin with a release whose highest feature level it is.
     """
 
     broker_groups: int = 1
@@ -56,6 +64,13 @@ class Cluster:
     latency_s: float = 0.001
     relays: int = 1
     has_eager_stocks: bool = False
+    old_level: int = 0
+
+    def of(self, broker_name: str) -> Cluster:
+        """Return the settings of one broker group."""
+        if broker_name in BROKER_NAMES[:2]:
+            return self
+        return replace(self, replicas=1, standbys=min(1, self.standbys))
 
     @property
     def has_followers(self) -> bool:
@@ -186,6 +201,54 @@ class StopMember(Step):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Publish(Step):
+    """Publish Celery tasks one after the other, from a long-running process or a new one."""
+
+    exchange: str
+    routing_key: str
+    count: int = 1
+    is_new_process: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueueStep(Step):
+    """A step that waits for its Celery queue's previous step, and is repeated until it succeeds."""
+
+    queue: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class StartWorker(QueueStep):
+    """Start the queue's worker, which declares the queue and its present bindings."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class StopWorker(QueueStep):
+    """Kill the queue's worker."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Bind(QueueStep):
+    """Declare the queue, and bind it to an exchange."""
+
+    exchange: str
+    routing_key: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Unbind(QueueStep):
+    """Remove a binding."""
+
+    exchange: str
+    routing_key: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class DeleteQueue(QueueStep):
+    """Kill the queue's worker, and delete the queue with its tasks and bindings."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class Fault(Step):
     """Inject one of the faults of `Nemesis` into a broker group."""
 
@@ -198,6 +261,15 @@ class GroupOutage(Fault):
     """Inject one of `outages.KINDS` into all replicas of a broker group."""
 
     seconds: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Install(Step):
+    """Restart a replica with the present or the old release, after the previous installation."""
+
+    broker_name: str
+    replica: int
+    is_rollback: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -311,6 +383,14 @@ class ExtendTopic(OperatorStep):
     """Extend a topic to a running broker group, if the topic exists."""
 
     topic: str
+    broker_name: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class ExtendExchange(OperatorStep):
+    """Extend the topic of a Celery exchange, as `ExtendTopic` does."""
+
+    exchange: str
     broker_name: str
 
 
@@ -455,6 +535,13 @@ class Scenario:
         return bool(groups)
 
     @property
+    def queues(self) -> list[str]:
+        """The names of its Celery queues. An exchange may keep its tasks for one of them."""
+        publishes = (step for step in self.steps if isinstance(step, Publish | Bind))
+        names = {step.exchange for step in publishes if step.exchange == step.routing_key}
+        return sorted(names | {step.queue for step in self.steps if isinstance(step, QueueStep)})
+
+    @property
     def broker_names(self) -> tuple[str, ...]:
         """The broker groups that have machines: at least two, of which one may never run."""
         added = (step.broker_name for step in self.steps if isinstance(step, AddBrokerGroup))
@@ -462,9 +549,16 @@ class Scenario:
         return BROKER_NAMES[: max(2, self.cluster.broker_groups, *counts)]
 
     @property
+    def has_several_broker_groups(self) -> bool:
+        """Whether more than one broker group runs at some time."""
+        is_added = any(isinstance(step, AddBrokerGroup) for step in self.steps)
+        return self.cluster.broker_groups > 1 or is_added
+
+    @property
     def faults(self) -> set[str]:
         """The kinds of its faults."""
-        return {fault_of(step) for step in self.steps} - {"", "heal"}
+        restarts = {"install"} if self.cluster.old_level else set()
+        return ({fault_of(step) for step in self.steps} | restarts) - {"", "heal"}
 
     @property
     def may_lack_room(self) -> bool:
@@ -492,6 +586,8 @@ def fault_of(step: Step) -> str:
         return "site-loss"
     if isinstance(step, LoseMajority):
         return "majority-loss"
+    if isinstance(step, Install):
+        return "install"
     if isinstance(step, SwitchSite):
         return "crash-point" if step.crashes else ""
     return step.kind if isinstance(step, Fault) else ""

@@ -7,6 +7,7 @@
     attempts   leases, retries and dead letters
     commands   the effects of the operator's commands
     limits     when a limit must refuse a send, and when it must not
+    routing    the Celery queues that a task must reach, and those that it may
     rules      all other promises
     rewind     what a restore voids
     switches   what a forced switch or a lost majority voids, and what exports must hold

@@ -315,6 +315,39 @@ class Seek(NamedTuple):
     at_s: float
 
 
+@dataclass(kw_only=True)
+class Task:
+    """A task that the application has tried to publish to a Celery exchange. See `Sent`."""
+
+    id: str
+    exchange: str
+    routing_key: str
+    begin_s: float
+    end_s: float = math.inf
+    status: Literal["unknown", "acknowledged", "refused"] = "unknown"
+    error: str = ""
+
+
+@dataclass
+class QueueChange:
+    """One attempt to change a Celery queue. Its times are like those of an `Operation`."""
+
+    action: Literal["bind", "unbind", "delete"]
+    queue: str
+    exchange: str
+    routing_key: str
+    begin_s: float
+    end_s: float = math.inf
+    done_s: float = math.inf
+
+
+class Receipt(NamedTuple):
+    """The arrival of a task at a worker whose process had started at `started_s`."""
+
+    started_s: float
+    at_s: float
+
+
 class Journal:
     """Everything that the ledger knows about a run.
 
@@ -332,6 +365,7 @@ class Journal:
             position or their prefetched messages, by consumer group and message.
         voided: How many deliveries forced switches have voided, by consumer group and message.
         trimmed_s: When a replica exported from a log in which retention had deleted lost entries.
+        receipts: The arrivals at workers, by Celery queue and task.
         done: The steps that have taken effect, besides sends.
         drain_s: When the last step had ended.
     """
@@ -359,6 +393,9 @@ class Journal:
         self.undone: set[tuple[str, str]] = set()
         self.voided: Counter[tuple[str, str]] = Counter()
         self.trimmed_s: list[float] = []
+        self.tasks: dict[str, Task] = {}
+        self.queue_changes: list[QueueChange] = []
+        self.receipts: dict[tuple[str, str], list[Receipt]] = defaultdict(list)
         self.done: list[Step] = []
         self.drain_s = math.inf
         self._settings: dict[tuple[str, str], list[Setting]] = {}

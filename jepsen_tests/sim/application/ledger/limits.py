@@ -10,7 +10,7 @@ from typing import Final
 
 from jepsen_tests.sim.application.ledger.journal import ALWAYS, Action, Copy, Failure, Journal, Sent
 from jepsen_tests.sim.application.ledger.outcomes import age_max, is_untouched
-from jepsen_tests.sim.application.scenario import TEAM_LIMITS, AddBrokerGroup
+from jepsen_tests.sim.application.scenario import TEAM_LIMITS
 
 SIZE_REFUSAL: Final = "exceeds message.bytes.max"
 _BACKLOG: Final = re.compile(r"its backlog of (\d+) plus")
@@ -154,8 +154,7 @@ def _tightest(journal: Journal, own_limit: int, quota: str) -> int:
     count = journal.count_storing()
     # One request can take a broker group beyond a quota, so a sum says nothing about the other.
     cluster = journal.scenario.cluster
-    is_added = any(isinstance(step, AddBrokerGroup) for step in journal.scenario.steps)
-    if cluster.team_quota == quota and cluster.broker_groups == 1 and not is_added:
+    if cluster.team_quota == quota and not journal.scenario.has_several_broker_groups:
         return min(filter(None, (own_limit, TEAM_LIMITS[quota])))
     return own_limit * count
 

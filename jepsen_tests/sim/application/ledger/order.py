@@ -26,6 +26,7 @@ from jepsen_tests.sim.application.scenario import (
     AddBrokerGroup,
     ExtendTopic,
     Fault,
+    Install,
     RecreateTopic,
     Restore,
     RetireBrokerGroup,
@@ -49,7 +50,7 @@ def one_queue(journal: Journal) -> Iterator[str]:
     """The messages of one sequence enter one queue, unless the list of queues changes."""
     changes: tuple[type[Step], ...] = AddBrokerGroup, RetireBrokerGroup, ExtendTopic, RecreateTopic
     if journal.scenario.cluster.broker_groups > 1:
-        changes += Fault, Restore  # a route lacks a broker group that is not registered
+        changes += Fault, Install, Restore  # a route lacks a broker group that is not registered
         if journal.scenario.faults:
             changes += (SwitchSite,)
     if any(isinstance(step, changes) for step in journal.scenario.steps):

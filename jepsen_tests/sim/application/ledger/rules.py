@@ -16,6 +16,7 @@ from jepsen_tests.sim.application.ledger import (
     offsets,
     order,
     recovery,
+    routing,
     switches,
 )
 from jepsen_tests.sim.application.ledger.journal import (
@@ -346,6 +347,9 @@ RULES: Final[dict[str, Callable[[Journal], Iterator[str]]]] = {
     "timer-limit": limits.timer_limit,
     "timer-refusals": limits.timer_refusals,
     "delivered": delivered,
+    "routed": routing.routed,
+    "misrouted": routing.not_misrouted,
+    "queue-deletion": routing.queue_deletions,
     "explain": claims.explanations,
     "why": claims.lags,
     "why-cause": claims.causes,

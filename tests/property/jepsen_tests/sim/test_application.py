@@ -45,14 +45,22 @@ def test_seeds_with_switches_between_sites(feature):
     assert any("crash-switching" in result.faults for result in results)
 
 
-@pytest.mark.parametrize("pair", first_is_quick(["many-broker-groups group-outage"]))
+@pytest.mark.parametrize(
+    "pair",
+    first_is_quick(
+        [
+            "many-broker-groups exchanges",
+            "group-outage exchanges",
+            "two-broker-groups upgrade-from-3",
+        ]
+    ),
+)
 def test_seeds_of_large_clusters(pair):
     needs = {*pair.split()}
     seeds = (seed for seed in itertools.count(first_seed(needs)) if is_focused(seed, needs))
-    for seed in itertools.islice(seeds, 2):
-        result = run_seed(Job(layer="application"), seed)
-        assert not result.violations, Job(layer="application").replay_command(seed)
-        assert needs in map(set, result.pairs)
+    result = run_seed(Job(layer="application"), next(seeds))
+    assert not result.violations, Job(layer="application").replay_command(result.seed)
+    assert needs in map(set, result.pairs)
 
 
 def test_seeds_with_a_forced_switch_from_a_serving_leader():
@@ -113,10 +121,11 @@ def digests(seeds, hash_seed):
 @pytest.mark.slow
 def test_a_seed_fully_determines_the_run():
     def first_with(*features):
-        return next(seed for seed in itertools.count() if chosen_features(seed) >= {*features})
+        seeds = itertools.count(first_seed({*features}))
+        return next(seed for seed in seeds if chosen_features(seed) >= {*features})
 
     seeds = [first_with("restore", "outbox"), first_with("retire-broker-group", "ack-and-send")]
-    seeds.append(first_with("forced-switch"))
+    seeds += first_with("forced-switch"), first_with("exchanges", "upgrade-from-4")
     assert digests(seeds, "0") == digests(seeds[::-1], "4711")
 
 

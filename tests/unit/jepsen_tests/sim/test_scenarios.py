@@ -48,7 +48,8 @@ def test_a_new_feature_changes_no_seed_below_its_first(monkeypatch):
 
 def test_controls_and_refused_pairs_name_features_that_exist():
     assert {name for control in CONTROLS.values() for name in control.needs} <= OPTIONAL
-    assert len(all_pairs()) == len(OPTIONAL) * (len(OPTIONAL) - 1) // 2 - len(REFUSED_PAIRS)
+    impossible = len(REFUSED_PAIRS) + sum(len(feature.excludes) for feature in FEATURES)
+    assert len(all_pairs()) == len(OPTIONAL) * (len(OPTIONAL) - 1) // 2 - impossible
 
 
 def test_the_report_lists_the_pairs_that_were_not_exercised():
