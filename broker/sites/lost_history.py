@@ -125,11 +125,8 @@ def _changes(body: Buffer) -> Iterator[LostChange]:
             yield LostChange(f"reset consumer group {reset.group} in topic {reset.topic}")
         case CommandType.CHANGE_BINDINGS:
             change = decode_entry(body)
-            text = f"bindings of task queue {change.queue} to {change.topic}"
-            if change.add:
-                yield LostChange(f"added {text}", exchange=change.topic)
-            if change.remove:
-                yield LostChange(f"removed {text}")
+            text = f"changed the bindings of task queue {change.queue} to {change.topic}"
+            yield LostChange(text, exchange=change.topic)
         case CommandType.PUT_FILTERS:
             put = decode_entry(body)
             if any(text != "*" for _, text in put.filters):  # every subscription stores a filter

@@ -33,7 +33,7 @@ class LostChange(Struct, frozen=True):
 
     Attributes:
         topic: The topic that it created or changed.
-        exchange: The topic of the exchange to which it added bindings.
+        exchange: The topic of the exchange whose bindings it changed.
     """
 
     text: str

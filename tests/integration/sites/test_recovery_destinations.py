@@ -1,5 +1,7 @@
 """`dledger site recover` when a message has also lost its queue, binding or transaction."""
 
+import sys
+
 import pytest
 from kombu import Connection, Exchange, Queue
 
@@ -137,8 +139,9 @@ def test_a_user_who_cannot_keep_the_identities_sends_nothing(tmp_path, monkeypat
 
 
 def test_transactions_wait_while_too_many_others_are_open_to_compare(monkeypatch):
-    monkeypatch.setattr("broker.monitoring.pending_messages.SHOWN_MAX", 1)
     with two_sites() as cluster:
+        served = sys.modules["dledger.testing.server_loader.broker.monitoring.pending_messages"]
+        monkeypatch.setattr(served, "SHOWN_MAX", 1)
         cluster.create_topic("t", queue_count=1)
         with transactions(cluster, TransactionState.UNKNOWN) as producer:
             for body in (b"1", b"2"):
