@@ -534,6 +534,10 @@ class Scenario:
             return any(group.name == topic for group in groups)
         return bool(groups)
 
+    def is_for_celery(self, topic: str) -> bool:
+        """Return whether a topic is that of a Celery queue or exchange."""
+        return topic in self.queues or topic.removesuffix("%exchange") in EXCHANGES
+
     @property
     def queues(self) -> list[str]:
         """The names of its Celery queues. An exchange may keep its tasks for one of them."""

@@ -102,8 +102,8 @@ def _may_be_backdated(journal: Journal, binding: QueueChange, by_s: float) -> bo
     """Return whether a binding may also apply to an earlier task, in the documented cases."""
     if binding.begin_s > by_s:
         return False
-    if journal.find(*LOSING, during=(0.0, binding.done_s)):
-        return True  # it may replace a lost one
+    if journal.find(*LOSING, during=(0.0, by_s)):
+        return True  # it may replace a lost one, or the task may have been recovered
     # A broker group that misses a binding copies it later, and does not know since when it holds.
     return bool(journal.scenario.faults) and journal.scenario.has_several_broker_groups
 

@@ -100,7 +100,7 @@ def is_void(journal: Journal, delivery: Delivery) -> bool:
 
 def exports(journal: Journal) -> Iterator[str]:
     """An export holds only intact messages that were sent to their topics, or failed there."""
-    for each in journal.exported:
+    for each in (it for it in journal.exported if not journal.scenario.is_for_celery(it.topic)):
         sent = journal.sent.get(each.id)
         if sent is None or each.body not in sent.bodies or each.topic not in _topics(journal, sent):
             yield f"an export of {each.topic} holds {each.body[:40]!r}, which nobody has sent there"
