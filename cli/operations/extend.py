@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from broker.replicated.interim_subscriptions import without_subscriptions
 from broker.system_topics import is_system_group, is_system_topic
 from cli.diagnosis.agreement import FINDINGS_MAX, compare_groups, outdated, split_parents
-from cli.errors import CommandError, UsageError
+from cli.errors import CommandError, ExitCode, UsageError
 from dledger.codes import (
     GROUP_TOPIC_PREFIXES,
     Permission,
@@ -268,11 +268,15 @@ async def _other_groups(admin: AsyncAdmin, name: str) -> list[str]:
 
 
 async def _user_topics(admin: AsyncAdmin, group: str) -> dict[str, TopicConfig]:
-    cluster = (await admin.cluster()).brokers[group].cluster
+    if (registered := (await admin.cluster()).brokers.get(group)) is None:
+        raise CommandError(
+            f"broker group {group} has stopped: start it, and run this command again",
+            ExitCode.UNKNOWN,
+        )
     return {
         name: config
         for name, config in (await admin.topology().topics(group)).items()
-        if not is_system_topic(name, cluster_name=cluster, broker_name=group)
+        if not is_system_topic(name, cluster_name=registered.cluster, broker_name=group)
     }
 
 
