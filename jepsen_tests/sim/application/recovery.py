@@ -21,7 +21,7 @@ from dledger.message import Message
 from jepsen_tests.sim.application import tools
 from jepsen_tests.sim.application.cluster import NAMESERVER_ADDRESS, SimulatedCluster
 from jepsen_tests.sim.application.ledger.journal import Exported
-from jepsen_tests.sim.application.scenario import RecoverMessages
+from jepsen_tests.sim.application.scenario import SEGMENT_BYTES, RecoverMessages
 from jepsen_tests.sim.application.sites import has_failed
 from jepsen_tests.sim.application.switches import Repeat
 from jepsen_tests.sim.regression_controls import patched
@@ -139,9 +139,10 @@ class Recover:
     def _producer(self, group: str, *, config: ProducerConfig, **arguments: Any) -> AsyncProducer:
         cluster = self._cluster
         session = cluster.session(f"recover-{self._step.number}@{next(self._runs)}")
+        config = replace(config, send_timeout_s=_SEND_TIMEOUT_S, batch_bytes_max=SEGMENT_BYTES // 2)
         return AsyncProducer(
             group,
-            config=replace(config, send_timeout_s=_SEND_TIMEOUT_S, session=session),
+            config=replace(config, session=session),
             clock=cluster.clock,
             unique_keys=cluster.unique_keys(),
             **arguments,

@@ -21,13 +21,20 @@ def seeks(journal: Journal) -> Iterator[str]:
         sent = journal.sent[seek.wanted]
         if seek.found == sent.id or may_have_expired(journal, sent, seek.at_s):
             continue
-        if _is_repeating(journal, seek, sent):
+        if _is_repeating(journal, seek, sent) or _is_in_rival_generation(journal, seek):
             continue
         for copy in journal.originals(sent):
             is_stored = copy.removal is None or copy.removal.at_s > seek.at_s
             is_same = copy.seen_s <= seek.read_s + SEEN_WITHIN_S  # not stored again after a loss
             if copy.position == seek.position and is_stored and is_same:
                 yield f"a seek to {sent.id} at {seek.position} found {seek.found}"
+
+
+def _is_in_rival_generation(journal: Journal, seek: Seek) -> bool:
+    """The generation that served the seek may have lost the message, and been overruled since."""
+    switches = journal.find("force-switch", during=(seek.at_s, seek.at_s))
+    is_unreplicated = any(each.begin_s <= seek.read_s for each in switches)
+    return is_unreplicated and any(each.id == seek.found for each in journal.exported)
 
 
 def _is_repeating(journal: Journal, seek: Seek, sent: Sent) -> bool:
